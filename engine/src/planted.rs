@@ -222,6 +222,8 @@ RoutesOutliveReplicas,
     SubmissionsFailTogether,
     /// Bulk groups get equal numbers of slots, whatever their size.
     GroupsShareBySlots,
+    /// Each WAL frame is filled from the first groups of the table, so the last ones starve.
+    PassesBeginWithTheFirstGroup,
     /// A leader proposes nothing while other leaders' Accepts wait for its WAL.
     AcceptsStarveProposals,
     /// A few groups may take all of a shard's queue memory.

@@ -604,7 +604,7 @@ impl Shard {
         let resolved = self.groups.resolve(acks.clone().map(|ack| self.groups.find_uid(ack.uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, ack) in acks.enumerate() {
-            self.writes.prefetch(&self.groups, PrefetchFor::Vote, step, idx_at);
+            self.prefetch(PrefetchFor::Vote, step, idx_at);
             if let Some(idx) = self.groups.find_uid_again(ack.uid, idx_at(step)) {
                 self.count_vote(idx, peer, ack);
             }
@@ -659,7 +659,7 @@ impl Shard {
                 self.groups.prefetch(PrefetchFor::Record, step, idx_at);
                 self.groups[idx].records.set_durable(seq);
                 if is_awaited {
-                    self.writes.prefetch(&self.groups, PrefetchFor::Vote, step, idx_at);
+                    self.prefetch(PrefetchFor::Vote, step, idx_at);
                     self.writes.proposals_of(idx).record_durable_time(submitted_ns, self.cx.now_ns);
                     self.count_own_votes(idx, seq);
                 }

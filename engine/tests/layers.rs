@@ -36,7 +36,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
     ),
     (
         "core/src",
-        &["marks", "planted", "ids", "configuration", "value", "epoch", "log", "message", "action", "replica"],
+        &["marks", "planted", "queue", "ids", "configuration", "value", "epoch", "log", "message", "action", "replica"],
     ),
     (
         "../tools/kv/src",

@@ -15,8 +15,6 @@ use crate::{ops::RecordPlace, record::RECORD_ALIGN};
 
 /// How many consecutive slots of a group share one allocation (chunk) of the index.
 const CHUNK_SLOTS: u64 = 64;
-/// How many groups [`Index::extend`] looks up together.
-const LOOKUPS: usize = 32;
 
 /// The location of a slot's record, and the ballot under which it was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,10 +36,50 @@ impl SlotLocation {
     }
 }
 
+/// Where an [`Index`] last had a group, which spares an insert the lookup. A wrong hint costs only that lookup.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RowHint(u32);
+
+/// The groups' locations, in one array.
+#[derive(Debug, Default)]
+struct Rows {
+    all: Vec<GroupSlots>,
+    by_uid: FxHashMap<u128, u32>,
+}
+
+impl Rows {
+    fn get(&self, uid: &u128) -> Option<&GroupSlots> {
+        Some(&self.all[*self.by_uid.get(uid)? as usize])
+    }
+
+    fn get_mut(&mut self, uid: &u128) -> Option<&mut GroupSlots> {
+        Some(&mut self.all[*self.by_uid.get(uid)? as usize])
+    }
+
+    fn position_or_add(&mut self, uid: u128) -> u32 {
+        *self.by_uid.entry(uid).or_insert_with(|| {
+            self.all.push(GroupSlots { uid, ..GroupSlots::default() });
+            u32::try_from(self.all.len() - 1).expect("the number of groups is limited")
+        })
+    }
+
+    fn get_or_add(&mut self, uid: u128) -> &mut GroupSlots {
+        let position = self.position_or_add(uid);
+        &mut self.all[position as usize]
+    }
+
+    fn remove(&mut self, uid: &u128) -> Option<GroupSlots> {
+        let position = self.by_uid.remove(uid)?;
+        let removed = self.all.swap_remove(position as usize);
+        self.by_uid.extend(self.all.get(position as usize).map(|moved| (moved.uid, position)));
+        Some(removed)
+    }
+}
+
 /// Maps each group's slots to their locations in one shard's WAL.
 #[derive(Debug, Default)]
 pub struct Index {
-    groups: FxHashMap<u128, GroupSlots>,
+    groups: Rows,
     /// For each segment, the groups with slots there, in order of arrival.
     segments: BTreeMap<u64, Vec<u128>>,
     /// The number of allocated chunks, over all groups.
@@ -58,10 +96,16 @@ impl Index {
     ///
     /// # Panics
     /// If the location is empty or misaligned.
-    #[inline(always)]
     pub fn insert(&mut self, uid: u128, slot: u64, place: SlotLocation) {
+        let mut hint = RowHint(self.groups.position_or_add(uid));
+        self.insert_at(&mut hint, uid, slot, place);
+    }
+
+    /// Like [`insert`](Self::insert), and corrects the group's `hint`.
+    #[inline(always)]
+    pub fn insert_at(&mut self, hint: &mut RowHint, uid: u128, slot: u64, place: SlotLocation) {
         let place = PackedLoc::new(place);
-        if let Some(slots) = self.groups.get_mut(&uid)
+        if let Some(slots) = self.groups.all.get_mut(hint.0 as usize).filter(|slots| slots.uid == uid)
             && let (Some((key, chunk)), Some((generation, highest))) = (&mut slots.open, &mut slots.segment)
             && (*key, *generation) == (slot / CHUNK_SLOTS, place.generation)
             && slot >= slots.trimmed_end
@@ -69,13 +113,14 @@ impl Index {
             *highest = slot.max(*highest);
             return chunk.set((slot % CHUNK_SLOTS) as usize, place);
         }
-        self.insert_elsewhere(uid, slot, place);
+        self.insert_elsewhere(hint, uid, slot, place);
     }
 
     /// For a slot outside the chunk or the segment that its group wrote last.
     #[cold]
-    fn insert_elsewhere(&mut self, uid: u128, slot: u64, place: PackedLoc) {
-        let slots = self.groups.entry(uid).or_default();
+    fn insert_elsewhere(&mut self, hint: &mut RowHint, uid: u128, slot: u64, place: PackedLoc) {
+        hint.0 = self.groups.position_or_add(uid);
+        let slots = &mut self.groups.all[hint.0 as usize];
         if slot < slots.trimmed_end {
             return;
         }
@@ -85,25 +130,23 @@ impl Index {
         }
     }
 
-    /// Inserts a WAL frame's locations, each with its group and slot.
-    ///
-    /// # Panics
-    /// As [`insert`](Self::insert).
-    pub fn extend(&mut self, mut places: impl ExactSizeIterator<Item = (u128, u64, SlotLocation)> + Clone) {
-        while places.len() > 0 {
-            // An insert has two dependent cache misses. Those of a short loop that only reads overlap.
-            if places.len() >= LOOKUPS {
-                let mut ahead = places.clone().map(|(uid, slot, _)| Some((self.groups.get(&uid)?, slot)));
-                let found: [_; LOOKUPS] = std::array::from_fn(|_| ahead.next()?);
-                std::hint::black_box(found.map(|found| found.map_or(0, |(slots, slot)| slots.touch(slot))));
-            }
-            places.by_ref().take(LOOKUPS).for_each(|(uid, slot, place)| self.insert(uid, slot, place));
+    /// For prefetching: reports the address and size of the fields that an insert reads.
+    #[inline(always)]
+    pub fn visit_row(&self, hint: RowHint, visit: impl FnOnce(*const u8, usize)) {
+        visit(self.groups.all.as_ptr().wrapping_add(hint.0 as usize).cast(), std::mem::offset_of!(GroupSlots, chunks));
+    }
+
+    /// Likewise, for the memory that the insert of `slot` most likely writes. Reads the group's row.
+    #[inline(always)]
+    pub fn visit_location(&self, hint: RowHint, slot: u64, visit: impl FnOnce(*const u8, usize)) {
+        if let Some((_, chunk)) = self.groups.all.get(hint.0 as usize).and_then(|slots| slots.open.as_ref()) {
+            visit(std::ptr::from_ref(&chunk.places[(slot % CHUNK_SLOTS) as usize]).cast(), size_of::<PackedLoc>());
         }
     }
 
     /// Like [`insert`](Self::insert), but also accepts a trimmed slot, whose record compaction has copied to the tail.
     pub fn restore(&mut self, uid: u128, slot: u64, place: SlotLocation) {
-        let slots = self.groups.entry(uid).or_default();
+        let slots = self.groups.get_or_add(uid);
         slots.trimmed_end = slots.trimmed_end.min(slot);
         self.insert(uid, slot, place);
     }
@@ -145,7 +188,7 @@ impl Index {
 
     /// Removes group `uid`'s slots up to and including `up_to`. Later inserts of these slots are ignored.
     pub fn trim(&mut self, uid: u128, up_to: u64) {
-        self.chunks -= self.groups.entry(uid).or_default().trim(up_to);
+        self.chunks -= self.groups.get_or_add(uid).trim(up_to);
     }
 
     /// Removes the location of a damaged record. Its slot still counts in [`highest_in`](Self::highest_in).
@@ -162,7 +205,7 @@ impl Index {
 
     /// Makes a slot count in [`highest_in`](Self::highest_in), because damage in the segment may hide its record.
     pub fn count_in(&mut self, uid: u128, slot: u64, generation: u64) {
-        if self.groups.entry(uid).or_default().record_segment(generation, slot) {
+        if self.groups.get_or_add(uid).record_segment(generation, slot) {
             self.segments.entry(generation).or_default().push(uid);
         }
     }
@@ -186,7 +229,7 @@ impl Index {
     /// Each group's highest slot in this segment. The segment can be reclaimed once all are trimmed or rewritten.
     pub fn segment_slots(&self, generation: u64) -> impl Iterator<Item = (u128, u64)> + '_ {
         let uids = self.segments.get(&generation).into_iter().flatten();
-        uids.map(move |uid| (*uid, self.groups[uid].highest_in(generation).expect("the group lists the segment")))
+        uids.map(move |uid| (*uid, self.highest_in(*uid, generation).expect("the group lists the segment")))
     }
 
     /// The highest slot of one group in this segment; none when it has none there.
@@ -205,8 +248,9 @@ impl Index {
 /// A group's locations. The fields that the next slot needs are inline: with thousands of groups, each pointer costs a
 /// cache miss.
 #[derive(Debug, Default)]
-#[repr(C)]
+#[repr(C, align(64))]
 struct GroupSlots {
+    uid: u128,
     /// Slots below this one are trimmed.
     trimmed_end: u64,
     /// The chunk written last, with its key: slot / [`CHUNK_SLOTS`].
@@ -243,14 +287,6 @@ impl Chunk {
 }
 
 impl GroupSlots {
-    /// Reads the memory that an insert of `slot` needs. The result has no meaning.
-    #[inline]
-    fn touch(&self, slot: u64) -> u64 {
-        let place =
-            self.open.as_ref().map_or(PackedLoc::VACANT, |(_, chunk)| chunk.places[(slot % CHUNK_SLOTS) as usize]);
-        place.generation ^ u64::from(place.bytes) ^ self.segment.map_or(0, |(_, highest)| highest)
-    }
-
     fn get(&self, slot: u64) -> Option<SlotLocation> {
         let chunk = match &self.open {
             Some((key, chunk)) if *key == slot / CHUNK_SLOTS => chunk,

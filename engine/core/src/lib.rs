@@ -15,7 +15,7 @@
 //! [`Replica::timer`] returns, and calls [`Replica::timeout`] when it fires.
 //!
 //! # Modules
-//! - Data: [`ids`], [`value`], [`message`], [`action`], the in-memory [`log`], and the voters' [`configuration`].
+//! - Data: [`ids`], [`value`], [`message`], [`action`], the in-memory [`log`], the voters' [`configuration`], and a [`queue`].
 //! - Protocol: [`replica`] dispatches to [`acceptor`] (votes), [`election`] (pre-vote, phase 1), [`leader`] (phase 2),
 //!   [`reconfigure`] (membership changes) and [`transfer`] (leadership transfer).
 //! - Apply side: [`epoch`] decides which chosen batches take effect.
@@ -40,6 +40,7 @@ pub mod log;
 pub mod marks;
 pub mod message;
 pub mod planted;
+pub mod queue;
 pub mod replica;
 pub mod value;
 
@@ -48,6 +49,7 @@ pub use configuration::{Configuration, Quorums, Voter};
 pub use epoch::EpochRun;
 pub use ids::{Ballot, MemberId, ReplicaId, Slot};
 pub use message::{Hint, Message, Vote};
+pub use queue::Queue;
 pub use replica::{Config, Recovered, Replica, Timer};
 pub use replica::{acceptor, election, leader, reconfigure, steady, transfer};
 pub use value::{Body, Payload, Value};

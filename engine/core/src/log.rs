@@ -4,9 +4,8 @@
 //! - slots are contiguous from `floor + 1` to `last`, and `floor <= chosen <= last`;
 //! - `chosen` never decreases, a chosen slot is never overwritten, and only chosen slots leave memory.
 
-use alloc::collections::VecDeque;
-
 use crate::ids::{Ballot, Slot};
+use crate::queue::Queue;
 use crate::value::{Body, Payload, Value};
 
 /// The contents of one slot.
@@ -23,13 +22,14 @@ pub struct Entry<P> {
 pub struct Log<P> {
     floor: Slot,
     chosen: Slot,
-    entries: VecDeque<Entry<P>>,
+    /// Inline: the slot in flight, and the one before it.
+    entries: Queue<Entry<P>, 2>,
 }
 
 impl<P: Payload> Log<P> {
     /// An empty log whose slots up to `floor` are chosen and not in memory.
     pub(crate) fn new(floor: Slot) -> Self {
-        Self { floor, chosen: floor, entries: VecDeque::new() }
+        Self { floor, chosen: floor, entries: Queue::default() }
     }
 
     /// Slots up to here are chosen and no longer in memory.
@@ -48,17 +48,10 @@ impl<P: Payload> Log<P> {
     }
 
     /// The entry in `slot`, if it is in memory.
+    #[inline(always)]
     pub fn get(&self, slot: Slot) -> Option<&Entry<P>> {
         let at = slot.0.checked_sub(self.floor.0 + 1)?;
         self.entries.get(usize::try_from(at).ok()?)
-    }
-
-    /// For prefetching: calls `visit` with the addresses of the last entry and, most likely, the next one.
-    #[inline(always)]
-    pub(crate) fn visit_end(&self, mut visit: impl FnMut(*const u8)) {
-        let last = self.entries.back().map_or_else(|| self.entries.as_slices().0.as_ptr(), core::ptr::from_ref);
-        visit(last.cast());
-        visit(last.wrapping_add(1).cast());
     }
 
     /// See [`Replica::relocate`](crate::Replica::relocate).

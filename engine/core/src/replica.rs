@@ -34,7 +34,6 @@ pub mod transfer;
 
 /// A replica's startup parameters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-#[repr(C)]
 pub struct Config {
     /// This replica's id.
     pub replica: ReplicaId,
@@ -151,7 +150,7 @@ impl<P: Payload> Replica<P> {
     /// For prefetching: the leading bytes of this struct that a slot touches in a follower.
     pub const FOLLOWER_BYTES: usize = core::mem::offset_of!(Self, role) + 1;
     /// Likewise, in a leader.
-    pub const LEADER_BYTES: usize = core::mem::offset_of!(Self, config.genesis);
+    pub const LEADER_BYTES: usize = core::mem::offset_of!(Self, role) + align_of::<Leader>() + Leader::HOT_BYTES;
 
     /// How many slots are known to be chosen elsewhere and not yet learned here.
     pub fn lag(&self) -> u64 {
@@ -205,15 +204,6 @@ impl<P: Payload> Replica<P> {
         &self.acceptor.log
     }
 
-    /// For prefetching: reports the heap addresses that the next slot is likely to touch.
-    #[inline(always)]
-    pub fn visit_heap(&self, mut visit: impl FnMut(*const u8)) {
-        self.log().visit_end(&mut visit);
-        if let Role::Leader(leader) = &self.role {
-            leader.visit_heap(visit);
-        }
-    }
-
     /// Replaces the handle of a slot's batch by that of a copy, unless the slot has another value by now.
     ///
     /// # Panics
@@ -257,10 +247,10 @@ impl<P: Payload> Replica<P> {
     /// The timer that the caller must arm.
     pub fn timer(&self) -> Timer {
         match &self.role {
-            _ if !self.votes() && self.config.peers == 0 => Timer::Off,
-            _ if !self.votes() => Timer::Learn,
             Role::Leader(leader) if !leader.open || self.log().last() > self.log().chosen() => Timer::Progress,
             Role::Leader(_) => Timer::Off,
+            _ if !self.votes() && self.config.peers == 0 => Timer::Off,
+            _ if !self.votes() => Timer::Learn,
             Role::Candidate(_) => Timer::Election,
             Role::Follower if self.following.is_none() && !self.is_witness() => Timer::Election,
             Role::Follower if self.learning.is_some() => Timer::Learn,

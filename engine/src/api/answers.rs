@@ -5,9 +5,10 @@
 
 mod kept;
 
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use synod_core::Queue;
 
 use self::kept::AnswerCache;
 use crate::api::outcome::Committed;
@@ -18,7 +19,7 @@ pub(crate) struct Answers(Mutex<AnswerState>);
 
 #[derive(Debug, Default)]
 struct AnswerState {
-    awaited: VecDeque<Awaited>,
+    awaited: Queue<Awaited>,
     kept: AnswerCache,
 }
 
@@ -29,52 +30,56 @@ struct Awaited {
 }
 
 /// The position of `index` in `all`. Fast path: the indexes are usually contiguous.
-fn find(all: &VecDeque<Awaited>, index: u64) -> Option<usize> {
+fn find(all: &mut Queue<Awaited>, index: u64) -> Option<usize> {
     let guess = index.checked_sub(all.front()?.index)? as usize;
     if all.get(guess).is_some_and(|awaited| awaited.index == index) {
         return Some(guess);
     }
-    all.binary_search_by_key(&index, |awaited| awaited.index).ok()
+    all.edit(|all| all.binary_search_by_key(&index, |awaited| awaited.index).ok())
+}
+
+#[inline(always)]
+fn take(all: &mut Queue<Awaited>, index: u64) -> Option<Vec<u8>> {
+    match find(all, index)? {
+        0 => all.pop_front(),
+        position => all.edit(|all| all.remove(position)),
+    }?
+    .answer
 }
 
 impl Answers {
     /// Registers a waiter for these entries. Must be called in ascending index order.
     pub(crate) fn expect(&self, first_index: u64, count: u32) {
-        self.lock()
-            .awaited
-            .extend((first_index..first_index + u64::from(count)).map(|index| Awaited { index, answer: None }));
+        let all = &mut self.lock().awaited;
+        (first_index..first_index + u64::from(count)).for_each(|index| all.push_back(Awaited { index, answer: None }));
     }
 
     /// Computes and stores an entry's result if a proposer awaits it, or if it should be cached for retries.
     pub(crate) fn store(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
-        let is_wanted = |wanted: &AnswerState| find(&wanted.awaited, index).is_some() || wanted.kept.wants(index);
-        if !is_wanted(&self.lock()) {
+        let is_wanted =
+            |wanted: &mut AnswerState| find(&mut wanted.awaited, index).is_some() || wanted.kept.wants(index);
+        if !is_wanted(&mut self.lock()) {
             return;
         }
         // Run the state machine's code without holding the lock.
         let answer = answer();
         let wanted = &mut *self.lock();
         wanted.kept.give(index, &answer);
-        if let Some(at) = find(&wanted.awaited, index) {
+        if let Some(at) = find(&mut wanted.awaited, index) {
             wanted.awaited[at].answer = Some(answer);
         }
     }
 
     /// Removes the waiter for the entry at `index` and returns the state machine's result, if any.
     pub(crate) fn take(&self, index: u64) -> Option<Vec<u8>> {
-        let all = &mut self.lock().awaited;
-        all.remove(find(all, index)?)?.answer
+        take(&mut self.lock().awaited, index)
     }
 
     /// Like [`Answers::take`], for a range of entries.
     pub(crate) fn take_all(&self, committed: Committed) -> Vec<Option<Vec<u8>>> {
         let indexes = committed.first_index..committed.first_index + u64::from(committed.count);
         let all = &mut self.lock().awaited;
-        let last = all.get((committed.count as usize).wrapping_sub(1));
-        if all.front().zip(last).is_some_and(|(first, last)| (first.index..last.index + 1) == indexes) {
-            return all.drain(..committed.count as usize).map(|awaited| awaited.answer).collect();
-        }
-        indexes.map(|index| find(all, index).and_then(|at| all.remove(at)?.answer)).collect()
+        indexes.map(|index| take(all, index)).collect()
     }
 
     /// Starts caching the state machine's results for a request that is about to be applied.

@@ -108,6 +108,7 @@ impl ReplicaPlacement {
 pub(crate) struct Group {
     // Used by every event.
     pub(crate) ids: GroupIds,
+    pub(crate) records: GroupRecords,
     /// Set when the group enters the table.
     pub(crate) idx: GroupIdx,
     pub(crate) kind: GroupKind,
@@ -119,7 +120,6 @@ pub(crate) struct Group {
     pub(crate) has_peer_checksums: bool,
     /// In the shard's list of groups with chosen slots to apply.
     pub(crate) has_chosen_slots: bool,
-    pub(crate) records: GroupRecords,
     /// Read through [`Peers::routes`](super::peers::Peers::routes).
     pub(crate) routes: VoterRoutes,
     pub(crate) replica: Replica<Payload>,
@@ -228,7 +228,7 @@ impl Group {
 
     /// The first index that this node still stores.
     pub(crate) fn first_index(&self) -> u64 {
-        self.indexes.front().map_or(self.apply.next_index, |(_, index)| *index)
+        self.indexes.get(0).map_or(self.apply.next_index, |(_, index)| index)
     }
 
     /// The first index that is stored and not truncated.

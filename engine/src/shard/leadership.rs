@@ -80,6 +80,13 @@ impl Leadership {
         self.preferences.reset(idx);
     }
 
+    /// Prefetches the state that a leader's slot touches.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, idx: GroupIdx) {
+        self.timers.prefetch(idx, size_of::<GroupElection>());
+        self.announcers.prefetch(idx, 0);
+    }
+
     pub(crate) fn has_change(&self, idx: GroupIdx) -> bool {
         self.changes.contains_key(&idx)
     }

@@ -6,12 +6,23 @@ use synod_core::{RecordSeq, Vote};
 use synod_wal::record::RecordHeader;
 
 use super::Shard;
+use super::groups::prefetch::PrefetchFor;
 use super::storage::frames::LastRecord;
 use crate::codec::wire::{Ack, accept_header, decode_accept};
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 
 impl Shard {
+    /// Like [`Groups::prefetch`](super::groups::Groups::prefetch), for a loop that also uses the parts' columns.
+    #[inline(always)]
+    pub(super) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
+        let stages @ [far, _] = self.groups.prefetch(work, step, group);
+        self.writes.prefetch(work, stages);
+        if !matches!(work, PrefetchFor::Apply) {
+            far.into_iter().for_each(|idx| self.leadership.prefetch(idx));
+        }
+    }
+
     /// Proposes a batch in a group that can propose.
     #[inline]
     pub(super) fn propose_slot(&mut self, idx: GroupIdx, batch: BatchHeader, location: PayloadLocation) {
@@ -83,11 +94,8 @@ impl Shard {
     pub(super) fn count_vote(&mut self, idx: GroupIdx, peer: usize, ack @ Ack { ballot, up_to, stable, .. }: Ack) {
         let group = &mut self.groups[idx];
         let member = self.peers.voter_on(group, peer).unwrap_or_else(|| self.peers.member_id_of(group, peer));
-        self.writes.proposals_of(idx).record_ack_time(
-            &ack,
-            (group.replica.quorums().phase_2 - 1).max(1),
-            self.cx.now_ns,
-        );
+        let needed = (group.replica.quorums().phase_2 - 1).max(1);
+        self.writes.proposals_of(idx).record_ack_time(&ack, needed, self.cx.now_ns);
         match group.replica.count_vote(member, ballot, up_to, stable) {
             Some(tally) => self.on_tally(idx, tally),
             None => self.step_replica(idx, &[], move |r, out| {

@@ -249,7 +249,7 @@ pub(crate) fn assemble(
             }
             GroupKind::Catalog | GroupKind::Vacant => None,
         };
-        let first_index = recovered.indexes.front().map_or(recovered.apply.next_index, |(_, index)| *index);
+        let first_index = recovered.indexes.get(0).map_or(recovered.apply.next_index, |(_, index)| index);
         let (newest, restored) = restore(store, (id, uid), machine.as_mut(), first_index)?;
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), newest);
         let (written, counted, copied) = (recovered.written(), recovered.counted, recovered.copied);

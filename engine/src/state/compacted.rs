@@ -92,9 +92,9 @@ impl CompactedValues {
                     log.bases.insert(Anchor { written, ..*base });
                 }
             }
-            for (first, index) in later.iter() {
-                let slots = later.slots(*first);
-                log.indexes.push(Slot(first.0 + slots - 1), slots, *index);
+            for (first, index) in later.iter_from(0) {
+                let slots = later.slots(first);
+                log.indexes.push(Slot(first.0 + slots - 1), slots, index);
             }
             bases.range(log.gone.next()..).for_each(|(_, base)| log.bases.insert(*base));
             *log.gone = *begin;

@@ -12,7 +12,9 @@ mod codec;
 pub(crate) mod command;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ptr::from_ref;
 
+use smallvec::SmallVec;
 use synod_core::Slot;
 
 use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_MAX};
@@ -22,9 +24,6 @@ use command::Command;
 
 /// The upper bound of sequence numbers, slots and indexes, so that increments never overflow.
 pub(crate) const NUMBER_MAX: u64 = i64::MAX as u64;
-
-/// A typical group has one session for each node that submits to it.
-const PREFETCHED_MAX: usize = 5;
 
 /// The log position at which a session's batch took effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,8 +61,8 @@ pub(crate) enum SequenceCheck {
 /// All client sessions of a group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Sessions {
-    /// Sorted. A new session has the highest id, so it is appended.
-    by_id: Vec<Session>,
+    /// Sorted. A new session has the highest id, so it is appended. Most groups have one, their leader's.
+    by_id: SmallVec<[Session; 1]>,
     /// Session ids by slot, for all cached batch positions except each session's last. Empty unless there are
     /// enough sessions to exceed the limit on those positions.
     earlier: BTreeMap<u64, u64>,
@@ -87,10 +86,14 @@ impl Sessions {
         self.find(id).ok().map(|position| &mut self.by_id[position])
     }
 
-    /// For prefetching: reports the address and size of the sessions, if they are few.
-    pub(crate) fn visit_heap(&self, visit: impl FnOnce(*const u8, usize)) {
-        if (1..=PREFETCHED_MAX).contains(&self.len()) {
-            visit(self.by_id.as_ptr().cast(), size_of_val(&self.by_id[..]));
+    /// For prefetching: reports the address and size of the memory that a session's next batch likely needs first.
+    pub(crate) fn visit_heap(&self, visit: impl Fn(*const u8, usize)) {
+        match &self.by_id[..] {
+            [] => {}
+            [only] => {
+                only.positions.back().into_iter().for_each(|last| visit(from_ref(last).cast(), 2 * size_of_val(last)))
+            }
+            [first, ..] => visit(from_ref(first).cast(), 3 * size_of_val(first)),
         }
     }
 

@@ -105,6 +105,16 @@ fn bulk_groups_share_a_link_by_bytes_whatever_their_entries() {
     assert!(*least >= 18 && 2 * most <= 3 * least, "{shares:?}");
 }
 
+fn light_groups_that_fill_several_frames_take_turns() {
+    let mut cluster = Neighbours::new(&[30_000; 400], 30_000, |config| config.retain_mib = 256);
+    cluster.world.distance = None;
+    cluster.world.nodes.iter_mut().for_each(|node| node.sync_ms = 4);
+    (0..60).for_each(|_| cluster.step());
+    let commits = || cluster.bulk.iter().map(|load| load.committed_bytes / load.entry.len());
+    let (least, most) = (commits().min().unwrap(), commits().max().unwrap());
+    assert!(least > 0 && most <= least + 1, "from {least} to {most} commits");
+}
+
 fn the_bulk_follows_a_changing_round_trip_beside_a_light_group() {
     let mut cluster = Neighbours::new(&[64 << 10; 2], 4 << 20, |_| ());
     for (round_trip_ms, adapt_ms) in [(2, 400), (40, 1500), (2, 1500)] {
@@ -323,6 +333,7 @@ fn a_leader_whose_disk_lags_serves_readers_from_memory_beyond_its_cache() {
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_small_commit_overtakes_the_bulk_of_other_groups shows BulkFillsTheQueues,
     bulk_groups_share_a_link_by_bytes_whatever_their_entries shows GroupsShareBySlots,
+    light_groups_that_fill_several_frames_take_turns shows PassesBeginWithTheFirstGroup,
     the_bulk_follows_a_changing_round_trip_beside_a_light_group,
     a_group_without_a_quorum_does_not_hold_up_the_bulk_of_another,
     a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk shows AcceptsStarveProposals,

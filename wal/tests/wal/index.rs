@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use synod_wal::index::RowHint;
 use synod_wal::{Index, SlotLocation};
 
 fn place(generation: u64, slot: u64) -> SlotLocation {
@@ -115,13 +116,20 @@ fn a_range_stops_at_a_hole_and_at_its_bytes_but_gives_the_first() {
 }
 
 #[test]
-fn a_frame_of_any_length_is_indexed_whole() {
-    let mut index = Index::new();
-    for (slot, groups) in (60..).zip([0, 1, 31, 32, 33, 64, 100]) {
-        let location = |uid: u32| place(u64::from(uid) + 1, slot);
-        index.extend((0..groups).map(|uid| (uid.into(), slot, location(uid))));
-        for uid in 0..=100 {
-            assert_eq!(index.get(uid.into(), slot), (uid < groups).then(|| location(uid)), "group {uid} of {groups}");
+fn a_hint_that_is_outdated_or_of_another_group_misplaces_nothing() {
+    let (mut index, mut hints) = (Index::new(), [RowHint::default(); 4]);
+    for slot in 60..70 {
+        for uid in 0..4_u8 {
+            index.insert_at(&mut hints[usize::from(uid)], uid.into(), slot, place(1, slot + u64::from(uid)));
         }
+        match slot {
+            61 => index.remove(0),
+            66 => hints.rotate_left(1),
+            _ => {}
+        }
+    }
+    for (uid, slot) in (0..4_u8).flat_map(|uid| (60..70).map(move |slot| (uid, slot))) {
+        let expected = (uid > 0 || slot > 61).then(|| place(1, slot + u64::from(uid)));
+        assert_eq!(index.get(uid.into(), slot), expected, "slot {slot} of group {uid}");
     }
 }

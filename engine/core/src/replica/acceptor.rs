@@ -22,14 +22,21 @@ pub struct Acceptor<P> {
     pub(crate) promised: Ballot,
     pub(crate) log: Log<P>,
     /// Caches the result of `run_up_to`.
-    pub(crate) run: Option<(Ballot, Slot)>,
-    /// The gap last reported to the leader, so that a burst of Accepts after it gets one response.
-    pub(crate) gap: Option<(Ballot, Slot)>,
+    pub(crate) run: Option<Run>,
+}
+
+/// The slots that are chosen, or accepted at one ballot, without a gap.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) struct Run {
+    pub(crate) ballot: Ballot,
+    pub(crate) up_to: Slot,
+    /// The leader was told of a gap after the run, so that a burst of Accepts beyond it gets one response.
+    pub(crate) is_gap_reported: bool,
 }
 
 impl<P: Payload> Acceptor<P> {
     pub(crate) fn new(promised: Ballot, log: Log<P>) -> Self {
-        Self { promised, log, run: None, gap: None }
+        Self { promised, log, run: None }
     }
 
     /// The last of the contiguous slots from `first` on that are chosen, or accepted at `ballot`. The chosen prefix
@@ -37,7 +44,7 @@ impl<P: Payload> Acceptor<P> {
     fn run_up_to(&mut self, ballot: Ballot, first: Slot) -> Slot {
         assert!(self.log.chosen().next() >= first);
         let mut up_to = match self.run {
-            Some((cached, up_to)) if cached == ballot => up_to.max(self.log.chosen()),
+            Some(run) if run.ballot == ballot => run.up_to.max(self.log.chosen()),
             _ => self.log.chosen(),
         };
         // Stop at a slot that was accepted at an older ballot.
@@ -49,7 +56,8 @@ impl<P: Payload> Acceptor<P> {
             up_to = up_to.next();
         }
         debug_assert!(self.log.chosen() <= up_to && up_to <= self.log.last(), "only stored slots are acknowledged");
-        self.run = Some((ballot, up_to));
+        let is_gap_reported = self.run == Some(Run { ballot, up_to, is_gap_reported: true });
+        self.run = Some(Run { ballot, up_to, is_gap_reported });
         up_to
     }
 
@@ -63,7 +71,6 @@ impl<P: Payload> Acceptor<P> {
             self.log = Log::new(slot);
         }
         self.run = None;
-        self.gap = None;
     }
 
     /// Stores a value accepted at `ballot`, which also promises that ballot.
@@ -184,11 +191,10 @@ impl<P: Payload> Replica<P> {
             }
             let (seq, record) = self.next_accept(ballot, first, slot);
             self.acceptor.accept(ballot, slot, record.persist(seq, value, out));
-            self.acceptor.gap = None;
             self.acknowledge(ballot, first, seq, out);
-        } else if self.acceptor.gap != Some((ballot, up_to)) {
+        } else if let Some(run) = self.acceptor.run.as_mut().filter(|run| !run.is_gap_reported) {
             mark(Mark::AcceptLeavesGap);
-            self.acceptor.gap = Some((ballot, up_to));
+            run.is_gap_reported = true;
             out.push(Action::Send { to: from, message: Message::Expected { ballot, next: up_to.next() } });
         }
     }

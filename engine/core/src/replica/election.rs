@@ -311,7 +311,7 @@ impl<P: Payload> Replica<P> {
             mark(Mark::ValuesAdopted);
         }
         self.learning = None;
-        self.lead(Leader::new(ballot, prefix.next(), &self.electorate), adopted, out);
+        self.lead(Leader::new(ballot, prefix.next(), &self.electorate, &self.config), adopted, out);
     }
 
     /// The values to re-propose after `prefix`: per slot, the one accepted at the highest ballot among the valid

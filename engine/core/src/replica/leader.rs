@@ -12,8 +12,8 @@
 //! acknowledged it. Enough is a phase-2 quorum, or all available full voters, and at least one.
 
 use alloc::boxed::Box;
-use alloc::collections::VecDeque;
 use alloc::vec::Vec;
+use core::ops::{Deref, DerefMut};
 
 use crate::action::{Action, Record, RecordSeq};
 use crate::configuration::{Configuration, Electorate};
@@ -22,7 +22,8 @@ use crate::log::Entry;
 use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message};
 use crate::planted::{Bug, is};
-use crate::replica::{Out, Replica, Role, VOTERS_MAX};
+use crate::queue::Queue;
+use crate::replica::{Config, Out, Replica, Role, VOTERS_MAX};
 use crate::steady::AcceptHeader;
 use crate::value::{Body, Payload, Value};
 
@@ -50,31 +51,69 @@ struct Peer {
     unavailable: bool,
 }
 
+/// The voters' progress. Inline for the usual three, because every vote reads it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+enum Peers {
+    Three([Peer; 3]),
+    Other(Vec<Peer>),
+}
+
+impl Deref for Peers {
+    type Target = [Peer];
+
+    #[inline(always)]
+    fn deref(&self) -> &[Peer] {
+        match self {
+            Self::Three(peers) => peers,
+            Self::Other(peers) => peers,
+        }
+    }
+}
+
+impl DerefMut for Peers {
+    #[inline(always)]
+    fn deref_mut(&mut self) -> &mut [Peer] {
+        match self {
+            Self::Three(peers) => peers,
+            Self::Other(peers) => peers,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[repr(C)]
 pub(crate) struct Leader {
+    // Ordered by use: see `HOT_BYTES`.
     pub(crate) ballot: Ballot,
     /// Whether this leader's epoch start (its initial no-op) is chosen.
     pub(crate) open: bool,
-    first: Slot,
-    epoch_start: Slot,
-    /// The configuration to propose when nothing is in flight.
-    pub(crate) next_configuration: Option<Box<Configuration>>,
     /// This leader has proposed a configuration, so it may propose nothing more at its ballot.
     pub(crate) configuration_proposed: bool,
+    stalls: u32,
+    /// The configuration to propose when nothing is in flight.
+    pub(crate) next_configuration: Option<Box<Configuration>>,
     /// The last slot proposed at this ballot. While adopted values are being re-proposed, the log may hold later slots
     /// from older ballots, which must not be sent yet.
     proposed: Slot,
-    peers: Vec<Peer>,
-    /// The leader's own votes that are not durable yet: record, slot, and the chosen prefix that the record carries.
-    pending_votes: VecDeque<(RecordSeq, Slot, Slot)>,
     unchosen_bytes: u64,
+    peers: Peers,
+    /// The leader's own votes that are not durable yet: record, slot, and the chosen prefix that the record carries.
+    pending_votes: Queue<(RecordSeq, Slot, Slot)>,
+    first: Slot,
+    /// As in the [`Config`].
+    window_slots: u64,
+    window_bytes: u64,
+
+    epoch_start: Slot,
     announced: (Slot, Slot),
     chosen_at_timeout: Slot,
-    stalls: u32,
 }
 
 impl Leader {
-    pub(crate) fn new(ballot: Ballot, first: Slot, electorate: &Electorate) -> Self {
+    /// The leading bytes of this struct that a slot touches.
+    pub(crate) const HOT_BYTES: usize = core::mem::offset_of!(Self, epoch_start);
+
+    pub(crate) fn new(ballot: Ballot, first: Slot, electorate: &Electorate, config: &Config) -> Self {
         let peer = |member: &MemberId| Peer {
             // Everything below `first` is chosen, so every peer counts as having acknowledged it.
             acked: first.prev(),
@@ -92,8 +131,12 @@ impl Leader {
             next_configuration: None,
             configuration_proposed: false,
             proposed: first.prev(),
-            peers: electorate.voters.iter().map(peer).collect(),
-            pending_votes: VecDeque::new(),
+            peers: Vec::from_iter(electorate.voters.iter().map(peer))
+                .try_into()
+                .map_or_else(Peers::Other, Peers::Three),
+            window_slots: config.window_slots,
+            window_bytes: config.window_bytes,
+            pending_votes: Queue::default(),
             unchosen_bytes: 0,
             announced: (Slot::ZERO, Slot::ZERO),
             chosen_at_timeout: first.prev(),
@@ -103,14 +146,6 @@ impl Leader {
 
     pub(crate) fn commit_message<P>(&self, chosen: Slot, low: Slot) -> Message<P> {
         Message::Commit { ballot: self.ballot, first: self.first, chosen, low, stalled: self.stalls > 0 }
-    }
-
-    /// See [`Replica::visit_heap`].
-    #[inline(always)]
-    pub(crate) fn visit_heap(&self, mut visit: impl FnMut(*const u8)) {
-        visit(self.peers.as_ptr().cast());
-        visit(self.peers.as_ptr().wrapping_add(2).cast());
-        visit(self.pending_votes.as_slices().0.as_ptr().cast());
     }
 
     /// Whether the epoch start (initial no-op) is chosen and no configuration change is in progress.
@@ -218,6 +253,12 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Whether this replica leads, and a voter has not acknowledged `slot`. Its Accept may have to be sent again.
+    #[inline]
+    pub fn awaits_votes_for(&self, slot: Slot) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.peers.iter().any(|peer| peer.acked < slot))
+    }
+
     /// The size of the values that this replica has accepted, and does not know to be chosen.
     pub fn unchosen_bytes(&self) -> u64 {
         match &self.role {
@@ -236,9 +277,7 @@ impl<P: Payload> Replica<P> {
     pub fn can_propose(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let unchosen = self.log().last().0 - self.log().chosen().0;
-        leader.takes_proposals()
-            && unchosen < self.config.window_slots
-            && leader.unchosen_bytes < self.config.window_bytes
+        leader.takes_proposals() && unchosen < leader.window_slots && leader.unchosen_bytes < leader.window_bytes
     }
 
     /// Proposes a batch in the next slot.
@@ -406,10 +445,6 @@ impl<P: Payload> Replica<P> {
             own.acked = own.acked.max(slot);
             own.stable = own.stable.max(chosen);
             advanced = true;
-        }
-        if leader.pending_votes.is_empty() {
-            // Rewinds the ring buffer, so that the next vote reuses the same cache line.
-            leader.pending_votes.clear();
         }
         if advanced {
             self.update_low();

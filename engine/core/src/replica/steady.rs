@@ -7,6 +7,7 @@
 //! In place of [`Action::Persist`], a function calls `append`, which must append the batch's record to the WAL and
 //! return a handle to that copy.
 
+use crate::acceptor::Run;
 use crate::action::{Action, Record, RecordSeq};
 use crate::ids::{Ballot, MemberId, Slot};
 use crate::message::Vote;
@@ -103,7 +104,7 @@ impl<P: Payload> Replica<P> {
         let is_steady = self.following == Some(Following { ballot, first })
             && (self.promised(), ballot.member()) == (ballot, from)
             && slot == last.next()
-            && self.acceptor.run == Some((ballot, last))
+            && self.acceptor.run.is_some_and(|run| (run.ballot, run.up_to) == (ballot, last))
             && (1..=before.0 + 1).contains(&first.0)
             && self.learning.is_none()
             && self.is_voting_peer(from)
@@ -114,7 +115,7 @@ impl<P: Payload> Replica<P> {
         }
         let (seq, record) = self.next_accept(ballot, first, slot);
         self.acceptor.accept(ballot, slot, record.value(append(seq, record)));
-        (self.acceptor.run, self.acceptor.gap) = (Some((ballot, slot)), None);
+        self.acceptor.run = Some(Run { ballot, up_to: slot, is_gap_reported: false });
         // The run shows that all unchosen slots are accepted at this ballot.
         let chosen = Some(chosen).filter(|chosen| *chosen > before).inspect(|up_to| self.acceptor.log.choose(*up_to));
         Some(Acceptance { seq, vote: Vote::Accepted { ballot, up_to: slot, stable: before }, chosen })

@@ -87,7 +87,7 @@ impl Applier {
         let group = &mut groups[idx];
         assert!(!group.delivery.replaying, "a group has one replay at a time");
         group.delivery.replaying = true;
-        group.delivery.reassembling_from = Some(group.indexes[position].0);
+        group.delivery.reassembling_from = Some(group.indexes.at(position).0);
         self.start_reassembly(idx, position, ReassemblyConsumer::Machine, groups);
     }
 
@@ -111,7 +111,7 @@ impl Applier {
 
     fn start_reassembly(&mut self, idx: GroupIdx, position: usize, consumer: ReassemblyConsumer, groups: &Groups) {
         let group = &groups[idx];
-        let (first, index) = group.indexes[position];
+        let (first, index) = group.indexes.at(position);
         let last = Slot(first.0 + group.indexes.slots(first) - 1);
         debug_assert!(first < last, "a large entry has several parts");
         let number = self.reassembly.next_job;
@@ -131,7 +131,7 @@ impl Applier {
     ) -> ReassemblyStep {
         let group = &groups[job.group];
         let position = group.indexes.partition_point(|(slot, _)| *slot < job.first);
-        if group.indexes.get(position) != Some(&(job.first, job.index)) {
+        if group.indexes.get(position) != Some((job.first, job.index)) {
             return if job.reading { ReassemblyStep::Pending } else { ReassemblyStep::Trimmed };
         }
         while !job.reading && job.next <= job.last {

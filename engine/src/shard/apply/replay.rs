@@ -64,7 +64,7 @@ impl Applier {
             return;
         }
         let start = group.indexes.partition_point(|(_, first)| *first <= group.delivery.machine_next) - 1;
-        let (slot, _) = group.indexes[start];
+        let (slot, _) = group.indexes.at(start);
         if group.indexes.slots(slot) > 1 {
             return self.reassemble_for_machine(idx, start, groups);
         }
@@ -84,7 +84,7 @@ impl Applier {
                 return;
             }
             let group = &groups[idx];
-            let (slot, first) = group.indexes[position];
+            let (slot, first) = group.indexes.at(position);
             if group.indexes.slots(slot) > 1 {
                 return self.reassemble_for_machine(idx, position, groups);
             }

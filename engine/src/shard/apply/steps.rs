@@ -39,9 +39,7 @@ impl Shard {
     /// Applies all chosen slots, and notifies the readers and followers that wait for them.
     pub(crate) fn apply_chosen(&mut self) {
         while let Some(idx) = self.applier.chosen.pop() {
-            self.writes.prefetch(&self.groups, PrefetchFor::Apply, 0, |ahead| {
-                self.applier.chosen.iter().rev().nth(ahead).copied()
-            });
+            self.prefetch(PrefetchFor::Apply, 0, |ahead| self.applier.chosen.iter().rev().nth(ahead).copied());
             let group = &mut self.groups[idx];
             group.has_chosen_slots = false;
             let chosen = group.replica.log().chosen();
@@ -53,10 +51,6 @@ impl Shard {
             }
             self.wake_readers(idx);
             self.reads.hint_subscribers(idx, &self.cx, &self.groups, &mut self.peers);
-            // Respond while the groups are in the CPU's cache. The callers' threads then work during the rest.
-            if self.writes.completions() > self.groups.many && !self.cx.has_failed() {
-                self.deliver_outcomes();
-            }
         }
     }
 

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use synod_core::{RecordSeq, Slot};
+use synod_wal::index::RowHint;
 
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
@@ -14,12 +15,12 @@ use crate::state::compacted::Copied;
 #[derive(Default)]
 #[repr(C)]
 pub(crate) struct GroupRecords {
+    pub(crate) appended: RecordSeq,
+    pub(crate) durable: RecordSeq,
     /// WAL bytes used by the group's values up to slot `counted`, as [`Anchor::written`](crate::state::anchors::Anchor)
     /// counts them.
     pub(crate) written: u64,
     pub(crate) counted: Slot,
-    pub(crate) appended: RecordSeq,
-    pub(crate) durable: RecordSeq,
     /// The id of the WAL frame with the group's last record.
     pub(crate) last_frame: u64,
     /// The highest slot with a WAL record.
@@ -29,6 +30,7 @@ pub(crate) struct GroupRecords {
     pub(crate) reappended: Option<(Slot, u64)>,
     /// The state machine's on-disk formats that no entry has needed since startup, if there are any.
     pub(crate) unused_formats: Option<Box<Formats>>,
+    pub(crate) index_row: RowHint,
     /// By how many times the last read from the WAL grew in decompression. It sizes the next read.
     pub(crate) expansion: u8,
 }
@@ -49,9 +51,6 @@ impl GroupRecords {
         assert!(seq <= self.appended, "a record that was never appended cannot be durable");
         debug_assert!(seq >= self.durable, "records become durable in sequence order");
         self.durable = seq;
-        if self.are_durable() {
-            self.reappended = None;
-        }
     }
 
     /// Continues the count of WAL bytes where recovery ended.

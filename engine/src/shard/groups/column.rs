@@ -4,13 +4,18 @@
 
 use std::ops::{Index, IndexMut};
 
-use super::prefetch::fetch_one;
+use super::prefetch::fetch;
 use crate::state::group_idx::GroupIdx;
+
+/// A value and its group.
+#[derive(Debug)]
+#[repr(C)]
+struct Row<T>(GroupIdx, T);
 
 /// Grows when it is written, so a part that no group uses has no memory.
 #[derive(Default, Debug)]
 pub(crate) struct Column<T> {
-    rows: Vec<(GroupIdx, T)>,
+    rows: Vec<Row<T>>,
     default: T,
     /// Absorbs the writes to removed groups.
     discarded: T,
@@ -18,12 +23,14 @@ pub(crate) struct Column<T> {
 
 impl<T: Default> Column<T> {
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
-        self.rows.iter().map(|(_, value)| value)
+        self.rows.iter().map(|Row(_, value)| value)
     }
 
+    /// Prefetches the first `bytes` of a group's value.
     #[inline(always)]
-    pub(crate) fn prefetch(&self, idx: GroupIdx) {
-        self.rows.get(idx.position()).into_iter().for_each(fetch_one);
+    pub(crate) fn prefetch(&self, idx: GroupIdx, bytes: usize) {
+        let address = |row: &Row<T>| std::ptr::from_ref(row).cast();
+        self.rows.get(idx.position()).into_iter().for_each(|row| fetch(address(row), size_of::<GroupIdx>() + bytes));
     }
 
     pub(crate) fn reset(&mut self, idx: GroupIdx) {
@@ -34,13 +41,13 @@ impl<T: Default> Column<T> {
 
     #[inline(always)]
     fn has_row(&self, idx: GroupIdx) -> bool {
-        self.rows.get(idx.position()).is_some_and(|(owner, _)| *owner == idx)
+        self.rows.get(idx.position()).is_some_and(|Row(owner, _)| *owner == idx)
     }
 
     #[cold]
     fn add_row(&mut self, idx: GroupIdx) -> &mut T {
-        self.rows.extend((self.rows.len()..=idx.position()).map(|position| (GroupIdx::new(position), T::default())));
-        let (owner, value) = &mut self.rows[idx.position()];
+        self.rows.extend((self.rows.len()..=idx.position()).map(|position| Row(GroupIdx::new(position), T::default())));
+        let Row(owner, value) = &mut self.rows[idx.position()];
         *owner = idx.max(*owner);
         let value = if *owner == idx { value } else { &mut self.discarded };
         *value = T::default();

@@ -3,7 +3,6 @@
 //! Thousands of busy groups do not fit in the cache. Prefetching overlaps the cache misses that would otherwise stall
 //! each slot in turn. It never changes behavior, and is a no-op except on x86-64.
 
-use std::collections::VecDeque;
 use std::mem::offset_of;
 
 use synod_core::{Body, Replica};
@@ -12,12 +11,13 @@ use super::Groups;
 use crate::shard::group::Group;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
+use crate::state::indexes::Indexes;
 use crate::state::payload::Payload;
 
 /// Fewer groups than this fit in the CPU cache anyway.
 pub(super) const GROUPS_MIN: usize = 128;
 /// A pointer can be followed only once its owner is cached, so a group is prefetched in stages, this many groups apart.
-const STAGE_GROUPS: usize = 3;
+const STAGE_GROUPS: usize = 4;
 const LINE_BYTES: usize = 64;
 
 /// What a loop does with each group, which determines the fields to prefetch.
@@ -25,7 +25,7 @@ const LINE_BYTES: usize = 64;
 pub(crate) enum PrefetchFor {
     /// Accepts a slot as a follower.
     Accept,
-    /// Accounts for a record that is written.
+    /// Accounts for a record that is durable.
     Record,
     /// Counts a vote as the leader.
     Vote,
@@ -46,17 +46,22 @@ impl Groups {
         step: usize,
         group: impl Fn(usize) -> Option<GroupIdx>,
     ) -> [Option<GroupIdx>; 2] {
-        if !self.are_many() {
-            return [None; 2];
-        }
-        let (far, near) = (group(step + 2 * STAGE_GROUPS), group(step + STAGE_GROUPS));
+        let [far, near] = self.ahead(step, group);
         if let Some(idx) = far {
-            self.all[idx.position()].prefetch_fields(work);
+            self.all[idx.position()].prefetch(work);
         }
-        if let Some(idx) = near {
-            self.all[idx.position()].prefetch_heap(work);
+        match (near.map(|idx| &self.all[idx.position()]), work) {
+            (Some(group), PrefetchFor::Apply) => group.prefetch_next_batch(),
+            (Some(group), PrefetchFor::Evict) if group.replica.leads() => group.prefetch(PrefetchFor::Vote),
+            _ => {}
         }
         [far, near]
+    }
+
+    /// A loop's elements for the first and the second stage.
+    #[inline(always)]
+    pub(crate) fn ahead<T>(&self, step: usize, element: impl Fn(usize) -> Option<T>) -> [Option<T>; 2] {
+        if self.are_many() { [element(step + 2 * STAGE_GROUPS), element(step + STAGE_GROUPS)] } else { [None, None] }
     }
 
     /// Looks up a loop's groups ahead of it. Empty if prefetching is off.
@@ -67,7 +72,7 @@ impl Groups {
 
 impl Group {
     #[inline(always)]
-    fn prefetch_fields(&self, work: PrefetchFor) {
+    pub(crate) fn prefetch(&self, work: PrefetchFor) {
         // A group is aligned, so the number of lines is a constant.
         let fields = |from: usize, to: usize| {
             for line in from / LINE_BYTES..to.div_ceil(LINE_BYTES) {
@@ -76,67 +81,40 @@ impl Group {
         };
         let (replica, applied) = (offset_of!(Self, replica), offset_of!(Self, apply) + ApplyState::HOT_START);
         match work {
-            PrefetchFor::Record => fields(0, 2 * LINE_BYTES),
+            PrefetchFor::Record => fields(0, LINE_BYTES),
             PrefetchFor::Accept => fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES),
             PrefetchFor::Vote | PrefetchFor::Close => fields(0, replica + Replica::<Payload>::LEADER_BYTES),
-            PrefetchFor::Evict => {
-                fetch_one(self.replica.log());
-                fetch_one(&self.records.reappended);
-                fields(applied, applied + LINE_BYTES);
-                fetch_one(&self.delivery.reassembling_from);
-            }
-            PrefetchFor::Apply => {
-                fields(applied, offset_of!(Self, checkpoints) + 1);
-                fetch_one(self.replica.log());
+            PrefetchFor::Evict | PrefetchFor::Apply => {
+                fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES);
+                fields(applied, offset_of!(Self, indexes) + Indexes::HOT_BYTES);
+                fetch_one(&self.checkpoints.supported);
             }
         }
     }
 
     #[inline(always)]
-    fn prefetch_heap(&self, work: PrefetchFor) {
-        match work {
-            PrefetchFor::Record => {}
-            PrefetchFor::Accept | PrefetchFor::Vote | PrefetchFor::Close => self.replica.visit_heap(fetch_line),
-            PrefetchFor::Evict => {
-                let log = self.replica.log();
-                log.get(log.floor().next()).into_iter().for_each(fetch_one);
-            }
-            PrefetchFor::Apply => {
-                self.indexes
-                    .back()
-                    .into_iter()
-                    .for_each(|last| fetch_line(std::ptr::from_ref(last).wrapping_add(1).cast()));
-                self.apply.sessions.visit_heap(fetch);
-                if self.replica.leads() {
-                    fetch(std::sync::Arc::as_ptr(&self.delivery.responses).cast(), LINE_BYTES);
-                }
-                self.delivery.machine().into_iter().for_each(|machine| fetch_line(std::ptr::from_ref(machine).cast()));
-                let next = self.replica.log().get(self.apply.slot.next());
-                if let Some(Body::Batch(Payload::Framed(frame, start))) = next.map(|entry| &entry.value.body) {
-                    fetch(frame.with_bytes(<[u8]>::as_ptr).wrapping_add(*start as usize), 3 * LINE_BYTES);
-                }
-            }
+    fn prefetch_next_batch(&self) {
+        self.apply.sessions.visit_heap(fetch);
+        if self.replica.leads() {
+            fetch_one(&*self.delivery.responses);
         }
-    }
-}
-
-/// Prefetches the first element, or its place in an empty queue.
-#[inline(always)]
-pub(crate) fn fetch_front<T>(queue: &VecDeque<T>) {
-    if queue.capacity() > 0 {
-        fetch(queue.as_slices().0.as_ptr().cast(), size_of::<T>());
+        self.delivery.machine().into_iter().for_each(|machine| fetch_line(std::ptr::from_ref(machine).cast()));
+        let next = self.replica.log().get(self.apply.slot.next());
+        if let Some(Body::Batch(Payload::Framed(frame, start))) = next.map(|entry| &entry.value.body) {
+            fetch(frame.with_bytes(<[u8]>::as_ptr).wrapping_add(*start as usize), 3 * LINE_BYTES);
+        }
     }
 }
 
 /// Prefetches the cache lines that cover one value.
 #[inline(always)]
-pub(super) fn fetch_one<T>(item: &T) {
+fn fetch_one<T>(item: &T) {
     fetch(std::ptr::from_ref(item).cast(), size_of::<T>());
 }
 
 /// Prefetches the cache lines that cover `bytes` bytes from `start`.
 #[inline(always)]
-fn fetch(start: *const u8, bytes: usize) {
+pub(crate) fn fetch(start: *const u8, bytes: usize) {
     let mut offset = 0;
     while offset < bytes {
         fetch_line(start.wrapping_add(offset));

@@ -102,10 +102,10 @@ pub(crate) fn on_part_read(
 /// Reads entries from memory, from position `start` in the group's `indexes`: at least one batch, and more while they
 /// fit.
 pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> Result<CommittedEntries, ReadError> {
-    let slots = group.indexes.range(start..).take_while(|(slot, _)| group.indexes.slots(*slot) == 1);
+    let slots = group.indexes.iter_from(start).take_while(|(slot, _)| group.indexes.slots(*slot) == 1);
     let (mut batches, mut bytes) = (SmallVec::<[_; 4]>::new(), 0);
     for (slot, first) in slots {
-        let Some(entry) = group.replica.log().get(*slot) else { break };
+        let Some(entry) = group.replica.log().get(slot) else { break };
         let Body::Batch(payload) = &entry.value.body else { unreachable!("only batches have indexes") };
         let more = payload.with_body(compression::plain_bytes);
         if !batches.is_empty() && bytes + more > request.bytes_max {
@@ -118,7 +118,7 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
     let mut entries = Entries::new();
     entries.bytes.reserve_exact(bytes);
     for (payload, first) in batches {
-        let skip = request.from_index.saturating_sub(*first) as usize;
+        let skip = request.from_index.saturating_sub(first) as usize;
         payload.with_body(|body| append_stored(&mut entries, body, skip))?;
     }
     Ok(response_to(request, entries, group))
@@ -128,8 +128,8 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
 /// response.
 pub(super) fn is_short_tail(group: &Group, start: usize) -> bool {
     let (log, mut bytes) = (group.replica.log(), 0);
-    group.indexes.range(start..).all(|(slot, _)| {
-        let entry = (*slot > log.floor()).then(|| log.get(*slot)).flatten();
+    group.indexes.iter_from(start).all(|(slot, _)| {
+        let entry = (slot > log.floor()).then(|| log.get(slot)).flatten();
         let Some(Body::Batch(payload)) = entry.map(|entry| &entry.value.body) else { return false };
         bytes += payload.with_body(compression::plain_bytes);
         bytes <= UNCOUNTED_BYTES

@@ -52,7 +52,7 @@ impl Shard {
         }
         let position = group.indexes.partition_point(|(_, first)| *first < index);
         let large = group.indexes.get(position).filter(|(_, first)| *first == index);
-        let Some((first, slots)) = large.map(|(first, _)| (*first, group.indexes.slots(*first))) else {
+        let Some((first, slots)) = large.map(|(first, _)| (first, group.indexes.slots(first))) else {
             return self.clients.send_response(reply, failed("there is no large entry at this index"), &mut self.cx);
         };
         if u64::from(part) >= slots || slots == 1 {
@@ -385,7 +385,7 @@ impl Shard {
             return clients.send_response(request.reply, Err(ReadError::Trimmed { first_index }), cx);
         }
         let start = group.indexes.partition_point(|(_, first)| *first <= request.from_index) - 1;
-        let (slot, index) = group.indexes[start];
+        let (slot, index) = group.indexes.at(start);
         let slots = group.indexes.slots(slot);
         if slots > 1 && request.whole {
             return applier.reassemble_for_reader(idx, start, request, cx, groups, clients);

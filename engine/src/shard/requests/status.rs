@@ -198,7 +198,7 @@ impl Shard {
             let missing = indexes.get(indexes.partition_point(|(slot, _)| *slot <= persisted.max(replica.low())));
             Some(FollowerMetrics {
                 node,
-                lag: missing.map_or(0, |(_, index)| group.apply.next_index.saturating_sub(*index)),
+                lag: missing.map_or(0, |(_, index)| group.apply.next_index.saturating_sub(index)),
                 is_reachable: self.peers.peer_on(group, node).is_some_and(|peer| self.peers[peer].responds(&self.cx)),
             })
         });

@@ -88,12 +88,12 @@ impl Storage {
         let end = later.into_iter().flatten().min_by_key(|next| next.slot).map_or(log_end, Anchor::position);
         let batches = group.batches_to(end.slot);
         let after_batch = |number: usize| {
-            let (first, _) = indexes[number];
+            let (first, _) = indexes.at(number);
             let slot = Slot(first.0 + indexes.slots(first) - 1);
             // Counted back from the end, and without padding, so that a window is never cut short.
             let commands = end.slot.0.saturating_sub(slot.0).saturating_sub((batches - number - 1) as u64);
             let newer = self.value_bytes(group, slot, end.slot).saturating_sub(commands * COMMAND_BYTES);
-            let next_index = indexes.get(number + 1).map_or(apply.next_index, |(_, index)| *index);
+            let next_index = indexes.get(number + 1).map_or(apply.next_index, |(_, index)| index);
             LogPosition { slot, next_index, written: end.written.saturating_sub(newer).max(anchor.written) }
         };
         let (mut cut, mut numbers) =

@@ -126,7 +126,7 @@ impl Storage {
                 groups.prefetch(PrefetchFor::Evict, step, |step| Some(oldest.get(step)?.0));
                 let group = &mut groups[idx];
                 // The parts of a large entry stay until reassembled, unless memory is nearly full.
-                if slot > group.evictable_to() || !is_full && group.replica.leads() && slot > group.replica.low() {
+                if slot > group.evictable_to() || !is_full && group.replica.awaits_votes_for(slot) {
                     return drop(self.cached[0].drain(..step));
                 }
                 self.evict_value(group, slot);

@@ -126,7 +126,7 @@ impl Group {
     /// The index of the first entry that took effect with the Paxos value in a slot; 0 when none did.
     pub(super) fn index_at(&self, slot: Slot) -> u64 {
         let after = self.indexes.partition_point(|(first, _)| *first <= slot);
-        let found = after.checked_sub(1).map(|position| self.indexes[position]);
+        let found = after.checked_sub(1).map(|position| self.indexes.at(position));
         found.filter(|(first, _)| first.0 + self.indexes.slots(*first) - 1 == slot.0).map_or(0, |(_, index)| index)
     }
 

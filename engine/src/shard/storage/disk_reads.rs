@@ -155,8 +155,8 @@ impl Storage {
     ) -> (Vec<(Slot, u64)>, Vec<RecordPlace>) {
         let bytes_max = bytes_max / usize::from(group.records.expansion.max(1));
         let (mut slots, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for (slot, first) in group.indexes.range(start..) {
-            if *slot > group.replica.log().floor() || group.indexes.slots(*slot) > 1 {
+        for (slot, first) in group.indexes.iter_from(start) {
+            if slot > group.replica.log().floor() || group.indexes.slots(slot) > 1 {
                 break;
             }
             let Some(location) = self.index.get(group.ids.uid, slot.0) else { break };
@@ -164,7 +164,7 @@ impl Storage {
             if bytes > bytes_max && !slots.is_empty() {
                 break;
             }
-            slots.push((*slot, *first));
+            slots.push((slot, first));
             locations.push(location.record());
         }
         (slots, locations)

@@ -13,6 +13,7 @@ use synod_core::replica::VOTERS_MAX;
 use synod_core::{Ballot, RecordSeq, Slot, Vote};
 use synod_wal::buf::BufPool;
 use synod_wal::frame::{FRAME_HEADER_BYTES, Frame, RecordSpan, SharedFrame};
+use synod_wal::index::RowHint;
 use synod_wal::record::{RecordHeader, record_bytes};
 
 use crate::marks::{Mark, mark};
@@ -33,6 +34,7 @@ pub(super) struct FramedValue {
     pub(super) group: GroupIdx,
     /// The offset of the value's record.
     pub(super) start: u32,
+    pub(super) index_row: RowHint,
 }
 
 /// A record whose WAL location must be remembered.
@@ -150,8 +152,6 @@ pub(crate) struct WalFrames {
     pool: BufPool,
     release_due_ns: u64,
     frame_bytes_max: usize,
-    /// The sizes of the last two frames that grew. The next such frame takes the smaller at once, and is copied only once.
-    recent_bytes: [usize; 2],
     pub(super) open: VecDeque<OpenFrame>,
     pub(super) in_flight: VecDeque<InFlightFrame>,
     next_id: u64,
@@ -164,7 +164,6 @@ impl WalFrames {
             pool,
             release_due_ns: 0,
             frame_bytes_max,
-            recent_bytes: [0; 2],
             open: VecDeque::new(),
             in_flight: VecDeque::new(),
             next_id: 1,
@@ -184,12 +183,6 @@ impl WalFrames {
         }
     }
 
-    pub(super) fn record_size(&mut self, bytes: usize) {
-        if bytes > FRAME_BYTES_MIN {
-            self.recent_bytes = [bytes, self.recent_bytes[0]];
-        }
-    }
-
     /// Bytes in WAL frames that are not yet submitted.
     pub(crate) fn open_bytes(&self) -> usize {
         self.open.iter().map(|f| f.frame.with_bytes(<[u8]>::len)).sum()
@@ -205,10 +198,9 @@ impl WalFrames {
 
     /// The WAL frame for the next record, opened or grown as needed.
     fn frame_for(&mut self, body_len: usize) -> &mut OpenFrame {
-        let (needed, expected) = (record_bytes(body_len), self.recent_bytes[0].min(self.recent_bytes[1]));
+        let needed = record_bytes(body_len);
         if self.open.is_empty() || !self.fits(body_len) {
-            let bytes = Some(FRAME_HEADER_BYTES + needed).filter(|bytes| *bytes > FRAME_BYTES_MIN);
-            let bytes = bytes.map_or(FRAME_BYTES_MIN, |bytes| bytes.max(expected));
+            let bytes = FRAME_BYTES_MIN.max(FRAME_HEADER_BYTES + needed);
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
             let SpareLists { waiters, values, sends } = std::mem::take(&mut self.spare);
             self.open.push_back(OpenFrame {
@@ -225,8 +217,7 @@ impl WalFrames {
         let open = self.open.back_mut().expect("a frame is open");
         debug_assert_eq!(open.id + 1, self.next_id, "only the newest frame accepts records");
         if open.frame.remaining() < needed {
-            let used = open.frame.with_bytes(<[u8]>::len);
-            let bytes = (used + needed).max(expected);
+            let bytes = open.frame.with_bytes(<[u8]>::len) + needed;
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
             open.frame.grow(buf);
         }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use synod_core::{Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
 use synod_wal::frame::RecordSpan;
-use synod_wal::index::SlotLocation;
+use synod_wal::index::{RowHint, SlotLocation};
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
@@ -20,7 +20,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::group::stored::GroupRecords;
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::PrefetchFor;
+use crate::shard::groups::prefetch::{PrefetchFor, fetch};
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::anchors::padding;
@@ -101,7 +101,7 @@ impl Storage {
     ) -> (Payload, RecordSpan) {
         self.guard_value(records, header, body, cx);
         let ((open, span), slot) = (self.frames.push(header, body), Slot(header.numbers[0]));
-        open.values.push(FramedValue { group: last.group, start: span.start });
+        open.values.push(FramedValue { group: last.group, start: span.start, index_row: records.index_row });
         if slot <= records.last_recorded {
             records.reappended = Some((records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot)), open.id));
         } else {
@@ -191,22 +191,27 @@ impl Storage {
             self.summaries.on_votes();
         }
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
-        self.frames.record_size(used as usize);
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
         let sealed = open.frame.sealed_bytes();
         let header_of = |value: &FramedValue| RecordHeader::decode_unchecked(&sealed[value.start as usize..]);
-        self.index.extend(open.values.iter().map(|value| {
-            let header @ RecordHeader { uid, numbers: [slot, ballot, ..], .. } = header_of(value);
-            let (offset, bytes) = (offset + u64::from(value.start), header.record_bytes() as u32);
-            (uid, slot, SlotLocation { generation, offset, bytes, ballot })
-        }));
         let counts = |RecordHeader { flags, numbers: [slot, .., client, _], .. }, group: &Group| {
             has_user_entries(flags, client) && Slot(slot) > group.records.counted
         };
         let mut counted = 0;
         for (step, value) in open.values.iter().enumerate() {
-            groups.prefetch(PrefetchFor::Record, step, |step| Some(open.values.get(step)?.group));
-            counted += usize::from(counts(header_of(value), &groups[value.group]));
+            let [far, near] = groups.ahead(step, |step| open.values.get(step));
+            if let Some(far) = far {
+                groups[far.group].prefetch(PrefetchFor::Record);
+                self.index.visit_row(far.index_row, fetch);
+            }
+            near.into_iter()
+                .for_each(|near| self.index.visit_location(near.index_row, header_of(near).numbers[0], fetch));
+            let (group, header) = (&mut groups[value.group], header_of(value));
+            let RecordHeader { uid, numbers: [slot, ballot, ..], .. } = header;
+            let (offset, bytes) = (offset + u64::from(value.start), header.record_bytes() as u32);
+            let location = SlotLocation { generation, offset, bytes, ballot };
+            self.index.insert_at(&mut group.records.index_row, uid, slot, location);
+            counted += usize::from(counts(header, group));
         }
         let padding = padding(sealed.len() as u64, used, counted);
         let mut cached = CachedFrame::with_capacity(open.values.len());
@@ -302,7 +307,7 @@ impl Storage {
             open.tracked.push((idx, TrackedRecord::State { slot, next_index }, span));
         }
         if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
-            open.values.push(FramedValue { group: idx, start: span.start });
+            open.values.push(FramedValue { group: idx, start: span.start, index_row: RowHint::default() });
         }
         open.id
     }

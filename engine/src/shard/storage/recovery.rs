@@ -411,7 +411,7 @@ impl RecoveredGroup {
     fn replay_readable(&mut self, reclaimed_to: Slot, body: &[u8]) -> Option<()> {
         for (first, slots, index) in readable_runs(body)? {
             let last = first.0.checked_add(slots)?.checked_sub(1)?;
-            let is_ordered = self.indexes.back().is_none_or(|(previous, before)| *previous < first && *before < index);
+            let is_ordered = self.indexes.last().is_none_or(|(previous, before)| previous < first && before < index);
             if slots == 0
                 || first <= reclaimed_to
                 || last > self.apply.slot.0
@@ -527,7 +527,7 @@ mod tests {
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!((recovered.promised, recovered.chosen, recovered.entries.len()), (ballot(6), Slot(4), 1));
         assert_eq!((group.migration, group.reclaimed_to, group.apply.next_index), (3, Slot(2), 4));
-        assert_eq!(*group.indexes, [(Slot(3), 2), (Slot(4), 3)]);
+        assert_eq!(Vec::from_iter(group.indexes.iter_from(0)), [(Slot(3), 2), (Slot(4), 3)]);
         assert_eq!(recoverer.malformed, None);
     }
 
@@ -545,7 +545,7 @@ mod tests {
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!((recovered.promised, recovered.chosen, recovered.entries.len()), (ballot(6), Slot(4), 1));
         assert_eq!((group.migration, group.reclaimed_to), (3, Slot(4)));
-        assert!(recoverer.malformed.is_none() && group.indexes.is_empty());
+        assert!(recoverer.malformed.is_none() && group.indexes.last().is_none());
     }
 
     /// Recovers a WAL whose oldest segment was compacted into copies of `slots`. A summary covers the chosen slots up
@@ -575,7 +575,7 @@ mod tests {
     fn what_was_written_again_is_the_beginning_of_the_log() {
         let (recoverer, group) = copied(&[4, 3, 4]);
         assert_eq!((group.reclaimed_to, group.copied.to), (Slot(2), Slot(4)));
-        assert_eq!(*group.indexes, [(Slot(3), 2), (Slot(4), 3)]);
+        assert_eq!(Vec::from_iter(group.indexes.iter_from(0)), [(Slot(3), 2), (Slot(4), 3)]);
         assert!((3..=4).all(|slot| recoverer.index.get(7, slot).is_some()));
     }
 
@@ -584,7 +584,7 @@ mod tests {
         for slots in [&[3][..], &[4], &[]] {
             let (recoverer, group) = copied(slots);
             assert_eq!(group.reclaimed_to, Slot(4), "{slots:?}");
-            assert!(group.indexes.is_empty() && (1..=4).all(|slot| recoverer.index.get(7, slot).is_none()));
+            assert!(group.indexes.last().is_none() && (1..=4).all(|slot| recoverer.index.get(7, slot).is_none()));
         }
     }
 
@@ -645,7 +645,7 @@ mod tests {
         feed(&mut recoverer, 3, &Record::Chosen);
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!(recovered.promised, ballot(4));
-        assert_eq!(*group.indexes, [(Slot(3), 2)]);
+        assert_eq!(Vec::from_iter(group.indexes.iter_from(0)), [(Slot(3), 2)]);
     }
 
     /// A batch of one entry in a session, or a command if `client` is a command's.
@@ -723,7 +723,7 @@ mod tests {
         feed(&mut recoverer, 5, &Record::Chosen);
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!((recovered.floor, group.apply.next_index), (Slot(5), 3));
-        assert_eq!((&*group.indexes, group.indexes.slots(Slot(3))), (&[(Slot(3), 2)].into(), 3));
+        assert_eq!((Vec::from_iter(group.indexes.iter_from(0)), group.indexes.slots(Slot(3))), (vec![(Slot(3), 2)], 3));
         assert!((3..=5).all(|slot| recoverer.index.get(7, slot).is_some()));
     }
 

@@ -198,7 +198,7 @@ impl Storage {
             let (start, state) = (repair.damage.start?, repair.search.state());
             return (start.is_evident || state == RepairState::Pending).then_some(state);
         };
-        let (slot, _) = group.indexes[position];
+        let (slot, _) = group.indexes.at(position);
         self.repair_of_slots(idx, slot.0..slot.0 + group.indexes.slots(slot), group)
     }
 

@@ -43,7 +43,7 @@ impl Group {
             return self.apply.slot;
         }
         let after = self.indexes.partition_point(|(_, first)| *first <= index);
-        after.checked_sub(1).map_or(Slot::ZERO, |position| self.indexes[position].0.prev())
+        after.checked_sub(1).map_or(Slot::ZERO, |position| self.indexes.at(position).0.prev())
     }
 }
 

@@ -168,7 +168,7 @@ impl Writes {
     fn reject_from(&mut self, idx: GroupIdx, from: usize, rejection: Rejection) {
         let GroupProposals { open, open_bytes, .. } = &mut self.queues[idx];
         debug_assert!(!open.iter().skip(1).any(OpenBatch::has_begun), "only the first batch can be partly proposed");
-        let rejected: Vec<OpenBatch> = open.drain(from..).collect();
+        let rejected = open.edit(|open| open.split_off(from));
         let weight: usize = rejected.iter().map(OpenBatch::weight).sum();
         *open_bytes -= weight;
         self.proposals.dirty_bytes -= weight;

@@ -13,6 +13,7 @@ use crate::api::batch::Entries;
 use crate::api::oneshot::Completer;
 use crate::api::outcome::{Epoch, Executed, ExecutedBatch, Outcome, ProposeError, Rejection};
 use crate::api::responses::Responder;
+use crate::codec::wire::forwarding::Attempt;
 use crate::metrics::SlotTimes;
 use crate::state::large::LargePermit;
 
@@ -62,6 +63,9 @@ pub(crate) enum ProposalReply {
     ExecutedBatch(Box<dyn FnOnce(Result<ExecutedBatch, ProposeError>) + Send>),
     /// A submitter, on any node, that forwarded the proposal to this leader.
     Forwarded(Box<ForwardedAttempt>),
+    /// Likewise, this shard's submitter with a batch that is proposed as it is. With the flag, the state machine's
+    /// responses are reported, which make a verdict needless.
+    Submitted(Attempt, bool),
     /// A forwarding node's submitter that waits for the responses of this replica's state machine.
     Watched(Box<ForwardedAttempt>),
 }
@@ -80,7 +84,12 @@ impl ProposalReply {
             Self::Callback(reply) => reply(Err(rejection.into())),
             Self::Executed(reply) => reply(Err(rejection.into())),
             Self::ExecutedBatch(reply) => reply(Err(rejection.into())),
-            Self::Local(_) | Self::FailedLocal(..) | Self::Client(..) | Self::Forwarded(_) | Self::Watched(_) => {
+            Self::Local(_)
+            | Self::FailedLocal(..)
+            | Self::Client(..)
+            | Self::Forwarded(_)
+            | Self::Submitted(..)
+            | Self::Watched(_) => {
                 unreachable!("these proposers are notified by the shard")
             }
         }
@@ -130,13 +139,15 @@ impl OpenBatch {
 }
 
 /// A batch that this leader has proposed but not yet applied.
+#[repr(C)]
 pub(crate) struct InFlightBatch {
     pub(crate) slot: Slot,
     pub(crate) origin: Ballot,
-    pub(crate) runs: ProposalRuns,
+    pub(crate) times: SlotTimes,
+    pub(crate) acks: u32,
+    // Votes touch only the fields above.
     pub(crate) entries: u32,
     pub(crate) bytes: usize,
-    pub(crate) acks: usize,
-    pub(crate) times: SlotTimes,
+    pub(crate) runs: ProposalRuns,
     pub(crate) ticket: Ticket,
 }

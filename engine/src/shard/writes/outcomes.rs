@@ -8,7 +8,7 @@ use synod_core::{Ballot, Slot};
 
 use super::Writes;
 use super::batches::{ProposalReply, ProposalRun};
-use super::proposals::{GroupProposals, rewind};
+use super::proposals::GroupProposals;
 use crate::api::outcome::{Committed, Outcome, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
@@ -32,9 +32,7 @@ impl Writes {
         let now_ns = cx.now_ns;
         let session_prefix = groups[idx].kind.session_id_prefix();
         while self.queues[idx].in_flight.front().is_some_and(|batch| batch.slot <= slot) {
-            let queue = &mut self.queues[idx].in_flight;
-            let batch = queue.pop_front().expect("the queue is not empty");
-            rewind(queue);
+            let batch = self.queues[idx].in_flight.pop_front().expect("the queue is not empty");
             applier.charge_backlog(idx, batch.bytes, batch.runs.len(), groups);
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;

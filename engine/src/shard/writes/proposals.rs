@@ -6,8 +6,9 @@
 //! - A batch with a session has a single proposer.
 
 use std::collections::VecDeque;
+use std::mem::offset_of;
 
-use synod_core::{Ballot, Slot};
+use synod_core::{Ballot, Queue, Slot};
 
 use super::Writes;
 use super::batches::{InFlightBatch, OpenBatch, ProposalReply, ProposalRun, ProposalRuns};
@@ -21,7 +22,7 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, PREFIX_SHIFT};
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::{PrefetchFor, fetch_front};
+use crate::shard::groups::prefetch::{PrefetchFor, fetch};
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
@@ -34,6 +35,10 @@ pub(crate) struct Proposals {
     /// Groups with open batches, and the total bytes of those batches.
     pub(super) dirty: Vec<GroupIdx>,
     pub(super) dirty_bytes: usize,
+    /// A pass visits this many leading groups of `dirty` first, which were bulk groups in the last one. The others
+    /// follow in the cyclic order of the table of groups, from the position `cursor`.
+    pub(super) bulk_groups: usize,
+    pub(super) cursor: usize,
     /// Recycled buffers for open batches.
     pub(super) spare_entries: Vec<Entries>,
     /// Slots that this node has proposed and not yet applied, and their bytes.
@@ -55,15 +60,16 @@ pub(crate) struct Proposals {
 
 /// A group's proposals, from the open batch to the outcome.
 #[derive(Default)]
+#[repr(C)]
 pub(crate) struct GroupProposals {
-    pub(super) backoff: Backoff,
+    pub(super) in_flight: Queue<InFlightBatch>,
     /// Outcomes deferred until the state machine has applied their indexes.
     pub(super) deferred_outcomes: VecDeque<(u64, ProposalRun, Outcome)>,
-    pub(super) open: VecDeque<OpenBatch>,
-    pub(crate) open_bytes: usize,
+    pub(super) backoff: Backoff,
     /// In the shard's list of groups with open batches.
     pub(super) dirty: bool,
-    pub(super) in_flight: VecDeque<InFlightBatch>,
+    pub(crate) open_bytes: usize,
+    pub(super) open: Queue<OpenBatch>,
 }
 
 impl GroupProposals {
@@ -78,12 +84,12 @@ impl GroupProposals {
     }
 
     /// The batches that are not proposed yet, oldest first.
-    pub(crate) fn open(&self) -> &VecDeque<OpenBatch> {
+    pub(crate) fn open(&self) -> &Queue<OpenBatch> {
         &self.open
     }
 
     /// The batches that are proposed but not yet applied, in slot order.
-    pub(crate) fn in_flight(&self) -> &VecDeque<InFlightBatch> {
+    pub(crate) fn in_flight(&self) -> &Queue<InFlightBatch> {
         &self.in_flight
     }
 
@@ -99,7 +105,7 @@ impl GroupProposals {
         let unacknowledged = self.in_flight.iter_mut().filter(|batch| batch.times.acknowledged == 0);
         for batch in unacknowledged.take_while(|batch| batch.slot <= ack.up_to && batch.origin == ack.ballot) {
             batch.acks += 1;
-            if batch.acks >= needed {
+            if batch.acks as usize >= needed {
                 batch.times.acknowledged = now_ns;
                 batch.times.remote_wal = u64::from(ack.wal_us) * 1000;
             }
@@ -135,22 +141,14 @@ impl Group {
 }
 
 impl Writes {
-    /// Like [`Groups::prefetch`], for a loop that also uses the groups' batches.
+    /// The two stages of [`Groups::prefetch`], for the groups' batches.
     #[inline(always)]
-    pub(crate) fn prefetch(
-        &self,
-        groups: &Groups,
-        work: PrefetchFor,
-        step: usize,
-        group: impl Fn(usize) -> Option<GroupIdx>,
-    ) {
-        let [far, near] = groups.prefetch(work, step, group);
-        far.into_iter().for_each(|idx| self.queues.prefetch(idx));
-        if let Some(GroupProposals { open, in_flight, .. }) = near.map(|idx| &self.queues[idx]) {
-            if matches!(work, PrefetchFor::Close) {
-                fetch_front(open);
-            }
-            fetch_front(in_flight);
+    pub(crate) fn prefetch(&self, work: PrefetchFor, [far, near]: [Option<GroupIdx>; 2]) {
+        let voted = size_of::<Queue<InFlightBatch>>() - size_of::<InFlightBatch>() + offset_of!(InFlightBatch, entries);
+        let bytes = if matches!(work, PrefetchFor::Vote) { voted } else { size_of::<GroupProposals>() };
+        far.into_iter().for_each(|idx| self.queues.prefetch(idx, bytes));
+        if let (PrefetchFor::Close, Some(idx)) = (work, near) {
+            self.queues[idx].open.front().into_iter().for_each(|batch| fetch(batch.entries.bytes.as_ptr(), 128));
         }
     }
 
@@ -174,28 +172,19 @@ impl Writes {
         &mut self,
         idx: GroupIdx,
         (entries, bytes): (usize, usize),
-        session: Option<(u64, u64)>,
         cx: &Context,
     ) -> &mut OpenBatch {
         let fits = |batch: &OpenBatch| {
-            let is_shared = session.is_none() && batch.session.is_none() && batch.large.is_none();
-            is_shared
+            batch.session.is_none()
+                && batch.large.is_none()
                 && batch.entries.has_room(entries, bytes, self.admission.batch_entries_max)
                 && batch.entries.bytes.len() < self.scheduler.sharing.batch_bytes_max(cx.now_ns)
         };
-        let open = &mut self.queues[idx].open;
-        if !open.back().is_some_and(fits) {
-            rewind(open);
-            open.push_back(OpenBatch { session, opened_ns: cx.now_ns, ..OpenBatch::default() });
+        if !self.queues[idx].open.back().is_some_and(fits) {
+            let entries = self.spare_entries();
+            self.queues[idx].open.push_back(OpenBatch { entries, opened_ns: cx.now_ns, ..OpenBatch::default() });
         }
-        let batch = open.back_mut().expect("a batch is open");
-        debug_assert!(batch.session == session && batch.large.is_none());
-        if batch.entries.is_empty()
-            && let Some(spare) = self.proposals.spare_entries.pop()
-        {
-            batch.entries = spare;
-        }
-        batch
+        self.queues[idx].open.back_mut().expect("a batch is open")
     }
 
     /// Accounts for `bytes` that were added to the group's open batches.
@@ -282,7 +271,7 @@ impl Writes {
     /// batches are rejected.
     pub(crate) fn fail_in_flight(&mut self, idx: GroupIdx, groups: &Groups) {
         self.scheduler.on_leadership_lost();
-        for batch in std::mem::take(&mut self.queues[idx].in_flight) {
+        for batch in self.queues[idx].in_flight.edit(std::mem::take) {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;
             mark(Mark::FlightUnknown);
@@ -305,16 +294,15 @@ impl Writes {
         self.proposals.dirty_bytes
     }
 
+    /// An empty buffer for a batch, which [`Self::recycle`] takes back.
+    #[inline]
+    pub(super) fn spare_entries(&mut self) -> Entries {
+        self.proposals.spare_entries.pop().unwrap_or_default()
+    }
+
     /// Keeps a buffer for the next open batch.
     pub(crate) fn recycle(&mut self, mut spare: Entries) {
         spare.clear();
         self.proposals.spare_entries.push(spare);
-    }
-}
-
-/// Resets an empty queue to the start of its buffer, so that it keeps using the same cache lines.
-pub(super) fn rewind<T>(queue: &mut VecDeque<T>) {
-    if queue.is_empty() {
-        queue.clear();
     }
 }

@@ -3,6 +3,8 @@
 pub(super) mod compressor;
 mod steps;
 
+use crate::state::group_idx::GroupIdx;
+
 /// Bounds a WAL frame, so that with thousands of busy groups followers process one frame while the leader fills the
 /// next.
 const SLOTS_PER_FRAME_MAX: usize = 1024;
@@ -15,6 +17,8 @@ struct Pass {
     light_slots: usize,
     /// Slots with a part of a large entry.
     parts: usize,
+    /// The light group with which the next pass begins.
+    first_without_room: Option<GroupIdx>,
     /// Entries from this shard's producers.
     local_entries: u64,
     /// The WAL has room for more than the catalogs' commands.

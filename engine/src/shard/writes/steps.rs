@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use super::batches::{OpenBatch, ProposalReply, ProposalRun, WriteRequest};
 use super::deferred::awaits_rewrite_hook;
+use super::forwarding::serving::ForwardedAttempt;
 use super::large::LargeEntry;
 use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
@@ -26,11 +27,6 @@ type Rejected = (ProposalRun, Rejection);
 impl Shard {
     /// Delivers outcomes to proposers, then wakes this shard's producers so that they can propose again in this turn.
     pub(crate) fn deliver_completions(&mut self) {
-        self.deliver_outcomes();
-        self.wake_producers();
-    }
-
-    pub(crate) fn deliver_outcomes(&mut self) {
         let (mut callers, mut took_ns, mut totals) = (0, 0, Repeats::default());
         while !self.writes.proposals.completions.is_empty() {
             let mut completions = std::mem::take(&mut self.writes.proposals.completions);
@@ -82,6 +78,10 @@ impl Shard {
                         committed,
                         answers: self.groups[idx].delivery.responses.take_all(committed),
                     })),
+                    ProposalReply::Submitted(attempt, is_watched) => {
+                        let own = ForwardedAttempt::own(&self.groups[idx], attempt, is_watched);
+                        self.writes.finish_attempt(&own, outcome, &self.cx, &self.groups, &mut self.peers)
+                    }
                     ProposalReply::Forwarded(forwarded) | ProposalReply::Watched(forwarded) => {
                         self.writes.finish_attempt(&forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
                     }
@@ -94,12 +94,7 @@ impl Shard {
         let (submitters, submitted_ns) = self.writes.forwarding.take_completed();
         let took_ns = if submitters > 0 { self.cx.now_ns.saturating_sub(submitted_ns) } else { took_ns };
         self.writes.scheduler.on_responses(callers + submitters, took_ns, self.cx.now_ns);
-    }
-
-    #[inline]
-    pub(crate) fn may_defer(&self, group: GroupId) -> bool {
-        self.applier.scheduler().has_threads()
-            && (self.writes.deferred.has_requests() || awaits_rewrite_hook(group, &self.cx, &self.groups))
+        self.wake_producers();
     }
 
     /// Proposes a request, or defers it if it must wait for the state machine.
@@ -107,7 +102,7 @@ impl Shard {
         if let WriteRequest::Propose { reply, .. } = &request {
             self.writes.scheduler.on_proposals(reply.calls());
         }
-        if self.may_defer(group) && awaits_rewrite_hook(group, &self.cx, &self.groups) {
+        if self.applier.scheduler().has_threads() && awaits_rewrite_hook(group, &self.cx, &self.groups) {
             // If the queue is full, the request is rejected as overloaded: `before_propose` is unavailable.
             let Some(refused) = self.writes.deferred.push(group, request, &self.cx) else { return };
             request = refused;
@@ -309,16 +304,18 @@ impl Shard {
         let session = self.groups[idx].convert_session_id(session);
         let (now_ns, bytes) = (self.cx.now_ns, entries.body_bytes() - 4);
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
-        let size = (entries.ends.len(), entries.bytes.len());
-        let batch = self.writes.batch_for(idx, size, session, &self.cx);
-        debug_assert!(batch.large.is_none() && (session.is_none() || batch.runs.is_empty()));
         if session.is_some() {
-            // No other entries join this batch, so nothing needs to be copied.
-            batch.entries = entries;
+            // No other entries join this batch, so nothing needs to be copied. Its buffer replaces a spare one.
+            if !matches!(run.reply, ProposalReply::Submitted(..)) {
+                self.writes.proposals.spare_entries.pop();
+            }
+            let batch = OpenBatch { entries, runs: [run].into(), session, opened_ns: now_ns, large: None };
+            self.writes.queues[idx].open.push_back(batch);
         } else {
+            let batch = self.writes.batch_for(idx, (entries.len(), entries.bytes.len()), &self.cx);
             batch.entries.append(&entries);
+            batch.runs.push(run);
         }
-        batch.runs.push(run);
         self.writes.add_queued_bytes(idx, bytes);
     }
 
@@ -342,7 +339,7 @@ impl Shard {
             let permit = self.writes.large.budget.admit(&entries)?;
             return self.propose_large(idx, entries, None, run(), permit).map_err(|(_, rejection)| rejection);
         }
-        let batch = self.writes.batch_for(idx, (1, entry.len()), None, &self.cx);
+        let batch = self.writes.batch_for(idx, (1, entry.len()), &self.cx);
         batch.entries.append_one(entry);
         match batch.runs.last_mut() {
             Some(ProposalRun { reply: ProposalReply::Local(last), tag: first, count, submitted_ns, handle: None })

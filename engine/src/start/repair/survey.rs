@@ -300,8 +300,8 @@ impl ShardLog {
             } else {
                 base
             };
-            let came = found.indexes.iter().take_while(|(slot, _)| *slot <= base.slot);
-            let readable = came.map(|(slot, index)| (*slot, found.indexes.slots(*slot), *index)).collect();
+            let came = found.indexes.iter_from(0).take_while(|(slot, _)| *slot <= base.slot);
+            let readable = came.map(|(slot, index)| (slot, found.indexes.slots(slot), index)).collect();
             let group = FoundGroup { id, uid, stay: found.incarnation, evidence, base, readable, apply: found.apply };
             groups.insert(uid, group);
         }

@@ -91,8 +91,8 @@ impl Catalog {
             return;
         }
         let total = group.indexes.len();
-        let page = group.indexes.range(runs..(runs + READABLE_RUNS_MAX).min(total));
-        let page: Vec<_> = page.map(|(slot, index)| (*slot, group.indexes.slots(*slot), *index)).collect();
+        let page = group.indexes.iter_from(runs).take(READABLE_RUNS_MAX);
+        let page: Vec<_> = page.map(|(slot, index)| (slot, group.indexes.slots(slot), index)).collect();
         let (runs, records) = (runs + page.len(), vec![readable_record(group.ids.uid, reclaimed_to, &page)]);
         let last = runs == total;
         self.set_stage(id, if last { DepartureStage::Sent } else { DepartureStage::Waiting { next, runs } }, cx);

@@ -12,12 +12,12 @@ use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict,
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
-use crate::shard::group::Group;
+use crate::shard::group::{Group, GroupIds};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
-use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
+use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::is_session;
 use crate::state::payload::BatchHeader;
@@ -33,6 +33,15 @@ pub(crate) struct ForwardedAttempt {
     pub(in crate::shard::writes) refused: Vec<u32>,
     /// The state machine's responses are reported, which make a verdict needless.
     pub(super) is_watched: bool,
+}
+
+impl ForwardedAttempt {
+    /// An attempt of this shard's submitter.
+    #[inline]
+    pub(crate) fn own(group: &Group, attempt: Attempt, is_watched: bool) -> Self {
+        let GroupIds { id, uid, .. } = group.ids;
+        Self { origin: SubmitterOrigin::Here, group: id, uid, attempt, refused: Vec::new(), is_watched }
+    }
 }
 
 impl Group {
@@ -157,18 +166,17 @@ impl Writes {
         let origin = self.forwarding.find_watcher(&group.ids, (session, sequence), position(committed))?;
         mark(Mark::SubmissionWatched);
         group.delivery.responses.expect(committed.first_index, committed.count);
-        let own = self.queues[group.idx]
-            .in_flight
-            .front_mut()
-            .filter(|of| (of.slot.0, of.origin) == (committed.slot, ballot));
-        if let Some(ProposalRun { reply: ProposalReply::Forwarded(own), .. }) = own.and_then(|of| of.runs.first_mut())
-            && [own.origin, origin] == [SubmitterOrigin::Here; 2]
-        {
-            own.is_watched = true;
-            return None;
+        let own =
+            self.queues[group.idx].in_flight.get_mut(0).filter(|of| (of.slot.0, of.origin) == (committed.slot, ballot));
+        match own.filter(|_| origin == SubmitterOrigin::Here).and_then(|of| Some(&mut of.runs.first_mut()?.reply)) {
+            Some(ProposalReply::Submitted(_, is_watched)) => *is_watched = true,
+            Some(ProposalReply::Forwarded(own)) if own.origin == origin => own.is_watched = true,
+            _ => {
+                let attempt = Attempt { number: 0, epoch: 0, session, sequence };
+                return Some(ForwardedAttempt { origin, ..ForwardedAttempt::own(group, attempt, true) }.into());
+            }
         }
-        let (group, uid, attempt) = (group.ids.id, group.ids.uid, Attempt { number: 0, epoch: 0, session, sequence });
-        Some(ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new(), is_watched: true }.into())
+        None
     }
 }
 

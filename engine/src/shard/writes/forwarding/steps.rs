@@ -16,7 +16,6 @@ use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::group::Group;
-use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::reads::hints::send_hint_now;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
@@ -36,10 +35,7 @@ impl Shard {
         if self.writes.scheduler.awaited_proposals(now_ns) > 0 {
             return;
         }
-        let due = self.groups.resolve(self.writes.forwarding.submitters.due().map(|group| self.groups.find(group)));
-        for step in 0.. {
-            let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() else { return };
-            self.writes.prefetch(&self.groups, PrefetchFor::Close, step, |step| *due.get(step)?);
+        while let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() {
             let idx = self.groups.find(group);
             if idx.is_none()
                 && let home = self.cx.shard_table.shard(group)
@@ -114,10 +110,14 @@ impl Shard {
             submitter.fail_unsent(SubmitError::NeedsUpgrade(leader.node), |submission| submission.entries.is_large());
         }
         submitter.is_distant = self.peers.longest_round_trip_ns() > 0;
+        let is_plain = |idx: &GroupIdx| !submitter.is_keyed && !self.groups[*idx].delivery.rewrites_proposals;
+        let direct = idx.filter(|idx| route.peer.is_none() && is_plain(idx));
         // Leave half of the outbox for replication.
         while route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
             && let Some((attempt, entries)) =
-                submitter.next_attempt(route, self.writes.forwarding.number + 1, now_ns, timeout_ns)
+                submitter.next_attempt(route, self.writes.forwarding.number + 1, now_ns, timeout_ns, || {
+                    if direct.is_some() { self.writes.spare_entries() } else { Entries::new() }
+                })
         {
             self.writes.forwarding.number += 1;
             let (name, message) = ((group, Some(submitter.uid)), ForwardMessage::Propose(attempt));
@@ -130,9 +130,31 @@ impl Shard {
                 Some((peer, _)) => {
                     send_forwarding_with(peer, (group, submitter.uid), &message, &entries, &mut self.peers)
                 }
-                None => self.on_attempt(SubmitterOrigin::Here, name, attempt, entries),
+                None => {
+                    match direct.filter(|_| attempt.session > 0 && !self.writes.large.split_limits.splits(&entries)) {
+                        Some(idx) => self.propose_own(idx, attempt, entries),
+                        None => self.on_attempt(SubmitterOrigin::Here, name, attempt, entries),
+                    }
+                }
             }
         }
+    }
+
+    /// Proposes a batch of this shard's session in a group that it leads. The batch is neither rewritten nor split.
+    #[inline]
+    fn propose_own(&mut self, idx: GroupIdx, attempt: Attempt, entries: Entries) {
+        let (session, count) = (Some((attempt.session, attempt.sequence)), entries.len());
+        let reply = ProposalReply::Submitted(attempt, false);
+        let run = ProposalRun { reply, tag: 0, count: count as u32, submitted_ns: self.cx.now_ns, handle: None };
+        self.writes.scheduler.on_proposals(1);
+        let proposed = match self.groups[idx].check_writer(session, count) {
+            Ok(()) => self.propose(idx, entries, session, run),
+            Err(rejection) => Err((run, rejection)),
+        };
+        let forwarded = || ProposalReply::Forwarded(ForwardedAttempt::own(&self.groups[idx], attempt, false).into());
+        self.report_rejection(
+            proposed.map_err(|(run, rejection)| (ProposalRun { reply: forwarded(), ..run }, rejection)),
+        );
     }
 
     /// Handles a forwarding message from a peer.
@@ -205,8 +227,7 @@ impl Shard {
         let Some(idx) = groups.find(group).filter(|idx| is_led(&groups[*idx])) else {
             return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, peers);
         };
-        let uid = groups[idx].ids.uid;
-        let forwarded = ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new(), is_watched: false };
+        let forwarded = ForwardedAttempt { origin, ..ForwardedAttempt::own(&groups[idx], attempt, false) };
         let (permit, reply) = match writes.large.budget.admit(&entries) {
             Ok(permit) => (permit, ProposalReply::Forwarded(forwarded.into())),
             Err(rejection) => return writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers),
@@ -234,15 +255,7 @@ impl Shard {
         let (submitted_ns, session) = (cx.now_ns, Some((attempt.session, attempt.sequence)));
         let request = match attempt.session {
             0 => WriteRequest::Session { request: SessionRequest::Open, submitted_ns, reply },
-            _ if self.may_defer(group) => {
-                WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
-            }
-            _ => {
-                self.writes.scheduler.on_proposals(1);
-                let run = ProposalRun { reply, tag: 0, count: entries.len() as u32, submitted_ns, handle: None };
-                let proposed = self.propose_user_entries(idx, entries, session, run, permit);
-                return self.report_rejection(proposed);
-            }
+            _ => WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply },
         };
         self.on_write(group, request);
     }

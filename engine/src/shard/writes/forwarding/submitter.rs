@@ -10,10 +10,10 @@
 //! - Unless they are keyed, batches are in flight only within a session, and in sequence order.
 //! - `queued_bytes` and `in_flight_bytes` are exact sums.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use smallvec::SmallVec;
+use synod_core::Queue;
 
 use super::RESPONSE_TIMEOUT_NS;
 use super::submission::Submission;
@@ -25,7 +25,6 @@ use crate::client::flow::{Depth, MERGED_BYTES_MAX, RETRY_NS, is_too_late};
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
-use crate::shard::writes::proposals::rewind;
 
 /// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
 const PARTIAL_BATCHES_MAX: usize = 2;
@@ -127,8 +126,8 @@ pub(crate) struct Submitter {
     pub(super) is_retired: bool,
     /// Whether the shard has a long link. Otherwise a batch's latency is due to load, and adds no depth.
     pub(super) is_distant: bool,
-    queue: VecDeque<Submission>,
-    in_flight: VecDeque<Batch>,
+    queue: Queue<Submission>,
+    in_flight: Queue<Batch>,
     /// Memory used by queued and by in-flight submissions.
     queued_bytes: usize,
     in_flight_bytes: usize,
@@ -183,7 +182,6 @@ impl Submitter {
         (self.used_ns, submission.queued_ns) = (now_ns, now_ns);
         self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
         self.queued_bytes += submission.bytes();
-        rewind(&mut self.queue);
         self.queue.push_back(submission);
     }
 
@@ -206,13 +204,14 @@ impl Submitter {
         self.timeout_error = Some(reason.into());
     }
 
-    /// The next batch to send to the leader. A batch without a reply is resent after `timeout_ns`.
+    /// The next batch to send to the leader, copied into a `buffer`. A batch without a reply is resent after `timeout_ns`.
     pub(super) fn next_attempt(
         &mut self,
         route: Route,
         number: u64,
         now_ns: u64,
         timeout_ns: u64,
+        buffer: impl FnOnce() -> Entries,
     ) -> Option<(Attempt, Entries)> {
         if self.route.replace(route) != Some(route) {
             (self.paused_until_ns, self.timeout_error) = (0, None);
@@ -240,7 +239,8 @@ impl Submitter {
         let timeout_ns = timeout_ns + batch.submissions[0].entries.transfer_time().as_nanos() as u64;
         (batch.attempt, batch.open_attempts, batch.due_ns) = (number, batch.open_attempts + 1, now_ns + timeout_ns);
         let bytes = batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum();
-        let mut entries = Entries { bytes: Vec::with_capacity(bytes), ..Entries::new() };
+        let mut entries = buffer();
+        entries.bytes.reserve(bytes);
         batch.submissions.iter().for_each(|submission| entries.append(&submission.entries));
         Some((Attempt { number, epoch: route.epoch, session: batch.header.0, sequence: batch.header.1 }, entries))
     }
@@ -290,7 +290,6 @@ impl Submitter {
         (self.queued_bytes, self.in_flight_bytes) = (self.queued_bytes - bytes, self.in_flight_bytes + bytes);
         debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
         debug_assert!(self.in_flight.back().is_none_or(|last| self.is_keyed || last.header < header));
-        rewind(&mut self.in_flight);
         self.in_flight.push_back(batch);
         Some(ahead)
     }
@@ -309,7 +308,7 @@ impl Submitter {
         };
         debug_assert!(self.in_flight[i].open_attempts > 0);
         let is_latest_epoch = self.route.is_some_and(|route| route.epoch == self.highest_epoch);
-        let is_next = self.is_keyed || !self.in_flight.range(..i).any(Batch::is_open);
+        let is_next = self.is_keyed || !self.in_flight.iter().take(i).any(Batch::is_open);
         match verdict {
             Verdict::Rejected(obstacle) if is_next && (is_latest_epoch || obstacle.closes_log()) => {
                 if self.is_keyed {
@@ -414,12 +413,12 @@ impl Submitter {
 
     /// Returns the batches from position `i` on to the queue, and releases their sequence numbers.
     fn requeue(&mut self, i: usize) {
-        for batch in self.in_flight.drain(i..).rev() {
+        for batch in self.in_flight.edit(|all| all.split_off(i)).into_iter().rev() {
             self.in_flight_bytes -= batch.bytes();
             self.next_sequence = batch.header.1;
             for submission in batch.submissions.into_iter().rev().filter(|submission| submission.reply.is_some()) {
                 self.queued_bytes += submission.bytes();
-                self.queue.push_front(submission);
+                self.queue.edit(|all| all.push_front(submission));
             }
         }
         debug_assert_eq!(self.in_flight_bytes, self.in_flight.iter().map(Batch::bytes).sum::<usize>());
@@ -428,7 +427,7 @@ impl Submitter {
 
     /// Fails all batches in flight. Their sequence numbers cannot be reused, so this also discards the session.
     fn abandon_in_flight(&mut self) {
-        self.in_flight.drain(..).for_each(|mut batch| batch.fail_matching(|_| true));
+        self.in_flight.edit(std::mem::take).into_iter().for_each(|mut batch| batch.fail_matching(|_| true));
         self.in_flight_bytes = 0;
         self.forget_session();
     }
@@ -473,8 +472,8 @@ impl Submitter {
 
     #[inline]
     fn remove(&mut self, i: usize) -> Batch {
-        let batch =
-            if i == 0 { self.in_flight.pop_front() } else { self.in_flight.remove(i) }.expect("the position is valid");
+        let batch = if i == 0 { self.in_flight.pop_front() } else { self.in_flight.edit(|all| all.remove(i)) }
+            .expect("the position is valid");
         self.in_flight_bytes -= batch.bytes();
         debug_assert!(!self.in_flight.is_empty() || self.in_flight_bytes == 0);
         batch
@@ -495,9 +494,7 @@ impl Submitter {
             BatchState::Committed(_, since_ns) if is_lost(batch.header, since_ns) => Some((i, Vec::new())),
             _ => None,
         };
-        while !self.in_flight.is_empty()
-            && let Some((i, cached)) = self.in_flight.iter().enumerate().find_map(ended)
-        {
+        while let Some((i, cached)) = (0..self.in_flight.len()).find_map(|i| ended((i, &self.in_flight[i]))) {
             let received = std::mem::take(&mut self.in_flight[i].responses);
             self.remove(i).complete(if received.is_empty() { cached } else { received });
             self.watching.clear();
@@ -520,18 +517,19 @@ impl Submitter {
             self.in_flight.iter().flat_map(|batch| &batch.submissions).filter(|submission| submission.reply.is_some())
         };
         self.deadline_ns =
-            unfinished().chain(&self.queue).map(|submission| submission.deadline_ns).min().unwrap_or(u64::MAX);
+            unfinished().chain(self.queue.iter()).map(|submission| submission.deadline_ns).min().unwrap_or(u64::MAX);
         if unfinished().next().is_some() {
             return;
         } else if self.in_flight.iter().any(Batch::is_open) {
             return self.abandon_in_flight();
         }
-        self.in_flight.clear();
+        self.in_flight = Queue::default();
         self.in_flight_bytes = 0;
     }
 
     fn take_keyed(&mut self, matches: impl Fn(&Batch) -> bool) -> Option<Batch> {
-        self.in_flight.iter().position(|batch| self.is_keyed && matches(batch)).map(|i| self.remove(i))
+        let i = self.in_flight.iter().position(|batch| self.is_keyed && matches(batch))?;
+        Some(self.remove(i))
     }
 
     /// Rejects the submissions that `matches` selects, unless they may take effect.
@@ -542,7 +540,7 @@ impl Submitter {
             batch.submissions[0].fail(error);
         }
         self.queue.iter_mut().filter(|submission| matches(submission)).for_each(|submission| submission.fail(error));
-        self.queue.retain(|submission| submission.reply.is_some());
+        self.queue.edit(|all| all.retain(|submission| submission.reply.is_some()));
         self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
     }
 
@@ -587,11 +585,9 @@ mod tests {
                 let submission = Submission::new(Entries::one(b"x").unwrap(), now_ns + 20 * ROUND_NS, reply);
                 submitter.push(submission.with_id(Some(id)), now_ns, u64::MAX);
             }
-            sent.extend(
-                numbers
-                    .by_ref()
-                    .map_while(|number| Some(submitter.next_attempt(route, number, now_ns, RESPONSE_TIMEOUT_NS)?.0)),
-            );
+            sent.extend(numbers.by_ref().map_while(|number| {
+                Some(submitter.next_attempt(route, number, now_ns, RESPONSE_TIMEOUT_NS, Entries::new)?.0)
+            }));
         }
         let (committed, failed): (Vec<_>, Vec<_>) = outcomes.try_iter().partition(Result::is_ok);
         assert_eq!(committed.len(), 100 * KEYED_BATCHES_MAX);

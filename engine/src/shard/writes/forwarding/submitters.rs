@@ -96,11 +96,6 @@ impl Submitters {
         }
     }
 
-    /// The groups that are due next, in order.
-    pub(super) fn due(&self) -> impl Iterator<Item = GroupId> {
-        self.due.iter().copied()
-    }
-
     /// Takes out the submitters that are due next, until [`Self::end_step`].
     pub(super) fn begin_step(&mut self) -> Option<(GroupId, Vec<Submitter>)> {
         let group = self.due.pop_front()?;

@@ -10,6 +10,7 @@ use super::{LIGHT_SLOTS_PER_FRAME_MAX, Pass, SLOTS_PER_FRAME_MAX};
 use crate::api::limits::PARTS_PER_FRAME_MAX;
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::leadership::transfer::LeaderTransfer;
@@ -69,6 +70,7 @@ impl Shard {
             slots: 0,
             light_slots: 0,
             parts: 0,
+            first_without_room: None,
             local_entries: 0,
             has_reserve: self.storage.has_room_to_propose(
                 self.writes.proposals.slot_bytes as u64,
@@ -84,27 +86,29 @@ impl Shard {
     fn close_batches(&mut self, takes_bulk: bool) -> Pass {
         self.writes.scheduler.window.begin_pass(&self.peers, self.cx.now_ns);
         let mut pass = self.begin_pass();
-        let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
-        let (mut bulk, mut waiting, mut served) = (Vec::new(), Vec::new(), Vec::new());
+        let Proposals { dirty, bulk_groups, cursor, .. } = &mut self.writes.proposals;
+        let mut dirty = std::mem::take(dirty);
+        // In the order of the table, all replicas then pass through their memory in order, and so do the callers.
+        let others = dirty.get_mut(*bulk_groups..).unwrap_or_default();
+        others.sort_by_key(|idx| idx.position().wrapping_sub(*cursor));
+        let (mut bulk, mut light) = (Vec::new(), Vec::new());
         for (step, &idx) in dirty.iter().enumerate() {
             if pass.slots >= SLOTS_PER_FRAME_MAX {
-                waiting.extend_from_slice(&dirty[step..]);
+                pass.first_without_room.get_or_insert(idx);
+                light.extend_from_slice(&dirty[step..]);
                 break;
             }
-            self.writes.prefetch(&self.groups, PrefetchFor::Close, step, |step| dirty.get(step).copied());
+            self.prefetch(PrefetchFor::Close, step, |step| dirty.get(step).copied());
             if let Some(rank) =
                 self.writes.scheduler.sharing.bulk_rank(&self.groups[idx], &self.writes.queues[idx], self.cx.now_ns)
             {
                 bulk.push(Reverse((rank, idx)));
                 continue;
             }
-            let queue = if self.close_light(idx, &mut pass) { &mut served } else { &mut waiting };
-            if self.writes.queues[idx].stays_dirty() {
-                queue.push(idx);
-            }
+            self.close_light(idx, &mut pass);
+            light.extend(self.writes.queues[idx].stays_dirty().then_some(idx));
         }
         pass.light_slots = pass.slots;
-        // The next pass sees all bulk groups, and then the light groups that got no slot.
         dirty.clear();
         dirty.extend(bulk.iter().map(|Reverse((_, idx))| *idx));
         if takes_bulk {
@@ -118,23 +122,27 @@ impl Shard {
             self.cx.phases.queue.record_weighted(0, pass.local_entries);
         }
         dirty.retain(|idx| self.writes.queues[*idx].stays_dirty());
-        dirty.extend(waiting.into_iter().chain(served).chain(self.writes.proposals.dirty.drain(..)));
-        self.writes.proposals.dirty = dirty;
-        debug_assert!(!self.writes.proposals.dirty.is_empty() || self.writes.proposals.dirty_bytes == 0);
+        let proposals = &mut self.writes.proposals;
+        proposals.bulk_groups = dirty.len();
+        let next = pass.first_without_room.filter(|_| !is(Bug::PassesBeginWithTheFirstGroup));
+        proposals.cursor = next.map_or(proposals.cursor, GroupIdx::position);
+        dirty.extend(light.into_iter().chain(proposals.dirty.drain(..)));
+        proposals.dirty = dirty;
+        debug_assert!(!proposals.dirty.is_empty() || proposals.dirty_bytes == 0);
         pass
     }
 
-    /// Closes a light group's batches, and returns whether it could close any.
-    fn close_light(&mut self, idx: GroupIdx, pass: &mut Pass) -> bool {
+    /// Closes a light group's batches, as far as they have room.
+    fn close_light(&mut self, idx: GroupIdx, pass: &mut Pass) {
         for closed in 0..LIGHT_SLOTS_PER_FRAME_MAX {
+            let Some(bytes) = self.next_slot_bytes(idx, pass) else { return };
             // Other leaders may fill every frame, so light groups may open one of their own.
-            let may_spill = pass.inherited_frame == Some(self.storage.frames().newest());
-            if !self.next_slot_bytes(idx, pass).is_some_and(|bytes| self.has_room(bytes, may_spill)) {
-                return closed > 0;
+            if !self.has_room(bytes, pass.inherited_frame == Some(self.storage.frames().newest())) {
+                pass.first_without_room = pass.first_without_room.or((closed == 0).then_some(idx));
+                return;
             }
             self.close_next(idx, None, pass);
         }
-        true
     }
 
     /// Closes the batches of bulk groups by rank. No batch passes one that lacks room, which could otherwise starve.
@@ -248,7 +256,7 @@ impl Shard {
     fn close_part(&mut self, idx: GroupIdx, rank: Option<u64>) {
         let group = &mut self.groups[idx];
         let origin = group.replica.epoch().expect("only a leader proposes");
-        let batch = self.writes.queues[idx].open.front_mut().expect("a large entry is first in the queue");
+        let batch = self.writes.queues[idx].open.get_mut(0).expect("a large entry is first in the queue");
         let large = batch.large.as_mut().expect("a large entry is first in the queue");
         let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
         assert!(part.number < part.count && !range.is_empty());
