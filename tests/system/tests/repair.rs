@@ -246,7 +246,7 @@ fn a_node_that_joins_gets_the_groups_that_were_placed_elsewhere_before_the_repai
         add_vote_in(&second, group, 3);
     }
     for group in [DYNAMIC, 1, 2] {
-        commit_in(&second, group, "repaired");
+        second.submit(group, b"repaired", PATIENCE).wait().unwrap();
         assert_eq!(log_of(&third, group, 1), ["repaired"]);
     }
 }
