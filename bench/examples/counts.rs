@@ -46,24 +46,39 @@ struct Case {
     calls: u64,
     rounds: u64,
     submits: bool,
-    allocations_max: f64,
+    /// `None` where a round may last many ticks, whose allocations then depend on the host.
+    allocations_max: Option<f64>,
 }
 
 const CASES: [Case; 7] = [
-    Case { unit: "round", groups: 1, calls: 1, rounds: 1000, submits: false, allocations_max: 16.0 },
-    Case { unit: "slot", groups: 256, calls: 256, rounds: 40, submits: false, allocations_max: 1.5 },
-    Case { unit: "entry by `propose`", groups: 1, calls: 1024, rounds: 40, submits: false, allocations_max: 0.09 },
-    Case { unit: "entry by `submit`", groups: 1, calls: 1024, rounds: 40, submits: true, allocations_max: 0.12 },
-    Case { unit: "slot by `submit`", groups: 256, calls: 256, rounds: 40, submits: true, allocations_max: 5.5 },
+    Case { unit: "round", groups: 1, calls: 1, rounds: 1000, submits: false, allocations_max: Some(16.0) },
+    Case { unit: "slot", groups: 256, calls: 256, rounds: 40, submits: false, allocations_max: Some(1.5) },
+    Case {
+        unit: "entry by `propose`",
+        groups: 1,
+        calls: 1024,
+        rounds: 40,
+        submits: false,
+        allocations_max: Some(0.09),
+    },
+    Case { unit: "entry by `submit`", groups: 1, calls: 1024, rounds: 40, submits: true, allocations_max: Some(0.12) },
+    Case { unit: "slot by `submit`", groups: 256, calls: 256, rounds: 40, submits: true, allocations_max: Some(3.5) },
     Case {
         unit: "slot among 4,096 groups",
         groups: 4096,
         calls: 4096,
         rounds: 8,
         submits: false,
-        allocations_max: 1.5,
+        allocations_max: None,
     },
-    Case { unit: "such a slot by `submit`", groups: 4096, calls: 4096, rounds: 8, submits: true, allocations_max: 5.5 },
+    Case {
+        unit: "such a slot by `submit`",
+        groups: 4096,
+        calls: 4096,
+        rounds: 8,
+        submits: true,
+        allocations_max: None,
+    },
 ];
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
@@ -195,13 +210,16 @@ fn count(args: &Args) -> Result<()> {
             .map(drop);
     }
     for (number, case @ Case { unit, allocations_max, .. }) in CASES.iter().enumerate() {
+        if args.check && allocations_max.is_none() {
+            continue;
+        }
         let allocations = run(case, IoDriver::Auto, |_| Ok(()))?;
         println!("per {unit}: {allocations:.2} allocations");
         if !args.check {
             let [calls, instructions, misses] =
                 traced_counts(number)?.map(|total| total as f64 / (case.calls * case.rounds) as f64);
             println!("  {calls:.2} system calls, {instructions:.0} instructions, {misses:.1} misses of a 1 MiB cache");
-        } else if allocations > *allocations_max {
+        } else if let Some(allocations_max) = allocations_max.filter(|max| allocations > *max) {
             return Err(format!("the limit is {allocations_max} allocations per {unit}").into());
         }
     }
