@@ -8,6 +8,7 @@ use synod_wal::record::RecordHeader;
 use super::Shard;
 use super::groups::prefetch::PrefetchFor;
 use super::storage::frames::LastRecord;
+use crate::api::outcome::GroupId;
 use crate::codec::wire::{Ack, accept_header, decode_accept};
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
@@ -16,10 +17,26 @@ impl Shard {
     /// Like [`Groups::prefetch`](super::groups::Groups::prefetch), for a loop that also uses the parts' columns.
     #[inline(always)]
     pub(super) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
-        let stages @ [far, _] = self.groups.prefetch(work, step, group);
+        let stages @ [far, near] = self.groups.prefetch(work, step, group);
         self.writes.prefetch(work, stages);
         if !matches!(work, PrefetchFor::Apply) {
             far.into_iter().for_each(|idx| self.leadership.prefetch(idx));
+        } else if let Some(idx) = near.filter(|_| self.writes.forwarding.is_busy()) {
+            self.writes.forwarding.prefetch(self.groups[idx].ids.id);
+        }
+    }
+
+    /// Prefetches for the calls that are about to arrive, each given by its group and by whether it is a submission.
+    pub(crate) fn expect_calls(&self, calls: impl Iterator<Item = (GroupId, bool)>) {
+        for (group, is_submission) in calls.take_while(|_| self.groups.are_many()) {
+            let Some(idx) = self.groups.find(group) else { continue };
+            if is_submission {
+                self.groups[idx].prefetch(PrefetchFor::Submit);
+                self.writes.forwarding.prefetch(group);
+            } else {
+                self.groups[idx].prefetch(PrefetchFor::Admit);
+                self.writes.prefetch(PrefetchFor::Admit, [Some(idx), None]);
+            }
         }
     }
 

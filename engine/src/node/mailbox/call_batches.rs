@@ -95,6 +95,11 @@ impl CallBatch {
         Some(response)
     }
 
+    /// Each run's group, and whether it has submissions.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = (GroupId, bool)> {
+        self.runs.iter().map(|run| (run.group, run.is_submit))
+    }
+
     /// Empties the batch. The entries are copied, so that no buffer is allocated on one core and freed on another.
     #[inline]
     pub(crate) fn drain(&mut self, mut take: impl FnMut(GroupId, ShardRequest)) {

@@ -20,6 +20,7 @@ impl Driver {
             |mail| self.on_mail(mail),
             |calls| {
                 self.event(|shard| {
+                    shard.expect_calls(calls.groups());
                     calls.drain(|group, request| self.route_request(shard, Target::Group(group), request))
                 })
             },

@@ -23,9 +23,13 @@ const LINE_BYTES: usize = 64;
 /// What a loop does with each group, which determines the fields to prefetch.
 #[derive(Clone, Copy)]
 pub(crate) enum PrefetchFor {
+    /// Queues a submission.
+    Submit,
+    /// Admits a proposal.
+    Admit,
     /// Accepts a slot as a follower.
     Accept,
-    /// Accounts for a record that is durable.
+    /// Accounts for a record that is written, or has become durable.
     Record,
     /// Counts a vote as the leader.
     Vote,
@@ -82,6 +86,11 @@ impl Group {
         let (replica, applied) = (offset_of!(Self, replica), offset_of!(Self, apply) + ApplyState::HOT_START);
         match work {
             PrefetchFor::Record => fields(0, LINE_BYTES),
+            PrefetchFor::Submit => fields(0, offset_of!(Self, routes)),
+            PrefetchFor::Admit => {
+                fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES);
+                fields(applied, offset_of!(Self, indexes));
+            }
             PrefetchFor::Accept => fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES),
             PrefetchFor::Vote | PrefetchFor::Close => fields(0, replica + Replica::<Payload>::LEADER_BYTES),
             PrefetchFor::Evict | PrefetchFor::Apply => {
@@ -106,9 +115,15 @@ impl Group {
     }
 }
 
+/// Prefetches the start of a buffer. The CPU detects a longer read itself.
+#[inline(always)]
+pub(crate) fn fetch_bytes(bytes: &[u8]) {
+    fetch(bytes.as_ptr(), 2 * LINE_BYTES);
+}
+
 /// Prefetches the cache lines that cover one value.
 #[inline(always)]
-fn fetch_one<T>(item: &T) {
+pub(crate) fn fetch_one<T>(item: &T) {
     fetch(std::ptr::from_ref(item).cast(), size_of::<T>());
 }
 

@@ -35,6 +35,7 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::GroupIds;
 use crate::shard::groups::Groups;
+use crate::shard::groups::prefetch::fetch_one;
 use crate::shard::peers::Peers;
 use fragments::Fragments;
 use locator::Locator;
@@ -80,6 +81,12 @@ pub(crate) struct Forwarding {
 impl Forwarding {
     pub(crate) fn is_busy(&self) -> bool {
         self.submitters.bytes() > 0
+    }
+
+    /// Prefetches a group's first submitter.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, group: GroupId) {
+        self.submitters.first(group).into_iter().for_each(fetch_one);
     }
 
     pub(crate) fn has_watchers(&self) -> bool {

@@ -22,7 +22,7 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, PREFIX_SHIFT};
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::{PrefetchFor, fetch};
+use crate::shard::groups::prefetch::{PrefetchFor, fetch_bytes};
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
@@ -148,7 +148,7 @@ impl Writes {
         let bytes = if matches!(work, PrefetchFor::Vote) { voted } else { size_of::<GroupProposals>() };
         far.into_iter().for_each(|idx| self.queues.prefetch(idx, bytes));
         if let (PrefetchFor::Close, Some(idx)) = (work, near) {
-            self.queues[idx].open.front().into_iter().for_each(|batch| fetch(batch.entries.bytes.as_ptr(), 128));
+            self.queues[idx].open.front().into_iter().for_each(|batch| fetch_bytes(&batch.entries.bytes));
         }
     }
 
@@ -297,7 +297,10 @@ impl Writes {
     /// An empty buffer for a batch, which [`Self::recycle`] takes back.
     #[inline]
     pub(super) fn spare_entries(&mut self) -> Entries {
-        self.proposals.spare_entries.pop().unwrap_or_default()
+        let spares = &mut self.proposals.spare_entries;
+        // With many groups, the buffers have left the CPU's cache by now.
+        spares.iter().nth_back(4).into_iter().for_each(|later| fetch_bytes(&later.bytes));
+        spares.pop().unwrap_or_default()
     }
 
     /// Keeps a buffer for the next open batch.

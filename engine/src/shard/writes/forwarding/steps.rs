@@ -16,6 +16,7 @@ use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::group::Group;
+use crate::shard::groups::prefetch::fetch_bytes;
 use crate::shard::reads::hints::send_hint_now;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
@@ -36,6 +37,10 @@ impl Shard {
             return;
         }
         while let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() {
+            let all = &self.writes.forwarding.submitters;
+            let [far, near] = self.groups.ahead(0, |ahead| all.due(ahead));
+            self.expect_calls(far.into_iter().flat_map(|group| [(group, true), (group, false)]));
+            near.and_then(|group| all.first(group)?.queued_entries()).into_iter().for_each(fetch_bytes);
             let idx = self.groups.find(group);
             if idx.is_none()
                 && let home = self.cx.shard_table.shard(group)

@@ -165,6 +165,11 @@ impl Submitter {
         self.queue.is_empty() && self.in_flight.is_empty()
     }
 
+    /// For prefetching: the bytes of the oldest queued submission.
+    pub(super) fn queued_entries(&self) -> Option<&[u8]> {
+        Some(&self.queue.front()?.entries.bytes)
+    }
+
     pub(super) fn bytes_max(&self) -> usize {
         GROUP_QUEUE_BYTES_MAX + (self.depth.get() - POSITIONS_MAX) * MERGED_BYTES_MAX
     }

@@ -96,6 +96,16 @@ impl Submitters {
         }
     }
 
+    /// The group that is due after this many others.
+    pub(super) fn due(&self, position: usize) -> Option<GroupId> {
+        self.due.get(position).copied()
+    }
+
+    #[inline(always)]
+    pub(super) fn first(&self, group: GroupId) -> Option<&Submitter> {
+        self.by_group.get(&group)?.submitters.first()
+    }
+
     /// Takes out the submitters that are due next, until [`Self::end_step`].
     pub(super) fn begin_step(&mut self) -> Option<(GroupId, Vec<Submitter>)> {
         let group = self.due.pop_front()?;
