@@ -135,9 +135,13 @@ impl Shard {
     /// Closes a light group's batches, as far as they have room.
     fn close_light(&mut self, idx: GroupIdx, pass: &mut Pass) {
         for closed in 0..LIGHT_SLOTS_PER_FRAME_MAX {
-            let Some(bytes) = self.next_slot_bytes(idx, pass) else { return };
-            // Other leaders may fill every frame, so light groups may open one of their own.
-            if !self.has_room(bytes, pass.inherited_frame == Some(self.storage.frames().newest())) {
+            let is_part = || self.writes.queues[idx].open.front().is_some_and(|batch| batch.large.is_some());
+            let has_room = (pass.parts < PARTS_PER_FRAME_MAX || !is_part()) && {
+                let Some(bytes) = self.next_slot_bytes(idx, pass) else { return };
+                // Other leaders may fill every frame, so light groups may open one of their own.
+                self.has_room(bytes, pass.inherited_frame == Some(self.storage.frames().newest()))
+            };
+            if !has_room {
                 pass.first_without_room = pass.first_without_room.or((closed == 0).then_some(idx));
                 return;
             }
