@@ -410,6 +410,7 @@ impl<P: Payload> Replica<P> {
                 mark(Mark::LearnElsewhere);
                 // Send the catch-up request to another peer: this one may be down.
                 let learning = self.learning.take();
+                self.report_stable(out);
                 match learning {
                     Some(learning) if self.votes() => self.learn_after(learning.from, learning.target, out),
                     _ => self.learn_from_next(out),
@@ -678,6 +679,16 @@ impl<P: Payload> Replica<P> {
             mark(Mark::SettledAgain);
             let seq = self.last_record();
             self.acknowledge(following.ballot, following.first, seq, out);
+        }
+    }
+
+    /// Tells the leader the persisted chosen prefix of a follower whose catch-up stalls. Its disk may be full of slots
+    /// that it keeps until the low watermark passes them.
+    fn report_stable(&self, out: Out<'_, P>) {
+        let (stable, seq) = (self.chosen_recorded, self.last_record());
+        if let Some(Following { ballot, .. }) = self.following.filter(|_| self.low < stable) {
+            let vote = Vote::Accepted { ballot, up_to: stable, stable };
+            out.push(Action::SendAfter { seq, to: ballot.member(), vote });
         }
     }
 

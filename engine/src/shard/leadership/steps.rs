@@ -137,7 +137,6 @@ impl Shard {
             && deadline + grace_ns <= self.cx.now_ns
         {
             self.leadership.elections.timers.pop_first();
-            let group = &mut self.groups[idx];
             debug_assert_eq!(
                 self.leadership.timers[idx].timer_queued,
                 Some(deadline),
@@ -152,11 +151,7 @@ impl Shard {
             let is_election = self.leadership.timers[idx].timer() == Timer::Election;
             // The preferred leader is queued even while votes are blocked, so that it goes first.
             let is_early = is_election && self.leadership.timers[idx].early_tries > 0;
-            // Half of a large entry could never be trimmed.
-            let completes_entry =
-                self.leadership.timers[idx].timer() == Timer::Learn && group.apply.entry_boundary() < group.apply.slot;
             if self.storage.wal_stuck(&self.cx)
-                || self.storage.yields_leadership(group, &self.cx, &self.peers) && !completes_entry
                 || !self.storage.may_vote(&self.cx, &self.peers) && !is_early
                 || self.catch_up.is_learn_queued(idx, self.leadership.timers[idx].timer())
             {

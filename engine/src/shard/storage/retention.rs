@@ -12,6 +12,7 @@ use synod_core::Slot;
 use super::Storage;
 use super::space::Pressure;
 use crate::api::keep::Retention;
+use crate::api::limits::WINDOW_SLOTS;
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
@@ -24,6 +25,8 @@ use crate::state::anchors::{Anchor, LogPosition};
 
 /// The minimum interval, per group, between reports of entries deleted unread.
 const UNREAD_REPORT_NS: u64 = 3_600_000_000_000;
+/// A voter that holds every chosen value lags by at most a window and the epoch starts of failed elections.
+const WITNESS_SLOTS_MIN: u64 = 2 * WINDOW_SLOTS;
 /// Index memory per slot, in bytes.
 const SLOT_BYTES: u64 = 40;
 
@@ -380,9 +383,10 @@ impl Storage {
             return Some(TrimBlocker::StateMachine);
         }
         // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
-        // to learn that a value it holds is chosen, so a witness retains such slots while it has space.
+        // to learn that a value it holds is chosen, so a witness retains such slots, and the newest even without space.
         let has_machine = group.has_machine();
-        let informs_voters = group.replica.is_witness() && self.pressure() < Pressure::Full;
+        let is_newest = slot.0 + WITNESS_SLOTS_MIN > group.replica.log().chosen().0;
+        let informs_voters = group.replica.is_witness() && (is_newest || self.pressure() < Pressure::Full);
         let serves_voters = has_machine && !checkpoints.supported && !is(Bug::SegmentsGoUnasked) || informs_voters;
         if serves_voters && slot > group.replica.low() {
             return Some(TrimBlocker::Voter);
