@@ -70,7 +70,7 @@ use clients::Clients;
 use context::{Context, Notice};
 use group::Group;
 use groups::Groups;
-use groups::prefetch::PrefetchFor;
+use groups::prefetch::{FAR, PrefetchFor};
 use leadership::Leadership;
 use leadership::heartbeats::MAINTENANCE_TICK_NS;
 use leadership::membership::on_reconfigured;
@@ -196,8 +196,10 @@ impl Shard {
     pub(crate) fn complete(&mut self) -> Result<(), String> {
         // Apply the chosen slots, and collect their proposals' outcomes.
         self.resume_deferred();
-        self.apply_chosen();
-        self.writes.record_slot_times(&mut self.cx);
+        if self.applier.has_chosen() {
+            self.apply_chosen();
+            self.writes.record_slot_times(&mut self.cx);
+        }
         self.step_reassemblies();
         self.writes.release_deferred_outcomes(&self.groups, &self.applier);
         self.writes.abort_stale_large(&self.groups);
@@ -214,7 +216,9 @@ impl Shard {
         self.step_submitters();
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
         self.resume_postponed_reads();
-        self.serve_streams();
+        if self.clients.has_streams() {
+            self.serve_streams();
+        }
         self.serve_index_reads();
         self.resume_lookups();
 
@@ -337,13 +341,15 @@ impl Shard {
         if self.is_busy() {
             return 0;
         }
-        let peers = self.peers.iter().flat_map(|peer| {
-            let lost = (!peer.lost).then_some(peer.heartbeat_ns + peer.timeouts(&self.cx).scaled(PEER_LOST_NS));
-            lost.into_iter().chain(peer.connection.map(|_| peer.heartbeat_due_ns))
-        });
-        let timers = self.leadership.next_deadline_ns(self.maintenance_due_ns);
-        let timers = timers.chain(self.is_replicating().then_some(self.maintenance_due_ns));
-        peers.chain(timers).chain(self.storage.idle_marker_due_ns()).min().unwrap_or(u64::MAX)
+        let mut due_ns = self.leadership.next_deadline_ns(self.maintenance_due_ns);
+        for peer in self.peers.iter() {
+            if !peer.lost {
+                due_ns = due_ns.min(peer.heartbeat_ns + peer.timeouts(&self.cx).scaled(PEER_LOST_NS));
+            }
+            due_ns = due_ns.min(peer.connection.map_or(u64::MAX, |_| peer.heartbeat_due_ns));
+        }
+        let maintenance_ns = if self.is_replicating() { self.maintenance_due_ns } else { u64::MAX };
+        due_ns.min(maintenance_ns).min(self.storage.idle_marker_due_ns().unwrap_or(u64::MAX))
     }
 
     /// Whether a group has a membership change or a leadership transfer, for which a caller may wait.
@@ -488,10 +494,11 @@ impl Shard {
     fn on_records(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let may_vote = self.storage.may_vote(&self.cx, &self.peers);
         let takes_accepts = may_vote && self.storage.has_disk_for_all(&self.cx);
+        self.storage.expect_records(body.len());
         let resolved = self.groups.resolve(unchecked_uids(body).map(|uid| self.groups.find_uid(uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, record) in Records::new(body).enumerate() {
-            self.groups.prefetch(PrefetchFor::Accept, step, idx_at);
+            idx_at(step + FAR).into_iter().for_each(|idx| self.groups.prefetch(PrefetchFor::Accept, idx));
             let Ok((header, record_body, range)) = record else { return Err(wire::Malformed("a record")) };
             let idx = self.groups.find_uid_again(header.uid, idx_at(step));
             if idx.filter(|_| takes_accepts).and_then(|idx| self.accept_next(idx, peer, &header, record_body)).is_none()
@@ -499,6 +506,7 @@ impl Shard {
                 self.on_record(idx, peer, may_vote, body, range)?;
             }
         }
+        self.storage.expect_records(0);
         Ok(())
     }
 
@@ -604,7 +612,7 @@ impl Shard {
         let resolved = self.groups.resolve(acks.clone().map(|ack| self.groups.find_uid(ack.uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, ack) in acks.enumerate() {
-            self.prefetch(PrefetchFor::Vote, step, idx_at);
+            self.prefetch(PrefetchFor::Vote, idx_at(step + FAR));
             if let Some(idx) = self.groups.find_uid_again(ack.uid, idx_at(step)) {
                 self.count_vote(idx, peer, ack);
             }
@@ -654,12 +662,14 @@ impl Shard {
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.record_sync_time(sync_ns);
             self.cx.counters.log_sync.record_weighted(sync_ns, 1);
-            let idx_at = |step: usize| waiters.last_records.get(step).map(|record| record.group);
             for (step, &LastRecord { group: idx, seq, is_awaited }) in waiters.last_records.iter().enumerate() {
-                self.groups.prefetch(PrefetchFor::Record, step, idx_at);
+                match waiters.last_records.get(step + FAR) {
+                    Some(far) if far.is_awaited => self.prefetch(PrefetchFor::Vote, Some(far.group)),
+                    Some(far) => self.groups.prefetch(PrefetchFor::Record, far.group),
+                    None => {}
+                }
                 self.groups[idx].records.set_durable(seq);
                 if is_awaited {
-                    self.prefetch(PrefetchFor::Vote, step, idx_at);
                     self.writes.proposals_of(idx).record_durable_time(submitted_ns, self.cx.now_ns);
                     self.count_own_votes(idx, seq);
                 }

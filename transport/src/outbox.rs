@@ -168,8 +168,14 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     /// If a range is outside its buffer, or the total length is not that of a frame.
     pub fn push_bulk(&mut self, parts: impl IntoIterator<Item = Chunk<S>>) -> Result<(), Full> {
         let chunks_before = self.bulk.len();
-        self.bulk.extend(parts.into_iter().filter(|part| !part.as_slice().is_empty()));
-        let bytes = self.bulk.range(chunks_before..).map(|part| part.as_slice().len()).sum();
+        let mut bytes = 0;
+        parts.into_iter().for_each(|part| {
+            let len = part.as_slice().len();
+            if len > 0 {
+                bytes += len;
+                self.bulk.push_back(part);
+            }
+        });
         assert_whole_frames(bytes);
         if let Err(full) = check_room(self.bulk_bytes, bytes, self.bulk_bytes_max + self.extra_bytes) {
             self.bulk.truncate(chunks_before);
@@ -230,14 +236,12 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     pub fn flush_with<E>(&mut self, mut send: impl FnMut(&[IoSlice<'_>]) -> Result<usize, E>) -> Result<bool, E> {
         assert!(!self.pinned, "a pinned copy is being written: advance by what was written first");
         while !self.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let (mut count, mut bytes) = (0, 0);
-            for (place, slice) in slices.iter_mut().zip(self.slices()) {
-                *place = IoSlice::new(slice);
-                count += 1;
-                bytes += slice.len();
-            }
-            let sent = send(&slices[..count])?;
+            // Most flushes have a few slices, for which a large array would cost more to initialise than to fill.
+            let (sent, bytes) = if self.control.len() + self.bulk.len() <= 4 {
+                self.send_slices::<4, E>(&mut send)?
+            } else {
+                self.send_slices::<SLICES_MAX, E>(&mut send)?
+            };
             assert!(sent <= bytes, "{sent} bytes sent of {bytes}");
             self.advance(sent);
             if sent < bytes {
@@ -245,6 +249,19 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
             }
         }
         Ok(true)
+    }
+
+    /// Offers at most `N` slices. Returns the bytes that were sent, and those that were offered.
+    fn send_slices<const N: usize, E>(
+        &self,
+        send: impl FnOnce(&[IoSlice<'_>]) -> Result<usize, E>,
+    ) -> Result<(usize, usize), E> {
+        let (mut slices, mut count, mut bytes) = ([IoSlice::new(&[]); N], 0, 0);
+        self.slices().take(N).for_each(|slice| {
+            slices[count] = IoSlice::new(slice);
+            (count, bytes) = (count + 1, bytes + slice.len());
+        });
+        Ok((send(&slices[..count])?, bytes))
     }
 
     /// Copies at most `bytes_max` of the next bytes, all from one queue, and pins them at the front. This is for an

@@ -47,8 +47,11 @@ fn append_long(crc: u32, bytes: &[u8]) -> u32 {
 fn append_short(crc: u32, bytes: impl AsRef<[u8]>) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
 
+    let add =
+        |crc, words: &[[u8; 8]]| words.iter().fold(crc, |crc, word| _mm_crc32_u64(crc, u64::from_le_bytes(*word)));
     let (words, rest) = bytes.as_ref().as_chunks();
-    let crc = words.iter().fold(u64::from(!crc), |crc, word| _mm_crc32_u64(crc, u64::from_le_bytes(*word)));
+    let (lines, words) = words.as_chunks::<8>();
+    let crc = add(lines.iter().fold(u64::from(!crc), |crc, line| add(crc, line)), words);
     let (half, rest) = rest.as_chunks();
     let crc = half.first().map_or(crc as u32, |half| _mm_crc32_u32(crc as u32, u32::from_le_bytes(*half)));
     !rest.iter().fold(crc, |crc, byte| _mm_crc32_u8(crc, *byte))

@@ -92,11 +92,13 @@ impl<P: Payload> Log<P> {
     }
 
     /// Drops the slots up to `up_to` from memory.
+    #[inline(always)]
     pub(crate) fn release(&mut self, up_to: Slot) {
         assert!(up_to <= self.chosen, "only chosen slots leave memory");
         self.drop_front(up_to);
     }
 
+    #[inline(always)]
     fn drop_front(&mut self, up_to: Slot) {
         if up_to > self.floor {
             let held = (up_to.0 - self.floor.0).min(self.entries.len() as u64);

@@ -462,6 +462,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Evicts the values up to `up_to` from memory. They must be applied; peers are then served from the WAL.
+    #[inline(always)]
     pub fn release(&mut self, up_to: Slot) {
         self.acceptor.log.release(up_to);
     }

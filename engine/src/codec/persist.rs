@@ -4,6 +4,7 @@ use synod_core::{Ballot, Record, Slot};
 use synod_wal::record::{RecordHeader, body_crc};
 
 use crate::api::keep::Retention;
+use crate::api::limits::SUMMARY_BYTES;
 use crate::codec::wire::{RECORD_VERSION, ValueFields, kind, plain_header, value_header};
 use crate::state::apply::ApplyState;
 use crate::state::payload::Payload;
@@ -44,7 +45,7 @@ pub(crate) struct Summary {
 impl Summary {
     /// Returns the record's header and body.
     pub(crate) fn encode(&self, uid: u128) -> (RecordHeader, Vec<u8>) {
-        let mut body = Vec::new();
+        let mut body = Vec::with_capacity(SUMMARY_BYTES as usize);
         self.apply.encode(&mut body);
         body.extend_from_slice(&(self.accepted.len() as u64).to_le_bytes());
         for (slot, ballot, origin) in &self.accepted {

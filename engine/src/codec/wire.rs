@@ -6,7 +6,7 @@
 
 use synod_core::steady::AcceptHeader;
 use synod_core::{Ballot, Body, Hint, Message, Slot, Value, Vote};
-use synod_wal::record::{RecordHeader, body_crc};
+use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, body_crc};
 
 use crate::api::keep::Retention;
 use crate::codec::checkpoints::{self, CheckpointMessage};
@@ -268,9 +268,10 @@ pub(crate) fn value_with(
 /// Appends a whole record to `out`, padded.
 pub(crate) fn append_record(out: &mut Vec<u8>, header: &RecordHeader, body: &[&[u8]]) {
     let start = out.len();
+    out.reserve(header.record_bytes());
     out.extend_from_slice(&header.encode());
     body.iter().for_each(|part| out.extend_from_slice(part));
-    assert!(out.len() - start == header.encode().len() + header.body_len as usize);
+    assert!(out.len() - start == RECORD_HEADER_BYTES + header.body_len as usize);
     out.resize(start + header.record_bytes(), 0);
 }
 
@@ -574,7 +575,7 @@ impl Heartbeat {
 mod tests {
     use proptest::prelude::*;
     use synod_core::MemberId;
-    use synod_wal::record::{RECORD_HEADER_BYTES, body_crc};
+    use synod_wal::record::body_crc;
 
     use super::*;
     use crate::api::batch::Entries;

@@ -197,6 +197,10 @@ impl Clients {
         }
     }
 
+    pub(crate) fn has_streams(&self) -> bool {
+        !self.streaming.is_empty()
+    }
+
     pub(crate) fn has_stream_read(&self) -> bool {
         self.streaming.iter().any(|connection| self.connections[connection].has_stream_read())
     }

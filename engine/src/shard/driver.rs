@@ -237,7 +237,7 @@ impl Shard {
         drain(self.catalog.cursor_updates(), |(group, uid, name, index)| {
             take(Output::Cursor { group, uid, name, index })
         });
-        self.peers.take_needed_changes().into_iter().for_each(|(node, needs)| take(Output::Needs(node, needs)));
+        drain(self.peers.needed_changes(), |(node, needs)| take(Output::Needs(node, needs)));
         drain(&mut self.catalog.mail.0, |(to, message)| take(Output::Migration(to, message)));
         drain(&mut self.cx.notices, |notice| take(Output::Notice(notice)));
     }

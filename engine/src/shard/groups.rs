@@ -248,6 +248,9 @@ impl Groups {
     /// Makes the tombstones' positions reusable, except those `reserved` for migrations. Called once the removed groups'
     /// outcomes are delivered, which need their ids.
     pub(crate) fn recycle(&mut self, is_reserved: impl Fn(GroupIdx) -> bool) {
+        if self.tombstones.is_empty() {
+            return;
+        }
         let unused = self.tombstones.extract_if(.., |idx| !is_reserved(*idx));
         // Indexing does not check the groups that the shard started with, so their positions are never reused.
         self.free.extend(unused.filter(|idx| idx.initial_position() != idx.position()).filter_map(GroupIdx::successor));

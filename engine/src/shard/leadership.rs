@@ -19,7 +19,7 @@ pub(crate) mod transfer;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use synod_core::Ballot;
+use synod_core::{Ballot, Timer};
 
 use super::context::Context;
 use super::context::events::Event;
@@ -87,6 +87,11 @@ impl Leadership {
         self.announcers.prefetch(idx, 0);
     }
 
+    /// The timer that is armed.
+    pub(crate) fn timer(&self, idx: GroupIdx) -> Timer {
+        self.timers[idx].timer()
+    }
+
     pub(crate) fn has_change(&self, idx: GroupIdx) -> bool {
         self.changes.contains_key(&idx)
     }
@@ -101,8 +106,9 @@ impl Leadership {
     }
 
     /// The next election timer or commit announcement. The latter waits for the maintenance tick at `tick_due_ns`.
-    pub(crate) fn next_deadline_ns(&self, tick_due_ns: u64) -> impl Iterator<Item = u64> {
-        self.elections.next_ns().into_iter().chain(self.lingering.front().map(|(due_ns, _)| tick_due_ns.max(*due_ns)))
+    pub(crate) fn next_deadline_ns(&self, tick_due_ns: u64) -> u64 {
+        let lingering_ns = self.lingering.front().map_or(u64::MAX, |(due_ns, _)| tick_due_ns.max(*due_ns));
+        self.elections.next_ns().unwrap_or(u64::MAX).min(lingering_ns)
     }
 
     /// Whether a group's commit index may still have to be announced.

@@ -195,8 +195,8 @@ impl Peers {
     }
 
     /// The nodes that the driver must start or stop dialing.
-    pub(crate) fn take_needed_changes(&mut self) -> Vec<(NodeId, bool)> {
-        std::mem::take(&mut self.needed_changes)
+    pub(crate) fn needed_changes(&mut self) -> &mut Vec<(NodeId, bool)> {
+        &mut self.needed_changes
     }
 }
 

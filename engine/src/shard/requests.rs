@@ -34,9 +34,12 @@ impl Shard {
     ///
     /// # Panics
     /// On `Introduce`, which the driver handles.
+    #[inline(always)]
     pub(crate) fn on_request(&mut self, group: GroupId, request: ShardRequest) {
-        if let ShardRequest::Submit(submission) = &request {
-            self.writes.scheduler.on_proposals(submission.calls());
+        match request {
+            ShardRequest::Write(request) => return self.on_write(group, request),
+            ShardRequest::Submit(ref submission) => self.writes.scheduler.on_proposals(submission.calls()),
+            _ => {}
         }
         if let Some(call) = needs_lookup(group, &request, &self.cx, &self.groups) {
             return self.start_lookup(group, request, call);

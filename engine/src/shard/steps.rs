@@ -2,7 +2,7 @@
 //! where that applies, and otherwise [`Shard::step_replica`].
 
 use synod_core::steady::{Acceptance, Tally};
-use synod_core::{RecordSeq, Vote};
+use synod_core::{RecordSeq, Timer, Vote};
 use synod_wal::record::RecordHeader;
 
 use super::Shard;
@@ -16,32 +16,30 @@ use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 impl Shard {
     /// Like [`Groups::prefetch`](super::groups::Groups::prefetch), for a loop that also uses the parts' columns.
     #[inline(always)]
-    pub(super) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
-        let stages @ [far, near] = self.groups.prefetch(work, step, group);
-        self.writes.prefetch(work, stages);
-        if !matches!(work, PrefetchFor::Apply) {
-            far.into_iter().for_each(|idx| self.leadership.prefetch(idx));
-        } else if let Some(idx) = near.filter(|_| self.writes.forwarding.is_busy()) {
-            self.writes.forwarding.prefetch(self.groups[idx].ids.id);
+    pub(super) fn prefetch(&self, work: PrefetchFor, idx: Option<GroupIdx>) {
+        let Some(idx) = idx else { return };
+        self.groups.prefetch(work, idx);
+        self.writes.prefetch(work, idx);
+        if matches!(work, PrefetchFor::Vote | PrefetchFor::Close) {
+            self.leadership.prefetch(idx);
         }
     }
 
     /// Prefetches for the calls that are about to arrive, each given by its group and by whether it is a submission.
     pub(crate) fn expect_calls(&self, calls: impl Iterator<Item = (GroupId, bool)>) {
         for (group, is_submission) in calls.take_while(|_| self.groups.are_many()) {
-            let Some(idx) = self.groups.find(group) else { continue };
-            if is_submission {
-                self.groups[idx].prefetch(PrefetchFor::Submit);
-                self.writes.forwarding.prefetch(group);
-            } else {
-                self.groups[idx].prefetch(PrefetchFor::Admit);
-                self.writes.prefetch(PrefetchFor::Admit, [Some(idx), None]);
+            match self.groups.find(group) {
+                Some(idx) if is_submission => {
+                    self.groups.prefetch(PrefetchFor::Submit, idx);
+                    self.writes.forwarding.prefetch(group);
+                }
+                idx => self.prefetch(PrefetchFor::Admit, idx),
             }
         }
     }
 
     /// Proposes a batch in a group that can propose.
-    #[inline]
+    #[inline(always)]
     pub(super) fn propose_slot(&mut self, idx: GroupIdx, batch: BatchHeader, location: PayloadLocation) {
         let spare = if location.with_parts(&[], |body| self.propose_next(idx, batch, body)).is_some() {
             Some(location)
@@ -74,7 +72,9 @@ impl Shard {
                 None => group.replica.disconnected(group.replica.members()[position]),
             }
         }
-        self.arm_timer(idx, false);
+        if self.leadership.timer(idx) != Timer::Progress {
+            self.arm_timer(idx, false);
+        }
         Some(())
     }
 
@@ -111,8 +111,10 @@ impl Shard {
     pub(super) fn count_vote(&mut self, idx: GroupIdx, peer: usize, ack @ Ack { ballot, up_to, stable, .. }: Ack) {
         let group = &mut self.groups[idx];
         let member = self.peers.voter_on(group, peer).unwrap_or_else(|| self.peers.member_id_of(group, peer));
-        let needed = (group.replica.quorums().phase_2 - 1).max(1);
-        self.writes.proposals_of(idx).record_ack_time(&ack, needed, self.cx.now_ns);
+        if up_to > group.replica.log().chosen() {
+            let needed = (group.replica.quorums().phase_2 - 1).max(1);
+            self.writes.proposals_of(idx).record_ack_time(&ack, needed, self.cx.now_ns);
+        }
         match group.replica.count_vote(member, ballot, up_to, stable) {
             Some(tally) => self.on_tally(idx, tally),
             None => self.step_replica(idx, &[], move |r, out| {
@@ -130,11 +132,11 @@ impl Shard {
         }
     }
 
-    #[inline]
+    /// The progress timer stays armed: the next slot usually comes first.
+    #[inline(always)]
     fn on_tally(&mut self, idx: GroupIdx, tally: Tally) {
         if let Tally::Chosen(up_to) = tally {
             self.on_chosen(idx, up_to);
-            self.arm_timer(idx, false);
         }
     }
 }

@@ -43,6 +43,7 @@ fn lengths(body: &[u8]) -> Result<(usize, usize), MalformedBatch> {
 }
 
 /// The number of entries in a plain or compressed body. Validates everything but the LZ4 block.
+#[inline(always)]
 pub(crate) fn count_entries(body: &[u8]) -> Result<usize, MalformedBatch> {
     if is_compressed(body) { Ok(lengths(body)?.0 / 4 - 1) } else { Ok(Batch::decode(body)?.len()) }
 }

@@ -177,6 +177,7 @@ impl WriterThread {
     }
 
     fn next_completion(&mut self) -> Option<(Write, Completion)> {
+        self.in_flight.front()?;
         let completion = self.completions.try_recv().ok()?;
         Some((self.in_flight.pop_front().expect("each completion has a write"), completion))
     }

@@ -23,7 +23,7 @@ use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message};
 use crate::planted::{Bug, is};
 use crate::queue::Queue;
-use crate::replica::{Config, Out, Replica, Role, VOTERS_MAX};
+use crate::replica::{Config, Out, Replica, Role};
 use crate::steady::AcceptHeader;
 use crate::value::{Body, Payload, Value};
 
@@ -177,28 +177,31 @@ impl Leader {
     }
 
     /// The highest slot that a quorum has acknowledged.
-    fn quorum_acked(&self, quorum: usize) -> Slot {
+    #[inline(always)]
+    fn quorum_acked(&self, quorum: usize, has_witnesses: bool) -> Slot {
         if is(Bug::SameVoteCountsTwice) {
             return self.acked_by((quorum - 1).max(1), |_| true);
         }
         let acked = self.acked_by(quorum, |_| true);
-        if is(Bug::WitnessesAloneChoose) && self.peers.iter().any(|peer| peer.witness) {
+        if is(Bug::WitnessesAloneChoose) && has_witnesses {
             return acked.max(self.acked_by(1, |peer| peer.witness));
         }
         // Without witnesses, every acknowledgement implies a stored payload.
-        if self.peers.iter().any(|peer| peer.witness) { acked.min(self.payloads_stored_through(quorum)) } else { acked }
+        if has_witnesses { acked.min(self.payloads_stored_through(quorum)) } else { acked }
     }
 
     /// The highest slot acknowledged by `voters` of the peers that `counts` selects.
+    #[inline(always)]
     fn acked_by(&self, voters: usize, counts: impl Fn(&Peer) -> bool) -> Slot {
-        let mut acked = [Slot::ZERO; VOTERS_MAX];
-        let mut len = 0;
-        for peer in self.peers.iter().filter(|peer| counts(peer)) {
-            acked[len] = peer.acked;
-            len += 1;
+        let acked_by = |peers: &[Peer]| {
+            let acked = || peers.iter().filter(|peer| counts(peer)).map(|peer| peer.acked);
+            acked().filter(|slot| acked().filter(|other| other >= slot).count() >= voters).fold(Slot::ZERO, Slot::max)
+        };
+        // With a known length, the loops become a few comparisons.
+        match &self.peers {
+            Peers::Three(peers) => acked_by(peers),
+            Peers::Other(peers) => acked_by(peers),
         }
-        acked[..len].sort_unstable_by(|a, b| b.cmp(a));
-        acked[voters - 1]
     }
 
     /// The highest slot whose payload enough non-witness voters store (see the module docs). Nothing above it is chosen
@@ -484,12 +487,8 @@ impl<P: Payload> Replica<P> {
         );
         let quorum = self.electorate.quorums.phase_2;
         let chosen = self.log().chosen();
-        // Most votes come too early or too late to choose a slot.
-        let has_quorum = self.leader_mut().peers.iter().filter(|peer| peer.acked > chosen).nth(quorum - 1).is_some();
-        if !has_quorum && !is(Bug::SameVoteCountsTwice) && !is(Bug::WitnessesAloneChoose) {
-            return None;
-        }
-        let up_to = self.leader_mut().quorum_acked(quorum);
+        let has_witnesses = self.electorate.has_witnesses();
+        let up_to = self.leader_mut().quorum_acked(quorum, has_witnesses);
         if up_to <= chosen {
             return None;
         }

@@ -142,7 +142,8 @@ impl<P: Payload> Replica<P> {
         let index = self.electorate.voters.iter().position(|voter| *voter == from)?;
         let is_steady =
             self.leads_steadily() && self.electorate.me != Some(from) && !self.leader_mut().is_catching_up(index);
-        (is_steady && self.record_vote(index, ballot, up_to, stable)).then(|| self.tally())
+        (is_steady && self.record_vote(index, ballot, up_to, stable))
+            .then(|| if up_to > self.log().chosen() { self.tally() } else { Tally::Counted })
     }
 
     /// Like [`Self::durable`], for a leader.

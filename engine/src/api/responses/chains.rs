@@ -102,9 +102,12 @@ pub(crate) fn collect<R>(respond: impl FnOnce() -> R) -> R {
 }
 
 fn wake_open_chains() {
-    CHAINS.with_borrow_mut(|chains| chains.is_collecting = false);
-    while let Some(chain) = CHAINS.with_borrow_mut(|chains| chains.open.pop()) {
-        chain.wake();
+    let has_open = |chains: &mut Chains| {
+        chains.is_collecting = false;
+        !chains.open.is_empty()
+    };
+    while CHAINS.with_borrow_mut(has_open) {
+        CHAINS.with_borrow_mut(|chains| chains.open.pop()).into_iter().for_each(Chain::wake);
     }
 }
 

@@ -115,20 +115,24 @@ impl Driver {
         }
         drop(disk);
         drop(shard);
-        for notice in outputs.notices.drain(..) {
-            match notice {
-                Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
-                Notice::Forward(connection, request, decoded, upload) => {
-                    drop(upload);
-                    self.forward(connection, request, decoded);
-                }
-                Notice::Receive(connection) => self.resume_reading(connection),
-                Notice::ForgetCursors(group, uid) => self.pins.forget_cursors(group, uid),
-                Notice::Registrations(list) => self.registrar.send(RegistrarMessage::Gossip(list)),
-            }
+        if !outputs.notices.is_empty() {
+            outputs.notices.drain(..).for_each(|notice| self.on_notice(notice));
         }
         self.send_migration_messages();
         Ok(writes == WRITES_PER_TURN_MAX)
+    }
+
+    fn on_notice(&self, notice: Notice) {
+        match notice {
+            Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
+            Notice::Forward(connection, request, decoded, upload) => {
+                drop(upload);
+                self.forward(connection, request, decoded);
+            }
+            Notice::Receive(connection) => self.resume_reading(connection),
+            Notice::ForgetCursors(group, uid) => self.pins.forget_cursors(group, uid),
+            Notice::Registrations(list) => self.registrar.send(RegistrarMessage::Gossip(list)),
+        }
     }
 
     /// Passes work to the other threads, and keeps the rest for `later`.

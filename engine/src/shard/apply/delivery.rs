@@ -98,15 +98,18 @@ impl Applier {
         }
     }
 
+    pub(crate) fn has_chosen(&self) -> bool {
+        !self.chosen.is_empty()
+    }
+
     /// Whether the apply queues have room for the group's next batch. If not, delivery is retried when a job finishes.
-    pub(super) fn has_apply_room(&mut self, idx: GroupIdx, groups: &Groups) -> bool {
+    pub(super) fn has_apply_room(&mut self, group: &Group) -> bool {
         let Some((queue_bytes, total_bytes)) = self.scheduler.limits else { return true };
-        let group = &groups[idx];
         let is_full = group.delivery.queue.as_ref().is_some_and(|queue| queue.bytes() > queue_bytes);
         let has_room = !is_full && self.scheduler.bytes <= total_bytes || !group.has_machine();
         if !has_room {
             mark(Mark::ApplyQueueFull);
-            self.scheduler.blocked.insert(idx);
+            self.scheduler.blocked.insert(group.idx);
         }
         has_room
     }
@@ -114,22 +117,18 @@ impl Applier {
     /// Delivers the batch in `slot`, whose entries start at `first_index`, if the state machine needs it next.
     pub(super) fn deliver_batch(
         &mut self,
-        idx: GroupIdx,
+        group: &mut Group,
         slot: Slot,
         first_index: u64,
         body: &[u8],
         cx: &mut Context,
-        groups: &mut Groups,
     ) {
-        let group = &groups[idx];
         if !group.has_machine() {
             return;
         }
         let needed_index = group.delivery.machine_next;
         match compression::plain(body) {
-            Ok(bytes) => {
-                self.deliver(idx, Delivery { slot, first_index, needed_index, large: None, bytes }, cx, groups)
-            }
+            Ok(bytes) => self.deliver(group, Delivery { slot, first_index, needed_index, large: None, bytes }, cx),
             Err(error) => cx.fail(format!("slot {slot} of group {} cannot be decompressed: {error}", group.ids.id)),
         }
     }
@@ -137,12 +136,10 @@ impl Applier {
     /// Applies a batch inline or queues it for an apply thread, if the state machine needs the batch next.
     pub(super) fn deliver<B: AsRef<[u8]> + Into<Vec<u8>>>(
         &mut self,
-        idx: GroupIdx,
+        group: &mut Group,
         delivery: Delivery<B>,
         cx: &mut Context,
-        groups: &mut Groups,
     ) {
-        let group = &mut groups[idx];
         if group.delivery.machine.is_none() && !group.is_machine_in_job() || cx.has_failed() {
             return;
         }
@@ -167,32 +164,33 @@ impl Applier {
         } else {
             let Delivery { slot, first_index, needed_index, large, bytes } = delivery;
             let owned = Delivery { slot, first_index, needed_index, large, bytes: bytes.into() };
-            self.scheduler.bytes += self.schedule_queue(idx, groups).push(owned);
+            self.scheduler.bytes += self.schedule_queue(group).push(owned);
         }
     }
 
     /// Returns the group's apply queue, and schedules a check for work at the end of the turn.
-    fn schedule_queue<'a>(&mut self, idx: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
-        self.scheduler.due.push(idx);
-        groups[idx].delivery.queue.get_or_insert_default()
+    fn schedule_queue<'a>(&mut self, group: &'a mut Group) -> &'a mut ApplyQueue {
+        self.scheduler.due.push(group.idx);
+        group.delivery.queue.get_or_insert_default()
     }
 
     /// Queues a query for an apply thread. The state machine must be on the shard, at the query's read index.
     pub(crate) fn queue_query(&mut self, idx: GroupIdx, query: Query, groups: &mut Groups) {
         debug_assert!(self.scheduler.has_threads() && groups[idx].delivery.machine.is_some());
-        self.schedule_queue(idx, groups).push_query(query);
+        self.schedule_queue(&mut groups[idx]).push_query(query);
     }
 
     /// Schedules a checkpoint on an apply thread, for when the state machine has reached `state`.
     pub(crate) fn queue_checkpoint(&mut self, idx: GroupIdx, state: ApplyState, groups: &mut Groups) {
-        self.schedule_queue(idx, groups).plan_checkpoint(state);
+        self.schedule_queue(&mut groups[idx]).plan_checkpoint(state);
     }
 
     /// Backpressure: charges a chosen local proposal to the group's backlog until the state machine has applied it.
-    pub(crate) fn charge_backlog(&mut self, idx: GroupIdx, bytes: usize, proposers: usize, groups: &mut Groups) {
-        let index = groups[idx].apply.next_index - 1;
-        if self.scheduler.has_threads() && self.awaits_machine(&groups[idx], index) {
-            self.schedule_queue(idx, groups).charge_backlog(index, bytes + OVERHEAD_BYTES * proposers);
+    #[inline]
+    pub(crate) fn charge_backlog(&mut self, group: &mut Group, bytes: usize, proposers: usize) {
+        let index = group.apply.next_index - 1;
+        if self.scheduler.has_threads() && self.awaits_machine(group, index) {
+            self.schedule_queue(group).charge_backlog(index, bytes + OVERHEAD_BYTES * proposers);
         }
     }
 
@@ -229,7 +227,7 @@ impl Applier {
         self.scheduler.jobs_in_flight -= 1;
         self.scheduler.jobs_finished += 1;
         let number = self.scheduler.jobs_finished;
-        self.scheduler.bytes -= self.schedule_queue(idx, groups).finish_job(number);
+        self.scheduler.bytes -= self.schedule_queue(&mut groups[idx]).finish_job(number);
         groups[idx].delivery.return_machine(machine, None);
     }
 

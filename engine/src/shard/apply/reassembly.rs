@@ -183,7 +183,11 @@ impl Applier {
                 mark(Mark::LargeHandedOver);
                 (group.delivery.replaying, group.delivery.reassembling_from) = (false, None);
                 let (needed_index, large) = (group.delivery.machine_next, Some((bytes.len() as u32).to_le_bytes()));
-                self.deliver(idx, Delivery { slot: last, first_index: index, needed_index, large, bytes }, cx, groups);
+                self.deliver(
+                    &mut groups[idx],
+                    Delivery { slot: last, first_index: index, needed_index, large, bytes },
+                    cx,
+                );
                 self.replay_to_machine(idx, cx, groups, peers, storage);
             }
             ReassemblyConsumer::Reader(request) => {

@@ -29,7 +29,7 @@ impl Applier {
         let waits =
             group.delivery.replaying || group.checkpoints.restore.is_some() || group.checkpoints.restoring || is_paused;
         let has_all = group.delivery.machine_next >= group.apply.next_index;
-        if !group.has_machine() || waits || has_all || cx.has_failed() || !self.has_apply_room(idx, groups) {
+        if !group.has_machine() || waits || has_all || cx.has_failed() || !self.has_apply_room(&groups[idx]) {
             return;
         }
         let group = &mut groups[idx];
@@ -80,7 +80,7 @@ impl Applier {
 
     fn replay_from_memory(&mut self, idx: GroupIdx, start: usize, cx: &mut Context, groups: &mut Groups) {
         for position in start..groups[idx].indexes.len() {
-            if !self.has_apply_room(idx, groups) {
+            if !self.has_apply_room(&groups[idx]) {
                 return;
             }
             let group = &groups[idx];
@@ -90,7 +90,7 @@ impl Applier {
             }
             let value = group.replica.log().get(slot).expect("slots above the floor are in memory").value.clone();
             let Body::Batch(payload) = &value.body else { unreachable!("only batches have indexes") };
-            payload.with_body(|body| self.deliver_batch(idx, slot, first, body, cx, groups));
+            payload.with_body(|body| self.deliver_batch(&mut groups[idx], slot, first, body, cx));
         }
     }
 }

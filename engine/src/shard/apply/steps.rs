@@ -12,7 +12,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::group::GroupKind;
 use crate::shard::group::apply_job::ApplyDone;
-use crate::shard::groups::prefetch::PrefetchFor;
+use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor};
 use crate::shard::storage::batches::{batches_within, expansion_of};
 use crate::shard::storage::records::split_value_record;
 use crate::shard::storage::repair::is_damage;
@@ -27,6 +27,7 @@ use crate::state::requests::RequestStatus;
 
 impl Shard {
     /// Schedules a group's newly chosen slots for [`Shard::apply_chosen`].
+    #[inline]
     pub(crate) fn on_chosen(&mut self, idx: GroupIdx, up_to: Slot) {
         let group = &mut self.groups[idx];
         self.applier.schedule(idx, group);
@@ -39,7 +40,16 @@ impl Shard {
     /// Applies all chosen slots, and notifies the readers and followers that wait for them.
     pub(crate) fn apply_chosen(&mut self) {
         while let Some(idx) = self.applier.chosen.pop() {
-            self.prefetch(PrefetchFor::Apply, 0, |ahead| self.applier.chosen.iter().rev().nth(ahead).copied());
+            if let Some(near) = self.applier.chosen.iter().nth_back(NEAR).map(|idx| &self.groups[*idx]) {
+                let far = self.applier.chosen.iter().nth_back(FAR).copied();
+                if near.replica.leads() {
+                    self.prefetch(PrefetchFor::Apply, far);
+                } else {
+                    far.into_iter().for_each(|idx| self.groups.prefetch(PrefetchFor::Apply, idx));
+                }
+                near.prefetch_next_batch();
+                self.writes.forwarding.prefetch(near.ids.id);
+            }
             let group = &mut self.groups[idx];
             group.has_chosen_slots = false;
             let chosen = group.replica.log().chosen();
@@ -85,7 +95,7 @@ impl Shard {
                 }
             }
             (Effect::Part, Some(batch)) => {
-                self.catch_up.count_towards_checkpoint(idx, 0, batch.bytes.into(), &self.cx, &mut self.groups)
+                self.catch_up.count_towards_checkpoint(&mut self.groups[idx], 0, batch.bytes.into(), &self.cx)
             }
             (Effect::Void, _) => mark(Mark::BatchVoid),
             (Effect::Duplicate(_), _) => mark(Mark::BatchDuplicate),
@@ -93,10 +103,11 @@ impl Shard {
             _ => {}
         }
         let Self { cx, groups, peers, applier, catch_up, writes, .. } = self;
-        catch_up.record_checksum(&mut groups[idx], cx, peers);
+        let group = &mut groups[idx];
+        catch_up.record_checksum(group, cx, peers);
         debug_assert!(leads || writes[idx].in_flight().is_empty(), "stepping down fails all proposals");
         if leads {
-            writes.resolve_slot(idx, (slot, origin), effect, cx, groups, applier);
+            writes.resolve_slot(group, (slot, origin), effect, cx, applier);
         }
     }
 
@@ -161,20 +172,20 @@ impl Shard {
         }
         let is_watched = batch.client != 0 && writes.forwarding.has_watchers();
         let watcher = if is_watched { writes.watch_batch(group, (batch, origin), committed) } else { None };
+        catch_up.count_towards_checkpoint(group, batch.entries.into(), batch.bytes.into(), cx);
         if batch.part.is_some() {
             if group.delivery.machine_next == first_index {
                 applier.replay_to_machine(idx, cx, groups, peers, storage);
             }
         } else if group.has_machine()
-            && applier.has_apply_room(idx, groups)
-            && let Some(Body::Batch(payload)) = groups[idx].replica.log().get(slot).map(|entry| &entry.value.body)
+            && applier.has_apply_room(group)
+            && let Some(Body::Batch(payload)) = group.replica.log().get(slot).map(|entry| &entry.value.body)
         {
-            payload.clone().with_body(|body| applier.deliver_batch(idx, slot, first_index, body, cx, groups));
+            payload.clone().with_body(|body| applier.deliver_batch(group, slot, first_index, body, cx));
             if cx.has_failed() {
                 return;
             }
         }
-        catch_up.count_towards_checkpoint(idx, batch.entries.into(), batch.bytes.into(), cx, groups);
         if let Some(watcher) = watcher {
             let reply = ProposalReply::Watched(watcher);
             let run = ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None };
@@ -307,7 +318,7 @@ impl Shard {
                 Err(error) => return self.cx.fail(format!("group {id} cannot be replayed: {error}")),
             };
             let (_, body) = split_value_record(&record).expect("the index points at values");
-            self.applier.deliver_batch(idx, *slot, *first, body, &mut self.cx, &mut self.groups);
+            self.applier.deliver_batch(&mut self.groups[idx], *slot, *first, body, &mut self.cx);
         }
         self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
     }

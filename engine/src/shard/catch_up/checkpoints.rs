@@ -111,38 +111,30 @@ impl Checkpoints {
 
 impl CatchUp {
     /// Counts an applied batch towards the checkpoint thresholds.
-    #[inline]
-    pub(crate) fn count_towards_checkpoint(
-        &mut self,
-        idx: GroupIdx,
-        entries: u64,
-        bytes: u64,
-        cx: &Context,
-        groups: &mut Groups,
-    ) {
-        let policy = self.checkpoints.policy;
-        let checkpoints = &mut groups[idx].checkpoints;
+    #[inline(always)]
+    pub(crate) fn count_towards_checkpoint(&mut self, group: &mut Group, entries: u64, bytes: u64, cx: &Context) {
+        let (policy, checkpoints) = (&self.checkpoints.policy, &mut group.checkpoints);
         if checkpoints.is_periodic() {
             checkpoints.entries += entries;
             checkpoints.bytes += bytes;
             if checkpoints.entries >= checkpoints.scaled(policy.entries)
                 || checkpoints.bytes >= checkpoints.scaled(policy.bytes)
             {
-                self.schedule_checkpoint(idx, cx, groups);
+                self.schedule_checkpoint(group, cx);
             }
         }
     }
 
     /// Queues a checkpoint of the group, unless one is pending or the group is backing off.
-    pub(crate) fn schedule_checkpoint(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
-        let checkpoints = &mut groups[idx].checkpoints;
+    pub(crate) fn schedule_checkpoint(&mut self, group: &mut Group, cx: &Context) {
+        let checkpoints = &mut group.checkpoints;
         if checkpoints.supported
             && !checkpoints.queued
             && !checkpoints.writing
             && checkpoints.not_before_ns <= cx.now_ns
         {
             checkpoints.queued = true;
-            self.checkpoints.due.push_back(idx);
+            self.checkpoints.due.push_back(group.idx);
         }
     }
 
@@ -171,7 +163,7 @@ impl CatchUp {
             )));
         }
         checkpoints.waiters.push(reply);
-        self.schedule_checkpoint(idx, cx, groups);
+        self.schedule_checkpoint(&mut groups[idx], cx);
     }
 
     /// Starts due checkpoints, within the concurrency limits. Called on ticks.
@@ -186,18 +178,21 @@ impl CatchUp {
         if cx.now_ns >= self.checkpoints.sweep_ns {
             self.checkpoints.sweep_ns = groups.next_sweep_ns(SWEEP_NS, cx);
             for idx in groups.indexes() {
+                storage.expire_pins(&mut groups[idx], cx);
+                storage.attend_archive(&mut groups[idx], cx);
                 let checkpoints = &groups[idx].checkpoints;
+                if !checkpoints.supported && checkpoints.retained.is_empty() {
+                    continue;
+                }
                 let age_ns = checkpoints.outdated_since_ns().map(|since_ns| cx.now_ns.saturating_sub(since_ns));
                 let is_old = age_ns.is_some_and(|age_ns| age_ns >= checkpoints.scaled(self.checkpoints.policy.age_ns));
                 if is_old || !checkpoints.waiters.is_empty() {
-                    self.schedule_checkpoint(idx, cx, groups);
+                    self.schedule_checkpoint(&mut groups[idx], cx);
                 }
                 if groups[idx].checkpoints.needs_fetch && !is(Bug::UnreachableCheckpointsStay) {
                     // The state machine cannot reach the planned state, and a drop would wait for the write forever.
                     self.cancel_queued_checkpoint(idx, groups);
                 }
-                storage.expire_pins(&mut groups[idx], cx);
-                storage.attend_archive(&mut groups[idx], cx);
                 self.drop_old_checkpoints(&mut groups[idx], KEPT_MAX, cx);
                 self.drop_unused_checkpoints(&mut groups[idx], cx);
             }
@@ -277,7 +272,7 @@ impl CatchUp {
             storage.index().segment_slots(generation).filter_map(move |entry| blocking_group(generation, entry))
         };
         let blocking: Vec<GroupIdx> = expiring.into_iter().flat_map(blocking_in).collect();
-        blocking.into_iter().for_each(|idx| self.schedule_checkpoint(idx, cx, groups));
+        blocking.into_iter().for_each(|idx| self.schedule_checkpoint(&mut groups[idx], cx));
     }
 
     fn take_checkpoint(
@@ -380,7 +375,7 @@ impl CatchUp {
         let GroupCheckpoints { waiters, covered_waiters, .. } = &mut group.checkpoints;
         waiters.drain(..waiters.len().min(*covered_waiters)).for_each(|reply| reply(Ok(index)));
         if !waiters.is_empty() {
-            self.schedule_checkpoint(idx, cx, groups);
+            self.schedule_checkpoint(&mut groups[idx], cx);
         }
     }
 

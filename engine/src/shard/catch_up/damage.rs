@@ -69,7 +69,7 @@ impl CatchUp {
             tracing::error!(group = group.ids.id, %slot, %error, "cannot read a checkpoint");
         }
         if group.checkpoints.slot() <= slot {
-            self.schedule_checkpoint(idx, cx, groups);
+            self.schedule_checkpoint(&mut groups[idx], cx);
         }
     }
 
@@ -97,7 +97,7 @@ impl CatchUp {
     pub(super) fn repair_checkpoints(&mut self, cx: &mut Context, groups: &mut Groups) {
         for (uid, slot) in self.damage.checkpoints.clone() {
             if let Some(idx) = groups.find_uid(uid).filter(|idx| groups[*idx].apply.entry_boundary() >= slot) {
-                self.schedule_checkpoint(idx, cx, groups);
+                self.schedule_checkpoint(&mut groups[idx], cx);
             }
         }
         let damage = &mut self.damage;

@@ -40,7 +40,7 @@ impl CatchUp {
             let slot = group.apply.entry_boundary();
             retain_for_peer(group, peer, slot, cx);
         }
-        self.schedule_checkpoint(idx, cx, groups);
+        self.schedule_checkpoint(&mut groups[idx], cx);
         false
     }
 

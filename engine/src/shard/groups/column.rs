@@ -29,8 +29,7 @@ impl<T: Default> Column<T> {
     /// Prefetches the first `bytes` of a group's value.
     #[inline(always)]
     pub(crate) fn prefetch(&self, idx: GroupIdx, bytes: usize) {
-        let address = |row: &Row<T>| std::ptr::from_ref(row).cast();
-        self.rows.get(idx.position()).into_iter().for_each(|row| fetch(address(row), size_of::<GroupIdx>() + bytes));
+        fetch(self.rows.as_ptr().wrapping_add(idx.position()).cast(), size_of::<GroupIdx>() + bytes);
     }
 
     pub(crate) fn reset(&mut self, idx: GroupIdx) {

@@ -16,8 +16,10 @@ use crate::state::payload::Payload;
 
 /// Fewer groups than this fit in the CPU cache anyway.
 pub(super) const GROUPS_MIN: usize = 128;
-/// A pointer can be followed only once its owner is cached, so a group is prefetched in stages, this many groups apart.
-const STAGE_GROUPS: usize = 4;
+/// A loop prefetches a group this many steps ahead. A pointer can be followed only once its owner is cached, so a second
+/// stage is nearer.
+pub(crate) const FAR: usize = 8;
+pub(crate) const NEAR: usize = 4;
 const LINE_BYTES: usize = 64;
 
 /// What a loop does with each group, which determines the fields to prefetch.
@@ -35,37 +37,31 @@ pub(crate) enum PrefetchFor {
     Vote,
     /// Closes the open batch into a slot.
     Close,
-    /// Applies the next slot.
+    /// Applies the next slot, or evicts an applied one.
     Apply,
-    /// Evicts the oldest Paxos value from memory.
-    Evict,
 }
 
 impl Groups {
-    /// Call before each step of a loop. `group` maps a step to its group's index. Returns the groups of both stages.
     #[inline(always)]
-    pub(crate) fn prefetch(
-        &self,
-        work: PrefetchFor,
-        step: usize,
-        group: impl Fn(usize) -> Option<GroupIdx>,
-    ) -> [Option<GroupIdx>; 2] {
-        let [far, near] = self.ahead(step, group);
-        if let Some(idx) = far {
-            self.all[idx.position()].prefetch(work);
+    pub(crate) fn prefetch(&self, work: PrefetchFor, idx: GroupIdx) {
+        let group = self.all.as_ptr().wrapping_add(idx.position()).cast::<u8>();
+        // A group is aligned, so the number of lines is a constant.
+        let fields = |from: usize, to: usize| {
+            (from / LINE_BYTES..to.div_ceil(LINE_BYTES))
+                .for_each(|line| fetch_line(group.wrapping_add(line * LINE_BYTES)))
+        };
+        let (replica, applied) = (offset_of!(Group, replica), offset_of!(Group, apply) + ApplyState::HOT_START);
+        match work {
+            PrefetchFor::Record => fields(0, LINE_BYTES),
+            PrefetchFor::Submit => fields(0, offset_of!(Group, routes)),
+            PrefetchFor::Accept => fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES),
+            PrefetchFor::Vote | PrefetchFor::Close => fields(0, replica + Replica::<Payload>::LEADER_BYTES),
+            PrefetchFor::Admit | PrefetchFor::Apply => {
+                fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES);
+                fields(applied, offset_of!(Group, indexes) + Indexes::HOT_BYTES);
+                fetch_line(group.wrapping_add(offset_of!(Group, checkpoints)));
+            }
         }
-        match (near.map(|idx| &self.all[idx.position()]), work) {
-            (Some(group), PrefetchFor::Apply) => group.prefetch_next_batch(),
-            (Some(group), PrefetchFor::Evict) if group.replica.leads() => group.prefetch(PrefetchFor::Vote),
-            _ => {}
-        }
-        [far, near]
-    }
-
-    /// A loop's elements for the first and the second stage.
-    #[inline(always)]
-    pub(crate) fn ahead<T>(&self, step: usize, element: impl Fn(usize) -> Option<T>) -> [Option<T>; 2] {
-        if self.are_many() { [element(step + 2 * STAGE_GROUPS), element(step + STAGE_GROUPS)] } else { [None, None] }
     }
 
     /// Looks up a loop's groups ahead of it. Empty if prefetching is off.
@@ -75,34 +71,9 @@ impl Groups {
 }
 
 impl Group {
+    /// The second stage of [`PrefetchFor::Apply`].
     #[inline(always)]
-    pub(crate) fn prefetch(&self, work: PrefetchFor) {
-        // A group is aligned, so the number of lines is a constant.
-        let fields = |from: usize, to: usize| {
-            for line in from / LINE_BYTES..to.div_ceil(LINE_BYTES) {
-                fetch_line(std::ptr::from_ref(self).cast::<u8>().wrapping_add(line * LINE_BYTES));
-            }
-        };
-        let (replica, applied) = (offset_of!(Self, replica), offset_of!(Self, apply) + ApplyState::HOT_START);
-        match work {
-            PrefetchFor::Record => fields(0, LINE_BYTES),
-            PrefetchFor::Submit => fields(0, offset_of!(Self, routes)),
-            PrefetchFor::Admit => {
-                fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES);
-                fields(applied, offset_of!(Self, indexes));
-            }
-            PrefetchFor::Accept => fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES),
-            PrefetchFor::Vote | PrefetchFor::Close => fields(0, replica + Replica::<Payload>::LEADER_BYTES),
-            PrefetchFor::Evict | PrefetchFor::Apply => {
-                fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES);
-                fields(applied, offset_of!(Self, indexes) + Indexes::HOT_BYTES);
-                fetch_one(&self.checkpoints.supported);
-            }
-        }
-    }
-
-    #[inline(always)]
-    fn prefetch_next_batch(&self) {
+    pub(crate) fn prefetch_next_batch(&self) {
         self.apply.sessions.visit_heap(fetch);
         if self.replica.leads() {
             fetch_one(&*self.delivery.responses);

@@ -237,8 +237,8 @@ impl Leadership {
         from + reports_ns + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns)
     }
 
-    /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a leader sets and clears its
-    /// timer for every slot.
+    /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a timer may restart
+    /// for every slot.
     #[inline]
     pub(super) fn queue_timer(&mut self, idx: GroupIdx) {
         let Some(deadline) = self.timers[idx].timer.1 else { return };

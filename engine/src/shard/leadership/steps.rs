@@ -147,13 +147,17 @@ impl Shard {
                 self.leadership.queue_timer(idx);
                 continue;
             }
+            if self.leadership.timer(idx) == Timer::Progress && self.groups[idx].replica.timer() == Timer::Off {
+                self.arm_timer(idx, false);
+                continue;
+            }
             self.leadership.end_election(idx);
-            let is_election = self.leadership.timers[idx].timer() == Timer::Election;
+            let is_election = self.leadership.timer(idx) == Timer::Election;
             // The preferred leader is queued even while votes are blocked, so that it goes first.
             let is_early = is_election && self.leadership.timers[idx].early_tries > 0;
             if self.storage.wal_stuck(&self.cx)
                 || !self.storage.may_vote(&self.cx, &self.peers) && !is_early
-                || self.catch_up.is_learn_queued(idx, self.leadership.timers[idx].timer())
+                || self.catch_up.is_learn_queued(idx, self.leadership.timer(idx))
             {
                 mark(Mark::TimerPutOff);
                 self.arm_timer(idx, true);
@@ -163,7 +167,9 @@ impl Shard {
                     self.leadership.elections.due.push_back(idx);
                 }
             } else {
-                self.catch_up.count_timeout(idx);
+                if self.leadership.timer(idx) == Timer::Learn {
+                    self.catch_up.count_timeout(idx);
+                }
                 self.step_replica(idx, &[], |r, out| r.timeout(out));
                 if self.leadership.timers[idx].timer.1.is_none() {
                     self.arm_timer(idx, true);

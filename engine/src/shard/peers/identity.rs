@@ -38,8 +38,7 @@ impl Peers {
     /// The results of [`Self::peer_of`] for all voters.
     #[inline(always)]
     pub(crate) fn routes<'a>(&self, group: &'a mut Group) -> &'a VoterRoutes {
-        // Both numbers only grow, so their sum changes whenever one does.
-        let revision = self.revision.wrapping_add(group.replica.revision());
+        let revision = self.revision_for(group);
         if group.routes.revision() != revision {
             group.routes = self.find_routes(group, revision);
         }
@@ -47,9 +46,18 @@ impl Peers {
         &group.routes
     }
 
+    /// Both numbers only grow, so their sum changes whenever one does.
+    fn revision_for(&self, group: &Group) -> u64 {
+        self.revision.wrapping_add(group.replica.revision())
+    }
+
+    fn cached_routes<'a>(&self, group: &'a Group) -> Option<&'a VoterRoutes> {
+        Some(&group.routes).filter(|routes| routes.revision() == self.revision_for(group))
+    }
+
     #[cold]
     fn find_routes(&self, group: &Group, revision: u64) -> VoterRoutes {
-        VoterRoutes::new(revision, group.replica.members().iter().map(|member| self.peer_of(group, *member)))
+        VoterRoutes::new(revision, group.replica.members().iter().map(|member| self.find_peer(group, *member)))
     }
 
     /// Like [`Self::member_id_of`], if the peer runs a voter.
@@ -60,10 +68,10 @@ impl Peers {
 
     /// The member id by which a group addresses a peer's replica.
     pub(crate) fn member_id_of(&self, group: &Group, peer: usize) -> MemberId {
-        let configuration = group.replica.configuration();
-        configuration
-            .member_of(self.replica_of(group, peer))
-            .unwrap_or_else(|| MemberId::learner(self.all[peer].node_idx))
+        let cached =
+            self.cached_routes(group).and_then(|routes| Some(group.replica.members()[routes.position_of(peer)?]));
+        let found = || group.replica.configuration().member_of(self.replica_of(group, peer));
+        cached.or_else(found).unwrap_or_else(|| MemberId::learner(self.all[peer].node_idx))
     }
 
     /// The id of a group's replica on a peer.
@@ -88,6 +96,13 @@ impl Peers {
 
     /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.
     pub(crate) fn peer_of(&self, group: &Group, member: MemberId) -> Option<usize> {
+        match self.cached_routes(group).zip(group.replica.members().iter().position(|voter| *voter == member)) {
+            Some((routes, position)) => routes.peer_at(position).map(usize::from),
+            None => self.find_peer(group, member),
+        }
+    }
+
+    fn find_peer(&self, group: &Group, member: MemberId) -> Option<usize> {
         if let Some(node_idx) = member.learner_peer() {
             return self.counterpart(group, node_idx);
         }

@@ -107,7 +107,11 @@ impl Shard {
 
     /// Serves the reads that are ready. Runs after all inputs of the turn, and after applying the slots that they
     /// chose.
+    #[inline]
     pub(crate) fn serve_index_reads(&mut self) {
+        if self.reads.read_index.groups.is_empty() {
+            return;
+        }
         for idx in std::mem::take(&mut self.reads.read_index.groups) {
             self.serve_group_index_reads(idx);
             if !self.reads.groups[idx].index_reads.is_empty() {

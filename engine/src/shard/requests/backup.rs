@@ -210,7 +210,7 @@ impl Shard {
                     Err(LogOutcome::Checkpoint { slot: slot.0, id, bytes })
                 }
                 None => {
-                    catch_up.schedule_checkpoint(idx, cx, groups);
+                    catch_up.schedule_checkpoint(&mut groups[idx], cx);
                     Err(pending("the leader has not finished a checkpoint: its log reports any failure"))
                 }
             },

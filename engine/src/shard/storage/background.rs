@@ -79,11 +79,12 @@ impl BackgroundReads {
         if is_writing {
             self.writes_expected_until_ns = now_ns + WRITES_EXPECTED_NS;
         }
-        for read in self.held.iter_mut().rev().take_while(|read| read.until_ns.is_none()) {
-            read.until_ns = Some(now_ns + HELD_NS_MAX);
-        }
-        while self.due_ns() <= now_ns {
-            submit(self.take_oldest());
+        if !self.held.is_empty() {
+            let new = self.held.iter_mut().rev().take_while(|read| read.until_ns.is_none());
+            new.for_each(|read| read.until_ns = Some(now_ns + HELD_NS_MAX));
+            while self.due_ns() <= now_ns {
+                submit(self.take_oldest());
+            }
         }
         self.overlap_since_ns = (is_writing && self.bytes > 0).then_some(now_ns);
     }

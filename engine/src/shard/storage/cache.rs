@@ -16,7 +16,7 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::PrefetchFor;
+use crate::shard::groups::prefetch::{FAR, PrefetchFor};
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
@@ -108,14 +108,14 @@ impl Storage {
     /// Evicts Paxos values, oldest first, while the cache is over its limit. Without recent readers, values leave as
     /// soon as no voter needs them from this leader.
     pub(crate) fn evict_cache(&mut self, cx: &Context, groups: &mut Groups) {
-        // A witness's values use no buffers, so they are limited by frame count.
-        let frames_max = if cx.is_witness() { WITNESS_FRAMES_MAX } else { usize::MAX };
         while let Some(oldest) = self.cached.front() {
             // Values stay in memory until they are durable and applied.
             if self.cached.len() <= self.frames.in_flight.len() && !is(Bug::ValuesLeaveEarly) {
                 return;
             }
-            let is_full = self.frames.bytes_in_use() > self.memory.cache_bytes || self.cached.len() > frames_max;
+            // A witness's values use no buffers, so they are limited by frame count.
+            let is_full = self.frames.bytes_in_use() > self.memory.cache_bytes
+                || self.cached.len() > WITNESS_FRAMES_MAX && cx.is_witness();
             let is_unread = cx.now_ns >= self.full_cache_until_ns
                 && (self.frames.bytes_in_use() > IDLE_CACHE_BYTES_MAX.min(self.memory.cache_bytes / 2)
                     || self.cached.len() > IDLE_FRAMES_MAX);
@@ -123,7 +123,12 @@ impl Storage {
                 return;
             }
             for (step, &(idx, slot)) in oldest.iter().enumerate() {
-                groups.prefetch(PrefetchFor::Evict, step, |step| Some(oldest.get(step)?.0));
+                if let Some(&(far, _)) = oldest.get(step + FAR) {
+                    groups.prefetch(PrefetchFor::Apply, far);
+                    if groups[idx].replica.leads() {
+                        groups.prefetch(PrefetchFor::Vote, far);
+                    }
+                }
                 let group = &mut groups[idx];
                 // The parts of a large entry stay until reassembled, unless memory is nearly full.
                 if slot > group.evictable_to() || !is_full && group.replica.awaits_votes_for(slot) {
@@ -163,7 +168,7 @@ impl Storage {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn evict_value(&self, group: &mut Group, slot: Slot) {
         debug_assert!(slot <= group.apply.slot, "only applied values are evicted");
         let is_readable =

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use rustc_hash::FxHashSet;
+use smallvec::SmallVec;
 use synod_core::replica::VOTERS_MAX;
 use synod_core::{Ballot, RecordSeq, Slot, Vote};
 use synod_wal::buf::BufPool;
@@ -25,6 +26,7 @@ use crate::state::payload::Payload;
 const FRAME_BYTES_MIN: usize = 4 << 10;
 /// Superseded votes are dropped only once the votes outnumber [`FrameWaiters::last_records`] by this many.
 const VOTES_MIN: usize = 256;
+pub(super) const SPARE_WAITERS_MAX: usize = 3;
 /// Large buffers that were not needed for this long are returned to the system.
 const RELEASE_EVERY_NS: u64 = 5_000_000_000;
 
@@ -35,6 +37,8 @@ pub(super) struct FramedValue {
     /// The offset of the value's record.
     pub(super) start: u32,
     pub(super) index_row: RowHint,
+    /// The first record of a slot with user entries, which counts towards the group's retention window.
+    pub(super) is_counted: bool,
 }
 
 /// A record whose WAL location must be remembered.
@@ -89,7 +93,8 @@ pub(crate) struct LastRecord {
 /// Empty lists of earlier WAL frames, so that the next frame allocates none.
 #[derive(Debug, Default)]
 pub(super) struct SpareLists {
-    pub(super) waiters: FrameWaiters,
+    /// At most one for each frame that may be in flight or open meanwhile.
+    pub(super) waiters: SmallVec<[FrameWaiters; SPARE_WAITERS_MAX]>,
     pub(super) values: Vec<FramedValue>,
     pub(super) sends: Vec<(u16, RecordChunk)>,
 }
@@ -155,6 +160,8 @@ pub(crate) struct WalFrames {
     pub(super) open: VecDeque<OpenFrame>,
     pub(super) in_flight: VecDeque<InFlightFrame>,
     next_id: u64,
+    /// The bytes of records that are about to be appended, so that a frame's buffer grows only once for them.
+    pub(super) expected_bytes: usize,
     pub(super) spare: SpareLists,
 }
 
@@ -167,6 +174,7 @@ impl WalFrames {
             open: VecDeque::new(),
             in_flight: VecDeque::new(),
             next_id: 1,
+            expected_bytes: 0,
             spare: SpareLists::default(),
         }
     }
@@ -199,17 +207,19 @@ impl WalFrames {
     /// The WAL frame for the next record, opened or grown as needed.
     fn frame_for(&mut self, body_len: usize) -> &mut OpenFrame {
         let needed = record_bytes(body_len);
+        let (expected, bytes_max) = (self.expected_bytes, self.frame_bytes_max);
+        let bytes_after = |used: usize| (used + needed).max(bytes_max.min(used + expected));
         if self.open.is_empty() || !self.fits(body_len) {
-            let bytes = FRAME_BYTES_MIN.max(FRAME_HEADER_BYTES + needed);
+            let bytes = FRAME_BYTES_MIN.max(bytes_after(FRAME_HEADER_BYTES));
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
-            let SpareLists { waiters, values, sends } = std::mem::take(&mut self.spare);
+            self.expected_bytes = 0;
             self.open.push_back(OpenFrame {
                 id: self.next_id,
                 frame: SharedFrame::new(Frame::new(buf)),
-                waiters,
-                values,
+                waiters: self.spare.waiters.pop().unwrap_or_default(),
+                values: std::mem::take(&mut self.spare.values),
                 tracked: Vec::new(),
-                sends,
+                sends: std::mem::take(&mut self.spare.sends),
                 is_essential: false,
             });
             self.next_id += 1;
@@ -217,7 +227,8 @@ impl WalFrames {
         let open = self.open.back_mut().expect("a frame is open");
         debug_assert_eq!(open.id + 1, self.next_id, "only the newest frame accepts records");
         if open.frame.remaining() < needed {
-            let bytes = open.frame.with_bytes(<[u8]>::len) + needed;
+            let bytes = bytes_after(open.frame.with_bytes(<[u8]>::len));
+            self.expected_bytes = 0;
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
             open.frame.grow(buf);
         }

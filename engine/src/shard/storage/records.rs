@@ -6,12 +6,14 @@ use std::rc::Rc;
 
 use synod_core::{Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
 use synod_wal::frame::RecordSpan;
-use synod_wal::index::{RowHint, SlotLocation};
+use synod_wal::index::SlotLocation;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
 use super::cache::CachedFrame;
-use super::frames::{FrameWaiters, FramedValue, InFlightFrame, LastRecord, OpenFrame, TrackedRecord};
+use super::frames::{
+    FrameWaiters, FramedValue, InFlightFrame, LastRecord, OpenFrame, SPARE_WAITERS_MAX, TrackedRecord,
+};
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{Ack, kind};
@@ -20,7 +22,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::group::stored::GroupRecords;
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::{PrefetchFor, fetch};
+use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch};
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::anchors::padding;
@@ -101,7 +103,7 @@ impl Storage {
     ) -> (Payload, RecordSpan) {
         self.guard_value(records, header, body, cx);
         let ((open, span), slot) = (self.frames.push(header, body), Slot(header.numbers[0]));
-        open.values.push(FramedValue { group: last.group, start: span.start, index_row: records.index_row });
+        open.values.push(records.on_value(last.group, header, span));
         if slot <= records.last_recorded {
             records.reappended = Some((records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot)), open.id));
         } else {
@@ -109,6 +111,11 @@ impl Storage {
         }
         records.on_appended(last, open);
         (Payload::Framed(Rc::clone(&open.frame), span.start), span)
+    }
+
+    /// Announces the bytes of the records that are appended next; 0 once they are.
+    pub(crate) fn expect_records(&mut self, bytes: usize) {
+        self.frames.expected_bytes = bytes;
     }
 
     /// Sends the record that was appended last.
@@ -194,43 +201,33 @@ impl Storage {
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
         let sealed = open.frame.sealed_bytes();
         let header_of = |value: &FramedValue| RecordHeader::decode_unchecked(&sealed[value.start as usize..]);
-        let counts = |RecordHeader { flags, numbers: [slot, .., client, _], .. }, group: &Group| {
-            has_user_entries(flags, client) && Slot(slot) > group.records.counted
-        };
-        let mut counted = 0;
-        for (step, value) in open.values.iter().enumerate() {
-            let [far, near] = groups.ahead(step, |step| open.values.get(step));
-            if let Some(far) = far {
-                groups[far.group].prefetch(PrefetchFor::Record);
-                self.index.visit_row(far.index_row, fetch);
-            }
-            near.into_iter()
-                .for_each(|near| self.index.visit_location(near.index_row, header_of(near).numbers[0], fetch));
-            let (group, header) = (&mut groups[value.group], header_of(value));
-            let RecordHeader { uid, numbers: [slot, ballot, ..], .. } = header;
-            let (offset, bytes) = (offset + u64::from(value.start), header.record_bytes() as u32);
-            let location = SlotLocation { generation, offset, bytes, ballot };
-            self.index.insert_at(&mut group.records.index_row, uid, slot, location);
-            counted += usize::from(counts(header, group));
-        }
-        let padding = padding(sealed.len() as u64, used, counted);
+        let padding = padding(sealed.len() as u64, used, open.values.iter().filter(|value| value.is_counted).count());
         let mut cached = CachedFrame::with_capacity(open.values.len());
         // In WAL order, so that an anchor counts exactly the values before it.
         let mut tracked = open.tracked.iter().peekable();
-        for value in &open.values {
+        for (step, value) in open.values.iter().enumerate() {
+            if let Some(far) = open.values.get(step + FAR) {
+                groups.prefetch(PrefetchFor::Record, far.group);
+                self.index.visit_row(far.index_row, fetch);
+                let near = &open.values[step + NEAR];
+                self.index.visit_location(near.index_row, header_of(near).numbers[0], fetch);
+            }
             while let Some(record) = tracked.next_if(|(.., span)| span.start < value.start) {
                 self.record_location(record, (generation, offset), sequence, groups);
             }
             let (group, header) = (&mut groups[value.group], header_of(value));
-            let (slot, record) = (Slot(header.numbers[0]), &sealed[value.start as usize..][..header.record_bytes()]);
-            self.scattered.offer((generation, offset + u64::from(value.start)), record, self.memory.cache_bytes);
-            if counts(header, group) {
-                group.records.counted = slot;
+            let RecordHeader { uid, numbers: [slot, ballot, ..], .. } = header;
+            let (offset, record) =
+                (offset + u64::from(value.start), &sealed[value.start as usize..][..header.record_bytes()]);
+            let location = SlotLocation { generation, offset, bytes: record.len() as u32, ballot };
+            self.index.insert_at(&mut group.records.index_row, uid, slot, location);
+            self.scattered.offer((generation, offset), record, self.memory.cache_bytes);
+            if value.is_counted {
                 group.records.written += record.len() as u64 + padding;
             }
             // A removed or still migrating group has no values in memory.
             if !group.is_vacant() {
-                cached.push((value.group, slot));
+                cached.push((value.group, Slot(slot)));
             }
         }
         tracked.for_each(|record| self.record_location(record, (generation, offset), sequence, groups));
@@ -296,18 +293,20 @@ impl Storage {
         }
         waiters.votes.clear();
         waiters.last_records.clear();
-        self.frames.spare.waiters = waiters;
+        if self.frames.spare.waiters.len() < SPARE_WAITERS_MAX {
+            self.frames.spare.waiters.push(waiters);
+        }
     }
 
     /// Appends a record of a group that migrates to this shard. Returns the id of its frame.
-    pub(crate) fn append_migrated(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8]) -> u64 {
+    pub(crate) fn append_migrated(&mut self, group: &mut Group, header: &RecordHeader, body: &[u8]) -> u64 {
         let base = base_of(header, body).filter(|_| header.kind == kind::BASE);
         let (open, span) = self.frames.push(header, &[body]);
         if let Some((ApplyState { slot, next_index, .. }, _)) = base {
-            open.tracked.push((idx, TrackedRecord::State { slot, next_index }, span));
+            open.tracked.push((group.idx, TrackedRecord::State { slot, next_index }, span));
         }
         if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
-            open.values.push(FramedValue { group: idx, start: span.start, index_row: RowHint::default() });
+            open.values.push(group.records.on_value(group.idx, header, span));
         }
         open.id
     }
@@ -355,6 +354,16 @@ impl Group {
 
 impl GroupRecords {
     #[inline(always)]
+    fn on_value(&mut self, group: GroupIdx, header: &RecordHeader, span: RecordSpan) -> FramedValue {
+        let RecordHeader { flags, numbers: [slot, .., client, _], .. } = *header;
+        let is_counted = has_user_entries(flags, client) && Slot(slot) > self.counted;
+        if is_counted {
+            self.counted = Slot(slot);
+        }
+        FramedValue { group, start: span.start, index_row: self.index_row, is_counted }
+    }
+
+    #[inline(always)]
     fn on_appended(&mut self, record: LastRecord, open: &mut OpenFrame) {
         debug_assert!(record.seq > self.durable, "a new record cannot be durable already");
         match open.waiters.last_records.last_mut() {
@@ -375,16 +384,16 @@ mod tests {
         let mut shard = opened();
         let idx = shard.groups.find(1).unwrap();
         let (uid, before) = (shard.groups[idx].ids.uid, shard.groups[idx].records.written);
-        let append = |storage: &mut Storage, slot| {
+        let append = |shard: &mut crate::shard::Shard, slot| {
             let (numbers, body) = ([slot, 0, 0, 0, 0, 0, 0], [7; 1000]);
             let header = RecordHeader { kind: kind::LEARNED, flags: BATCH, numbers, ..incarnation_header(uid, 0) };
             let header = RecordHeader { body_len: 1000, body_crc: synod_wal::record::body_crc(&[&body]), ..header };
-            storage.append_migrated(idx, &header, &body);
+            shard.storage.append_migrated(&mut shard.groups[idx], &header, &body);
         };
-        append(&mut shard.storage, 1);
+        append(&mut shard, 1);
         shard.groups[idx].apply.slot = Slot(1);
         shard.storage.push_summary(idx, &shard.groups);
-        append(&mut shard.storage, 2);
+        append(&mut shard, 2);
         shard.storage.submit_frame(false, &shard.cx, &mut shard.groups, &mut shard.peers);
 
         let group = &shard.groups[idx];

@@ -177,7 +177,7 @@ impl Shard {
         for (idx, blocker) in &blockers {
             match blocker {
                 TrimBlocker::StateMachine if self.groups[*idx].checkpoints.is_periodic() => {
-                    self.catch_up.schedule_checkpoint(*idx, &self.cx, &mut self.groups);
+                    self.catch_up.schedule_checkpoint(&mut self.groups[*idx], &self.cx);
                     // A checkpoint may need the space that compaction frees.
                     retaining.extend(self.storage.writer.out_of_space().map(|_| *idx));
                 }

@@ -200,5 +200,5 @@ impl Storage {
 
 /// The total size of one summary per group.
 pub(super) fn summaries_bytes(groups: &Groups) -> u64 {
-    groups.live_groups().map(|idx| groups[idx].summary_bytes()).sum()
+    groups.iter().filter(|group| !group.is_vacant()).map(Group::summary_bytes).sum()
 }

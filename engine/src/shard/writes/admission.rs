@@ -117,11 +117,10 @@ impl Writes {
         peers: &Peers,
         storage: &Storage,
     ) -> Option<Overload> {
-        if self.queues[group.idx].open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
+        let group_bytes = self.queues[group.idx].open_bytes + bytes;
+        if group_bytes > GROUP_QUEUE_BYTES_MAX {
             Some(Overload::Group)
-        } else if !has_queue_memory(self.queues[group.idx].open_bytes + bytes, self.proposals.dirty_bytes + bytes, cx)
-            || storage.memory_full()
-        {
+        } else if !has_queue_memory(group_bytes, self.proposals.dirty_bytes + bytes, cx) || storage.memory_full() {
             Some(Overload::Memory)
         } else if group.delivery.queue().is_some_and(|queue| queue.is_backlogged()) {
             Some(Overload::Machine)

@@ -20,34 +20,36 @@ use crate::state::group_idx::GroupIdx;
 
 impl Writes {
     /// Decides the proposals up to an applied slot. `origin` is the ballot that first proposed the slot's value.
+    #[inline(always)]
     pub(crate) fn resolve_slot(
         &mut self,
-        idx: GroupIdx,
+        group: &mut Group,
         (slot, origin): (Slot, Ballot),
         effect: Effect,
         cx: &mut Context,
-        groups: &mut Groups,
         applier: &mut Applier,
     ) {
-        let now_ns = cx.now_ns;
-        let session_prefix = groups[idx].kind.session_id_prefix();
-        while self.queues[idx].in_flight.front().is_some_and(|batch| batch.slot <= slot) {
-            let batch = self.queues[idx].in_flight.pop_front().expect("the queue is not empty");
-            applier.charge_backlog(idx, batch.bytes, batch.runs.len(), groups);
+        let (idx, now_ns, session_prefix) = (group.idx, cx.now_ns, group.kind.session_id_prefix());
+        while let in_flight = &mut self.queues[idx].in_flight
+            && let Some(batch) = in_flight.get_mut(0).filter(|batch| batch.slot <= slot)
+        {
+            applier.charge_backlog(group, batch.bytes, batch.runs.len());
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;
             debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
             if let Some((times, entries)) = self.proposals.times.add(batch.times, u64::from(batch.entries)) {
                 times.record(&mut cx.phases, now_ns, entries);
             }
-            self.scheduler.on_slot_applied(&batch, now_ns);
+            self.scheduler.on_slot_applied(batch, now_ns);
             self.admission.record_slot_latency(now_ns.saturating_sub(batch.times.closed));
             let is_ours = origin == batch.origin && batch.slot == slot;
             let mut first = match effect {
                 Effect::Entries { first_index } => first_index,
                 _ => 0,
             };
-            for run in batch.runs {
+            let runs = std::mem::take(&mut batch.runs);
+            in_flight.pop_front();
+            for run in runs {
                 let count = run.count;
                 let outcome = match effect {
                     _ if !is_ours => Err(ProposeError::Superseded),
@@ -62,7 +64,7 @@ impl Writes {
                     Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
                 };
                 first += u64::from(count);
-                self.queue_outcome(idx, run, outcome, &groups[idx], applier);
+                self.queue_outcome(idx, run, outcome, group, applier);
             }
         }
     }
@@ -75,6 +77,7 @@ impl Writes {
     }
 
     /// Queues a proposer's outcome for delivery in this turn, or defers it until the state machine has caught up.
+    #[inline(always)]
     pub(crate) fn queue_outcome(
         &mut self,
         idx: GroupIdx,
@@ -120,16 +123,16 @@ impl Writes {
 
     /// Releases the deferred outcomes of state machines that have caught up.
     pub(crate) fn release_deferred_outcomes(&mut self, groups: &Groups, applier: &Applier) {
-        let mut deferring = std::mem::take(&mut self.proposals.deferring);
-        deferring.retain(|idx| {
+        if self.proposals.deferring.is_empty() {
+            return;
+        }
+        self.proposals.deferring.retain(|idx| {
             let outcomes = &self.queues[*idx].deferred_outcomes;
             let count = outcomes.partition_point(|(index, ..)| !applier.awaits_machine(&groups[*idx], *index));
             let outcomes = &mut self.queues[*idx].deferred_outcomes;
             self.proposals.completions.extend(outcomes.drain(..count).map(|(_, run, outcome)| (run, *idx, outcome)));
             !outcomes.is_empty()
         });
-        deferring.append(&mut self.proposals.deferring);
-        self.proposals.deferring = deferring;
     }
 
     /// Releases the deferred outcomes of a removed group, and drops the group from all lists and timers.

@@ -39,8 +39,9 @@ pub(crate) struct Proposals {
     /// follow in the cyclic order of the table of groups, from the position `cursor`.
     pub(super) bulk_groups: usize,
     pub(super) cursor: usize,
-    /// Recycled buffers for open batches.
-    pub(super) spare_entries: Vec<Entries>,
+    /// Recycled buffers for open batches, and how many were lent. Callers' own buffers only make up for those.
+    spare_entries: Vec<Entries>,
+    pub(super) lent_entries: usize,
     /// Slots that this node has proposed and not yet applied, and their bytes.
     pub(super) slots: usize,
     pub(super) slot_bytes: usize,
@@ -141,15 +142,11 @@ impl Group {
 }
 
 impl Writes {
-    /// The two stages of [`Groups::prefetch`], for the groups' batches.
+    /// Like [`Groups::prefetch`], for the group's batches.
     #[inline(always)]
-    pub(crate) fn prefetch(&self, work: PrefetchFor, [far, near]: [Option<GroupIdx>; 2]) {
+    pub(crate) fn prefetch(&self, work: PrefetchFor, idx: GroupIdx) {
         let voted = size_of::<Queue<InFlightBatch>>() - size_of::<InFlightBatch>() + offset_of!(InFlightBatch, entries);
-        let bytes = if matches!(work, PrefetchFor::Vote) { voted } else { size_of::<GroupProposals>() };
-        far.into_iter().for_each(|idx| self.queues.prefetch(idx, bytes));
-        if let (PrefetchFor::Close, Some(idx)) = (work, near) {
-            self.queues[idx].open.front().into_iter().for_each(|batch| fetch_bytes(&batch.entries.bytes));
-        }
+        self.queues.prefetch(idx, if matches!(work, PrefetchFor::Vote) { voted } else { size_of::<GroupProposals>() });
     }
 
     /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
@@ -189,17 +186,17 @@ impl Writes {
 
     /// Accounts for `bytes` that were added to the group's open batches.
     pub(super) fn add_queued_bytes(&mut self, idx: GroupIdx, bytes: usize) {
-        debug_assert!(!self.queues[idx].open.is_empty());
-        self.queues[idx].open_bytes += bytes;
+        let queue = &mut self.queues[idx];
+        debug_assert!(!queue.open.is_empty());
+        queue.open_bytes += bytes;
         self.proposals.dirty_bytes += bytes;
-        if !self.queues[idx].dirty {
-            self.queues[idx].dirty = true;
+        if !std::mem::replace(&mut queue.dirty, true) {
             self.proposals.dirty.push(idx);
         }
     }
 
     /// Records a batch that the group's replica is about to propose in its next slot.
-    #[inline]
+    #[inline(always)]
     pub(super) fn add_in_flight(
         &mut self,
         group: &Group,
@@ -214,17 +211,9 @@ impl Writes {
         self.proposals.slot_bytes += bytes;
         self.scheduler.on_slot_proposed(times.closed);
         let ticket = self.scheduler.sharing.on_proposed(group.idx, rank, bytes, times.closed);
-        self.queues[group.idx].in_flight.push_back(InFlightBatch {
-            slot,
-            origin,
-            runs,
-            entries,
-            bytes,
-            acks: 0,
-            times,
-            ticket,
-        });
-        debug_assert!(self.queues[group.idx].in_flight.len() <= self.proposals.slots);
+        let in_flight = &mut self.queues[group.idx].in_flight;
+        in_flight.push_back(InFlightBatch { slot, origin, runs, entries, bytes, acks: 0, times, ticket });
+        debug_assert!(in_flight.len() <= self.proposals.slots);
     }
 
     /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
@@ -297,6 +286,7 @@ impl Writes {
     /// An empty buffer for a batch, which [`Self::recycle`] takes back.
     #[inline]
     pub(super) fn spare_entries(&mut self) -> Entries {
+        self.proposals.lent_entries += 1;
         let spares = &mut self.proposals.spare_entries;
         // With many groups, the buffers have left the CPU's cache by now.
         spares.iter().nth_back(4).into_iter().for_each(|later| fetch_bytes(&later.bytes));
@@ -305,7 +295,10 @@ impl Writes {
 
     /// Keeps a buffer for the next open batch.
     pub(crate) fn recycle(&mut self, mut spare: Entries) {
-        spare.clear();
-        self.proposals.spare_entries.push(spare);
+        if let Some(lent) = self.proposals.lent_entries.checked_sub(1) {
+            spare.clear();
+            self.proposals.spare_entries.push(spare);
+            self.proposals.lent_entries = lent;
+        }
     }
 }

@@ -305,10 +305,7 @@ impl Shard {
         let (now_ns, bytes) = (self.cx.now_ns, entries.body_bytes() - 4);
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         if session.is_some() {
-            // No other entries join this batch, so nothing needs to be copied. Its buffer replaces a spare one.
-            if !matches!(run.reply, ProposalReply::Submitted(..)) {
-                self.writes.proposals.spare_entries.pop();
-            }
+            // No other entries join this batch, so nothing needs to be copied.
             let batch = OpenBatch { entries, runs: [run].into(), session, opened_ns: now_ns, large: None };
             self.writes.queues[idx].open.push_back(batch);
         } else {

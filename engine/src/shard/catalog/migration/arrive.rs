@@ -18,6 +18,7 @@ use crate::shard::catalog::placement::roster_writer::RosterWriter;
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::GroupIds;
+use crate::shard::groups::Groups;
 use crate::shard::storage::Storage;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
 use crate::state::catalog::InitialConfig;
@@ -77,9 +78,16 @@ impl Arriving {
 
 impl Catalog {
     /// Appends a record of an incoming group to the WAL.
-    pub(super) fn push_arriving(&mut self, id: GroupId, header: &RecordHeader, body: &[u8], storage: &mut Storage) {
+    pub(super) fn push_arriving(
+        &mut self,
+        id: GroupId,
+        header: &RecordHeader,
+        body: &[u8],
+        groups: &mut Groups,
+        storage: &mut Storage,
+    ) {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
-        arriving.frame = storage.append_migrated(arriving.idx, header, body);
+        arriving.frame = storage.append_migrated(&mut groups[arriving.idx], header, body);
         arriving.recoverer.replay_unindexed(NO_LOCATION, header, body);
     }
 
@@ -89,6 +97,7 @@ impl Catalog {
         number: u64,
         records: Vec<(RecordHeader, Vec<u8>)>,
         last: bool,
+        groups: &mut Groups,
         storage: &mut Storage,
     ) {
         let Some(arriving) = self.migrations.arriving.get_mut(&id).filter(|arriving| arriving.number == number) else {
@@ -97,7 +106,7 @@ impl Catalog {
         debug_assert!(matches!(arriving.stage, ArrivalStage::AwaitingRecords), "records are sent only on request");
         arriving.stage = ArrivalStage::Persisting { last };
         for (header, body) in records {
-            self.push_arriving(id, &header, &body, storage);
+            self.push_arriving(id, &header, &body, groups, storage);
         }
     }
 

@@ -159,7 +159,7 @@ impl Shard {
                 self.catalog.send_next_records(group, number, &self.cx, &self.groups, &mut self.storage)
             }
             MigrationBody::Records { records, last } => {
-                self.catalog.on_migration_records(group, number, records, last, &mut self.storage)
+                self.catalog.on_migration_records(group, number, records, last, &mut self.groups, &mut self.storage)
             }
             MigrationBody::Committed => self.finish_departure(group, number),
             MigrationBody::HandoffMemory(memory) => self.finish_arrival(group, number, *memory),
@@ -251,8 +251,8 @@ impl Shard {
             importing,
         };
         self.catalog.migrations.arriving.insert(id, arriving);
-        self.catalog.push_arriving(id, &arrival_header(uid, number), &[], &mut self.storage);
-        self.catalog.push_arriving(id, &header, &body, &mut self.storage);
+        self.catalog.push_arriving(id, &arrival_header(uid, number), &[], &mut self.groups, &mut self.storage);
+        self.catalog.push_arriving(id, &header, &body, &mut self.groups, &mut self.storage);
     }
 
     /// Resumes a migrated group on this shard.

@@ -79,7 +79,7 @@ impl Shard {
                 && storage.trim_damage(&repair, &mut groups[idx], cx) == Some(TrimBlocker::StateMachine)
             {
                 // The state machine may hold the last good copy.
-                catch_up.schedule_checkpoint(idx, cx, groups);
+                catch_up.schedule_checkpoint(&mut groups[idx], cx);
             }
         }
         if had_damage && repair.damage.count() == 0 {

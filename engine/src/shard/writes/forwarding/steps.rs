@@ -16,7 +16,7 @@ use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::group::Group;
-use crate::shard::groups::prefetch::fetch_bytes;
+use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch_bytes};
 use crate::shard::reads::hints::send_hint_now;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
@@ -38,9 +38,11 @@ impl Shard {
         }
         while let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() {
             let all = &self.writes.forwarding.submitters;
-            let [far, near] = self.groups.ahead(0, |ahead| all.due(ahead));
-            self.expect_calls(far.into_iter().flat_map(|group| [(group, true), (group, false)]));
-            near.and_then(|group| all.first(group)?.queued_entries()).into_iter().for_each(fetch_bytes);
+            if let Some(far) = all.due(FAR) {
+                self.prefetch(PrefetchFor::Admit, self.groups.find(far));
+                self.writes.forwarding.prefetch(far);
+            }
+            all.due(NEAR).and_then(|near| all.first(near)?.queued_entries()).into_iter().for_each(fetch_bytes);
             let idx = self.groups.find(group);
             if idx.is_none()
                 && let home = self.cx.shard_table.shard(group)
@@ -152,10 +154,7 @@ impl Shard {
         let reply = ProposalReply::Submitted(attempt, false);
         let run = ProposalRun { reply, tag: 0, count: count as u32, submitted_ns: self.cx.now_ns, handle: None };
         self.writes.scheduler.on_proposals(1);
-        let proposed = match self.groups[idx].check_writer(session, count) {
-            Ok(()) => self.propose(idx, entries, session, run),
-            Err(rejection) => Err((run, rejection)),
-        };
+        let proposed = self.propose_user_entries(idx, entries, session, run, None);
         let forwarded = || ProposalReply::Forwarded(ForwardedAttempt::own(&self.groups[idx], attempt, false).into());
         self.report_rejection(
             proposed.map_err(|(run, rejection)| (ProposalRun { reply: forwarded(), ..run }, rejection)),

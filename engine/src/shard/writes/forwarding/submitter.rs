@@ -466,16 +466,17 @@ impl Submitter {
             return None;
         }
         self.set_state(i, BatchState::Applying(position));
-        let mut batch = self.remove(i);
+        let batch = &mut self.in_flight[i];
         if self.is_distant && batch.open_attempts == 1 && !batch.submissions[0].entries.is_large() {
             self.depth.on_response(batch.ahead, Duration::from_nanos(now_ns.saturating_sub(batch.created_ns)));
         }
         batch.complete(std::mem::take(responses));
-
-        Some((batch.submissions.iter().map(Submission::calls).sum(), batch.created_ns))
+        let completed = (batch.submissions.iter().map(Submission::calls).sum(), batch.created_ns);
+        self.remove(i);
+        Some(completed)
     }
 
-    #[inline]
+    #[inline(always)]
     fn remove(&mut self, i: usize) -> Batch {
         let batch = if i == 0 { self.in_flight.pop_front() } else { self.in_flight.edit(|all| all.remove(i)) }
             .expect("the position is valid");

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::rc::Rc;
 
-use synod_wal::record::body_crc;
+use synod_wal::record::{RECORD_HEADER_BYTES, body_crc};
 
 use super::{LIGHT_SLOTS_PER_FRAME_MAX, Pass, SLOTS_PER_FRAME_MAX};
 use crate::api::limits::PARTS_PER_FRAME_MAX;
@@ -12,7 +12,7 @@ use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
-use crate::shard::groups::prefetch::PrefetchFor;
+use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch_bytes};
 use crate::shard::leadership::transfer::LeaderTransfer;
 use crate::shard::writes::Writes;
 use crate::shard::writes::batches::{OpenBatch, ProposalReply};
@@ -26,6 +26,13 @@ use crate::state::payload::{BatchHeader, PayloadLocation};
 
 /// Bulk groups by rank, the lowest first.
 type Ranked = BinaryHeap<Reverse<(u64, GroupIdx)>>;
+
+/// Why a group proposes no slot in a pass.
+enum Waits {
+    ForGroup,
+    /// Other groups have used up the frame.
+    ForFrame,
+}
 
 impl Shard {
     /// Closes open batches into slots and starts WAL frames, as the scheduler decides.
@@ -91,6 +98,7 @@ impl Shard {
         // In the order of the table, all replicas then pass through their memory in order, and so do the callers.
         let others = dirty.get_mut(*bulk_groups..).unwrap_or_default();
         others.sort_by_key(|idx| idx.position().wrapping_sub(*cursor));
+        self.storage.expect_records(others.len().min(SLOTS_PER_FRAME_MAX) * RECORD_HEADER_BYTES);
         let (mut bulk, mut light) = (Vec::new(), Vec::new());
         for (step, &idx) in dirty.iter().enumerate() {
             if pass.slots >= SLOTS_PER_FRAME_MAX {
@@ -98,7 +106,9 @@ impl Shard {
                 light.extend_from_slice(&dirty[step..]);
                 break;
             }
-            self.prefetch(PrefetchFor::Close, step, |step| dirty.get(step).copied());
+            self.prefetch(PrefetchFor::Close, dirty.get(step + FAR).copied());
+            let near = dirty.get(step + NEAR).and_then(|idx| self.writes.queues[*idx].open.front());
+            near.into_iter().for_each(|batch| fetch_bytes(&batch.entries.bytes));
             if let Some(rank) =
                 self.writes.scheduler.sharing.bulk_rank(&self.groups[idx], &self.writes.queues[idx], self.cx.now_ns)
             {
@@ -109,6 +119,7 @@ impl Shard {
             light.extend(self.writes.queues[idx].stays_dirty().then_some(idx));
         }
         pass.light_slots = pass.slots;
+        self.storage.expect_records(0);
         dirty.clear();
         dirty.extend(bulk.iter().map(|Reverse((_, idx))| *idx));
         if takes_bulk {
@@ -127,6 +138,10 @@ impl Shard {
         let next = pass.first_without_room.filter(|_| !is(Bug::PassesBeginWithTheFirstGroup));
         proposals.cursor = next.map_or(proposals.cursor, GroupIdx::position);
         dirty.extend(light.into_iter().chain(proposals.dirty.drain(..)));
+        if dirty.is_empty() {
+            // Rejected batches never return theirs.
+            proposals.lent_entries = 0;
+        }
         proposals.dirty = dirty;
         debug_assert!(!proposals.dirty.is_empty() || proposals.dirty_bytes == 0);
         pass
@@ -135,11 +150,11 @@ impl Shard {
     /// Closes a light group's batches, as far as they have room.
     fn close_light(&mut self, idx: GroupIdx, pass: &mut Pass) {
         for closed in 0..LIGHT_SLOTS_PER_FRAME_MAX {
-            let is_part = || self.writes.queues[idx].open.front().is_some_and(|batch| batch.large.is_some());
-            let has_room = (pass.parts < PARTS_PER_FRAME_MAX || !is_part()) && {
-                let Some(bytes) = self.next_slot_bytes(idx, pass) else { return };
+            let has_room = match self.next_slot_bytes(idx, pass) {
                 // Other leaders may fill every frame, so light groups may open one of their own.
-                self.has_room(bytes, pass.inherited_frame == Some(self.storage.frames().newest()))
+                Ok(bytes) => self.has_room(bytes, pass.inherited_frame == Some(self.storage.frames().newest())),
+                Err(Waits::ForFrame) => false,
+                Err(Waits::ForGroup) => return,
             };
             if !has_room {
                 pass.first_without_room = pass.first_without_room.or((closed == 0).then_some(idx));
@@ -153,7 +168,7 @@ impl Shard {
     fn close_bulk(&mut self, mut ranked: Ranked, pass: &mut Pass) {
         let now_ns = self.cx.now_ns;
         while let Some(Reverse((rank, idx))) = ranked.pop() {
-            let Some(bytes) = self.next_slot_bytes(idx, pass) else { continue };
+            let Ok(bytes) = self.next_slot_bytes(idx, pass) else { continue };
             if !self.writes.scheduler.sharing.admits(&self.writes.queues[idx], now_ns) {
                 if self.writes.scheduler.sharing.holds_bulk(now_ns) {
                     return;
@@ -175,32 +190,36 @@ impl Shard {
         }
     }
 
-    /// The size of the group's next slot, if the group itself can propose one.
+    /// The size of the group's next slot.
     #[inline(always)]
-    fn next_slot_bytes(&mut self, idx: GroupIdx, pass: &Pass) -> Option<usize> {
-        let group = &self.groups[idx];
-        let batch = self.writes.queues[idx].open.front()?;
+    fn next_slot_bytes(&mut self, idx: GroupIdx, pass: &Pass) -> Result<usize, Waits> {
+        let queue = &self.writes.queues[idx];
+        let (batch, group) = (queue.open.front().ok_or(Waits::ForGroup)?, &self.groups[idx]);
         if !pass.has_reserve && group.kind.is_user_group() && !batch.session.is_some_and(|(id, _)| releases_entries(id))
         {
             mark(Mark::ReserveKept);
-            return None;
+            return Err(Waits::ForGroup);
         }
         if self.leadership.transfer(idx).is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
             || self.leadership.quorum_is_leaving(group, &self.cx, &self.peers)
             || !group.replica.can_propose()
         {
-            return None;
+            return Err(Waits::ForGroup);
         }
-        let part_waits =
-            batch.large.is_some() && (pass.parts >= PARTS_PER_FRAME_MAX || self.writes.is_large_stale(group));
-        let (window, slot_bytes) = (&mut self.writes.scheduler.window, self.writes.proposals.slot_bytes);
-        if part_waits || !window.admits(group, &self.writes.queues[idx], slot_bytes, &self.peers, self.cx.now_ns) {
-            if batch.large.is_some() {
-                mark(Mark::PartWaits);
-            }
-            return None;
+        let (is_part, slot_bytes) = (batch.large.is_some(), self.writes.proposals.slot_bytes);
+        let waits = if is_part && pass.parts >= PARTS_PER_FRAME_MAX {
+            Waits::ForFrame
+        } else if is_part && self.writes.is_large_stale(group)
+            || !self.writes.scheduler.window.admits(group, queue, slot_bytes, &self.peers, self.cx.now_ns)
+        {
+            Waits::ForGroup
+        } else {
+            return Ok(batch.next_bytes());
+        };
+        if is_part {
+            mark(Mark::PartWaits);
         }
-        Some(batch.next_bytes())
+        Err(waits)
     }
 
     /// Whether the shard has room for a slot of `bytes`. If it `may_spill`, the slot can open the next WAL frame.
@@ -229,17 +248,17 @@ impl Shard {
 
     /// Proposes a group's first open batch in its next slot.
     fn close_batch(&mut self, idx: GroupIdx, rank: Option<u64>, pass: &mut Pass) {
-        let batch = self.writes.queues[idx].open.pop_front().expect("the queue is not empty");
+        let queue = &mut self.writes.queues[idx];
+        let batch = queue.open.pop_front().expect("the queue is not empty");
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
         let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
         let group = &mut self.groups[idx];
         let (count, bytes) = (entries.len() as u32, entries.body_bytes());
-        self.writes.queues[idx].open_bytes -= bytes - 4;
+        queue.open_bytes -= bytes - 4;
         self.writes.proposals.dirty_bytes -= bytes - 4;
         let (client, sequence) = session.unwrap_or((0, 0));
-        let (compressor, backoff) = (&mut self.writes.proposals.compressor, &mut self.writes.queues[idx].backoff);
-        let compressed =
-            (pass.compresses && !is_command(client)).then(|| compressor.compress(&entries, backoff)).flatten();
+        let compress = || self.writes.proposals.compressor.compress(&entries, &mut queue.backoff);
+        let compressed = (pass.compresses && !is_command(client)).then(compress).flatten();
         let (bytes, crc, location) = match compressed {
             Some((buffer, bytes)) => {
                 self.writes.recycle(entries);
