@@ -240,6 +240,8 @@ RoutesOutliveReplicas,
     FreeSpaceIsIgnored,
     /// A witness drops the leader's Commit messages that arrive before it may vote.
     WitnessesMissTheirLeader,
+    /// A witness with a full WAL trims its newest stubs too.
+    FullWitnessesTrimAll,
     /// A proposer is answered while an apply thread has yet to apply its entry.
     AnswersOutrunApplyThreads,
     /// A read counts entries as applied that still wait for an apply thread.

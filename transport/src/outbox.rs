@@ -88,6 +88,12 @@ struct ControlPiece {
     sent: usize,
 }
 
+impl ControlPiece {
+    fn unsent(&self) -> &[u8] {
+        &self.bytes[self.sent..]
+    }
+}
+
 /// The unsent part of a bulk frame.
 #[derive(Debug)]
 struct BulkFrame {
@@ -257,10 +263,9 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         send: impl FnOnce(&[IoSlice<'_>]) -> Result<usize, E>,
     ) -> Result<(usize, usize), E> {
         let (mut slices, mut count, mut bytes) = ([IoSlice::new(&[]); N], 0, 0);
-        self.slices().take(N).for_each(|slice| {
-            slices[count] = IoSlice::new(slice);
-            (count, bytes) = (count + 1, bytes + slice.len());
-        });
+        for (place, slice) in slices.iter_mut().zip(self.slices()) {
+            (*place, count, bytes) = (IoSlice::new(slice), count + 1, bytes + slice.len());
+        }
         Ok((send(&slices[..count])?, bytes))
     }
 
@@ -289,20 +294,25 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
 
     /// Everything queued, in sending order.
     fn slices(&self) -> impl Iterator<Item = &[u8]> {
-        let begun = self.begun_chunks();
-        let begun_slices = self.bulk_slices(0, begun);
-        begun_slices.chain(self.control_slices()).chain(self.bulk_slices(begun, self.bulk.len()))
+        let (begun, control) = (self.begun_chunks(), self.control.len());
+        (0..control + self.bulk.len()).map(move |position| match position.checked_sub(begun) {
+            None => self.bulk_slice(position),
+            Some(piece) if piece < control => self.control[piece].unsent(),
+            Some(_) => self.bulk_slice(position - control),
+        })
     }
 
     fn control_slices(&self) -> impl Iterator<Item = &[u8]> {
-        self.control.iter().map(|piece| &piece.bytes[piece.sent..])
+        self.control.iter().map(ControlPiece::unsent)
     }
 
     fn bulk_slices(&self, from: usize, to: usize) -> impl Iterator<Item = &[u8]> {
-        self.bulk.range(from..to).enumerate().map(move |(at, chunk)| {
-            let sent = if from + at == 0 { self.bulk_front_sent } else { 0 };
-            &chunk.as_slice()[sent..]
-        })
+        (from..to).map(|position| self.bulk_slice(position))
+    }
+
+    #[inline]
+    fn bulk_slice(&self, position: usize) -> &[u8] {
+        &self.bulk[position].as_slice()[if position == 0 { self.bulk_front_sent } else { 0 }..]
     }
 
     /// The number of chunks left of a partly sent bulk frame, which must go before any control frame.

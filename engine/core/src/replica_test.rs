@@ -870,3 +870,24 @@ fn a_leader_that_waits_in_vain_says_so() {
     });
     assert_eq!(w.batches(1).len(), 1);
 }
+
+#[test]
+fn a_follower_that_cannot_catch_up_still_raises_the_low_watermark() {
+    let mut w = World::new(3);
+    w.elect(1, &[1, 2, 3]);
+    for up in [&[1, 2, 3][..], &[1, 2, 3], &[1, 2], &[1, 2]] {
+        w.propose(1);
+        w.settle(up);
+    }
+    w.crash(1);
+    w.elect(2, &[1, 2]);
+    w.act(2, |replica, out| _ = replica.heartbeat(true, out));
+    // Node 3 hears of the new leader, but stores none of the values that it lacks.
+    w.settle_from(2, 3);
+    w.settle(&[1, 2]);
+    let stable = w.node(3).replica.log().chosen();
+    assert!(w.node(2).replica.low() < stable);
+    w.act(3, Replica::timeout);
+    w.settle_from(3, 2);
+    assert_eq!(w.node(2).replica.low(), stable);
+}

@@ -194,7 +194,9 @@ async fn serve(
     let mail = Event::new(&reactor, mailbox.signal());
     let mut chains = ChainTimeouts::on_this_thread();
     while driver.end.borrow().is_none() {
-        driver.drain_mailbox(&mailbox);
+        if !mailbox.is_empty() {
+            driver.drain_mailbox(&mailbox);
+        }
         tasks.run(&driver.spawner);
         driver.tasks_have_run.set_if_awaited();
         if let Some(embedder_tasks) = &mut embedder_tasks {

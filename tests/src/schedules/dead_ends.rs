@@ -216,6 +216,22 @@ fn a_restarted_quorum_gives_a_log_its_first_writer() {
     assert_eq!(call(&mut world, 1, SimCall::fence(seen, 7)).result(), Some(Ok(1)));
 }
 
+/// Node 2 holds the last value of group 1, but only the witness knows that it is chosen.
+fn a_full_witness_still_tells_what_is_chosen() {
+    let mut world = cluster(3, |config| {
+        (config.groups, config.witnesses, config.wal_mib_max, config.keep) = (2, vec![3], 4, Retention::Window);
+        config.preferred_leader = Some(1);
+    });
+    world.run(3000);
+    assert!(append(&mut world, 1, 100));
+    world.kill(1);
+    (0..3000).for_each(|_| assert!(append(&mut world, 2, 100)));
+    world.kill(0);
+    world.start(1);
+    world.run_until(10_000, |world| world.leads_in(1, 1));
+    assert!(world.leads_in(1, 1));
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     logs_that_are_truncated_to_their_last_entry_take_no_more shows LogsBeginOnlyAtAnchors,
     one_trim_frees_full_nodes_although_they_crash shows TrimsAreForgotten,
@@ -225,4 +241,5 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_restarted_quorum_gives_a_log_its_first_writer,
     full_voters_lead_beside_a_replaced_node shows FullVotersYieldToLearners,
     a_wal_leaves_room_for_the_next_checkpoint shows WalsCrowdCheckpointsOut,
+    a_full_witness_still_tells_what_is_chosen shows FullWitnessesTrimAll,
 ];

@@ -112,7 +112,9 @@ impl Tasks {
     /// Runs every task that is ready, once or twice.
     pub(super) fn run(&mut self, spawner: &Spawner) {
         self.woken.is_woken.store(false, Ordering::SeqCst);
-        self.running.extend(spawner.0.borrow_mut().drain(..));
+        if !spawner.0.borrow().is_empty() {
+            self.running.extend(spawner.0.take());
+        }
         let mut context = Context::from_waker(&self.waker);
         while let Poll::Ready(Some(())) = self.running.poll_next_unpin(&mut context) {}
         if !spawner.0.borrow().is_empty() {

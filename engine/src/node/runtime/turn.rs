@@ -90,7 +90,9 @@ impl Driver {
                 }
                 let _ = ready.send(Ok(()));
             }
-            self.send_datagrams(&shard, &mut outputs.datagrams);
+            if !outputs.datagrams.is_empty() {
+                self.send_datagrams(&shard, &mut outputs.datagrams);
+            }
             // The network path is longer, so send first.
             self.send_all(&mut shard);
             outputs.disk.drain(..).for_each(|op| disk.submit(op));

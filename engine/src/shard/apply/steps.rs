@@ -212,7 +212,7 @@ impl Shard {
     pub(crate) fn step_reassemblies(&mut self) {
         let (mut position, mut parts) = (0, GATHER_PARTS_PER_TURN);
         self.applier.reassembly.has_more_work = false;
-        while position < GATHERS_MAX
+        while position < GATHERS_MAX.min(self.applier.reassembly.jobs.len())
             && let Some(mut job) = self.applier.reassembly.jobs.remove(position)
         {
             match self.applier.step_reassembly(&mut job, &mut parts, &self.groups, &mut self.storage) {

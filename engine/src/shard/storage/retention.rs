@@ -385,7 +385,7 @@ impl Storage {
         // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
         // to learn that a value it holds is chosen, so a witness retains such slots, and the newest even without space.
         let has_machine = group.has_machine();
-        let is_newest = slot.0 + WITNESS_SLOTS_MIN > group.replica.log().chosen().0;
+        let is_newest = slot.0 + WITNESS_SLOTS_MIN > group.replica.log().chosen().0 && !is(Bug::FullWitnessesTrimAll);
         let informs_voters = group.replica.is_witness() && (is_newest || self.pressure() < Pressure::Full);
         let serves_voters = has_machine && !checkpoints.supported && !is(Bug::SegmentsGoUnasked) || informs_voters;
         if serves_voters && slot > group.replica.low() {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a relayed call ends by its deadline. Only reads are repeated here; a writer repeats its own calls.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use crossbeam_channel::{Receiver, Sender};
@@ -85,12 +86,14 @@ pub(crate) struct Relay {
     check_ns: u64,
     /// A channel, because callbacks cannot reach the shard.
     served: (Sender<ServedCall>, Receiver<ServedCall>),
+    /// An upper bound on the callbacks that may still send. While it is 0, no turn checks the channel.
+    serving: Cell<usize>,
 }
 
 impl Default for Relay {
     fn default() -> Self {
         let served = crossbeam_channel::unbounded();
-        Self { number: 0, relayed: BTreeMap::new(), check_ns: 0, served }
+        Self { number: 0, relayed: BTreeMap::new(), check_ns: 0, served, serving: Cell::new(0) }
     }
 }
 
@@ -139,14 +142,17 @@ impl Relay {
         served: impl FnOnce(T) -> Served + Send + 'static,
     ) -> Callback<T> {
         let sender = self.served.0.clone();
+        self.serving.set(self.serving.get() + 1);
         Box::new(move |result| drop(sender.send((group, caller, served(result)))))
     }
 
     pub(crate) fn has_served(&self) -> bool {
-        !self.served.1.is_empty()
+        self.serving.get() > 0 && !self.served.1.is_empty()
     }
 
     pub(crate) fn next_served(&self) -> Option<ServedCall> {
-        self.has_served().then(|| self.served.1.try_recv().ok()).flatten()
+        let served = self.has_served().then(|| self.served.1.try_recv().ok())??;
+        self.serving.set(self.serving.get() - 1);
+        Some(served)
     }
 }
