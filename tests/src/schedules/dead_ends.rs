@@ -219,13 +219,15 @@ fn a_restarted_quorum_gives_a_log_its_first_writer() {
 /// Node 2 holds the last value of group 1, but only the witness knows that it is chosen.
 fn a_full_witness_still_tells_what_is_chosen() {
     let mut world = cluster(3, |config| {
-        (config.groups, config.witnesses, config.wal_mib_max, config.keep) = (2, vec![3], 4, Retention::Window);
-        config.preferred_leader = Some(1);
+        (config.groups, config.witnesses, config.retain_mib, config.preferred_leader) = (2, vec![3], 100, Some(1));
     });
     world.run(3000);
     assert!(append(&mut world, 1, 100));
     world.kill(1);
-    (0..3000).for_each(|_| assert!(append(&mut world, 2, 100)));
+    (0..300).for_each(|_| assert!(append(&mut world, 2, 100)));
+    let disk = &mut world.nodes[2].disk;
+    disk.limit_bytes(disk.bytes());
+    (0..1000).for_each(|_| assert!(append(&mut world, 2, 100)));
     world.kill(0);
     world.start(1);
     world.run_until(10_000, |world| world.leads_in(1, 1));
