@@ -31,6 +31,9 @@ struct Log {
     faults: u64,
     random: u64,
     batches: usize,
+    /// The retries whose positions were forgotten. On a busy host the link seems long, and more batches are in flight
+    /// than a session remembers.
+    forgotten: Vec<u64>,
 }
 
 impl Log {
@@ -57,7 +60,10 @@ impl Log {
             SequenceCheck::Duplicate(Some((slot, first_index))) => {
                 ReplyV1::Committed { slot: slot.0, first_index, count }
             }
-            SequenceCheck::Duplicate(None) => ReplyV1::Duplicate,
+            SequenceCheck::Duplicate(None) => {
+                self.forgotten.push(sequence);
+                ReplyV1::Duplicate
+            }
             SequenceCheck::Gap => ReplyV1::OutOfSession,
             SequenceCheck::Unknown => ReplyV1::SessionExpired,
         }
@@ -154,7 +160,10 @@ fn check(log: &Log, told: &[Appended], all: &[Vec<u8>]) {
     for appended in told {
         assert_eq!(appended.sequence, next);
         // Nothing else has written, so the numbers are the indexes.
-        assert_eq!(appended.committed.map(|at| (at.first_index, at.count)), Some((next, appended.count)));
+        match appended.committed {
+            Some(at) => assert_eq!((at.first_index, at.count), (next, appended.count)),
+            None => assert!(log.forgotten.contains(&next), "the position of {next} is missing"),
+        }
         next += u64::from(appended.count);
     }
     assert_eq!(next, all.len() as u64 + 1);
