@@ -91,10 +91,11 @@ impl Deficit {
         if now_ns < self.expires_ns { self.scaled_slots } else { 0 }
     }
 
-    /// One slot was learned, and `chosen` more were chosen in its group.
-    fn count(&mut self, chosen: u64, now_ns: u64) {
+    /// A value has arrived, and `chosen` more were chosen in its group. A duplicate is no progress.
+    fn count(&mut self, is_new: bool, chosen: u64, now_ns: u64) {
         let required = i64::try_from(chosen).unwrap_or(i64::MAX).saturating_mul(GAIN.0);
-        self.scaled_slots = self.at(now_ns).saturating_add(required - GAIN.1).max(-SURPLUS_SLOTS_MAX * GAIN.1);
+        let change = required - i64::from(is_new) * GAIN.1;
+        self.scaled_slots = self.at(now_ns).saturating_add(change).max(-SURPLUS_SLOTS_MAX * GAIN.1);
         self.expires_ns = now_ns + 2 * QUIET_NS;
     }
 }
@@ -442,7 +443,7 @@ impl CatchUp {
         if is_throttled {
             self.limit.charge(bytes, cx.now_ns);
             if state.has_backlog() {
-                self.limit.deficit.count(newly_chosen, cx.now_ns);
+                self.limit.deficit.count(slot == group.replica.log().chosen().next(), newly_chosen, cx.now_ns);
             }
         }
         state.response_bytes += bytes;
@@ -506,7 +507,7 @@ mod tests {
         let mut limit = CatchUpLimit::new(Some(RateLimit::new(VALUE_OVERHEAD_BYTES)));
         limit.record_commit(S);
         limit.charge(VALUE_OVERHEAD_BYTES as usize, S);
-        limit.deficit.count(0, 3 * S);
+        limit.deficit.count(true, 0, 3 * S);
         let until = |limit: &CatchUpLimit| {
             (S..4 * S).step_by(S as usize / 100).find(|now_ns| limit.has_room(GroupIdx::new(99), *now_ns))
         };
@@ -514,19 +515,20 @@ mod tests {
         assert_eq!(until(&limit), Some(S + QUIET_NS), "nothing is chosen any more");
         limit.record_commit(3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS));
-        limit.deficit.count(0, 3 * S);
-        limit.deficit.count(2, 3 * S);
-        limit.deficit.count(2, 3 * S);
-        limit.deficit.count(0, 3 * S);
+        limit.deficit.count(true, 0, 3 * S);
+        limit.deficit.count(true, 2, 3 * S);
+        limit.deficit.count(true, 2, 3 * S);
+        limit.deficit.count(true, 0, 3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS), "five for four is enough");
-        limit.deficit.count(1, 3 * S);
+        limit.deficit.count(true, 1, 3 * S);
         assert_eq!(until(&limit), Some(S), "six for five is not");
         limit.charge(VALUE_OVERHEAD_BYTES as usize, S);
-        limit.deficit.count(0, 3 * S);
+        limit.deficit.count(true, 0, 3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS), "values learned while the limit is lifted are not charged");
     }
 
-    /// Tiny values exhaust the rate for seconds, so the replica waits [`QUIET_NS`] between bursts of responses.
+    /// Tiny values exhaust the rate for seconds, so the replica waits [`QUIET_NS`] between bursts of responses. Each
+    /// value arrives twice.
     #[test]
     fn a_laggard_gains_however_many_slots_are_chosen_between_two_answers() {
         for slots_per_second in [2_000, 9_500, 100_000] {
@@ -538,7 +540,8 @@ mod tests {
                     limit.record_commit(now_ns);
                     for _ in 0..300 {
                         limit.charge(100, now_ns);
-                        limit.deficit.count(chosen - std::mem::replace(&mut reported, chosen), now_ns);
+                        limit.deficit.count(true, chosen - std::mem::replace(&mut reported, chosen), now_ns);
+                        limit.deficit.count(false, 0, now_ns);
                         learned += 1;
                     }
                 }
@@ -551,7 +554,7 @@ mod tests {
     #[test]
     fn a_deficit_ends_with_its_catch_up() {
         let mut deficit = Deficit::default();
-        deficit.count(u64::MAX, 0);
+        deficit.count(true, u64::MAX, 0);
         assert!(deficit.at(QUIET_NS) > 0 && deficit.at(2 * QUIET_NS) == 0);
     }
 }
