@@ -15,6 +15,7 @@ mod error;
 mod export;
 mod generate;
 mod group;
+mod help;
 mod import;
 mod init;
 mod introduce;
@@ -47,7 +48,7 @@ mod wal;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use error::ToolError;
 
@@ -69,7 +70,7 @@ failure and 2 on a usage error.";
 
 /// Run a Synod cluster, and write and read its replicated logs.
 #[derive(Parser)]
-#[command(name = "synod", version, max_term_width = 100)]
+#[command(name = "synod", version, max_term_width = help::WIDTH_MAX)]
 #[command(after_help = EXAMPLES, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
@@ -107,7 +108,9 @@ enum Command {
 
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    let result = match Cli::parse().command {
+    let mut parser = help::grouped(Cli::command());
+    let cli = Cli::from_arg_matches(&parser.get_matches_mut()).unwrap_or_else(|error| error.format(&mut parser).exit());
+    let result = match cli.command {
         Command::Init(args) => init::run(&args),
         Command::Serve(args) => serve::run(&args),
         Command::Start(args) => start::run(&args),
