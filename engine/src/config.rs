@@ -131,8 +131,8 @@ pub struct Config {
     /// trimmed even before `retain_mib` is reached; at twice this, new proposals are rejected as overloaded.
     #[serde(default = "defaults::index_mib")]
     pub index_mib: usize,
-    /// Maximum entries per slot, from 1 to 65536. Proposals that arrive while the WAL is busy are batched up to this
-    /// limit; there is no batching delay. A batch that is proposed as a whole is never split.
+    /// Maximum entries per slot, from 1 to 65536. Proposals that arrive while a round is in flight are batched up to this
+    /// limit. A batch that is proposed as a whole is never split.
     #[serde(default = "defaults::batch_entries_max")]
     pub batch_entries_max: usize,
     /// How long a proposal may be queued, in milliseconds, before it is rejected as overloaded.

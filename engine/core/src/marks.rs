@@ -1,5 +1,9 @@
 //! Coverage marks: rare branches count their hits, so that the simulator can show that it reaches them. Compiled out
 //! without the feature `marks`.
+//!
+//! Four branches that no run can reach have no mark: a gap among adopted values, a pre-vote won after its ballot was
+//! promised to another candidate, a slot that turns out to hold another value while its proposer still leads, and a full
+//! control queue on a connection.
 
 /// Declares a crate's marks: `marks!("feature", pub enum Mark { /// The branch. Name, … })`.
 #[macro_export]

@@ -3,6 +3,8 @@
 //! Invariants: a file gets its final name only once it is complete, verified and durable. Names are derived from group,
 //! slot and id, and never come from outside. An incomplete file is either resumed or deleted. Small checkpoints that
 //! are written together share a pack, and thus a sync. A damaged checkpoint is deleted only at the shard's request.
+//!
+//! Small checkpoints wait while a large one is verified, before it is sent and after it has arrived.
 
 use std::collections::HashMap;
 use std::io::{self, Read};

@@ -58,18 +58,9 @@ const POLL_PAUSE: Duration = Duration::from_millis(5);
 
 /// A handle to a running node, for use from any thread or async task. Cheap to clone.
 ///
-/// # Which call to use
-///
-/// | to | call | at |
-/// |---|---|---|
-/// | write at most once, and get the state machine's response | [`submit`](Self::submit) | any node |
-/// | the same, for a request that your own client may retry | [`submit_once`](Self::submit_once) | any node |
-/// | read the state machine | [`query`](Self::query) | any replica |
-/// | wait until a read of your own storage is up to date | [`read_index`](Self::read_index) | any replica |
-/// | follow the log | [`subscribe`](Self::subscribe) | any node |
-/// | append in order, exactly once; fence, seal or truncate | [`open_log`](Self::open_log) | any node |
-/// | write faster, and handle leader changes yourself | [`propose`](Self::propose) | the leader |
-/// | write from another process | [`AsyncClient`](crate::client::AsyncClient) | anywhere |
+/// Write with [`submit`](Self::submit), or with [`submit_once`](Self::submit_once) if your own client may retry. Read with
+/// [`query`](Self::query) or [`read_index`](Self::read_index), and follow the log with [`subscribe`](Self::subscribe).
+/// [`open_log`](Self::open_log) gives ordered and fenced writers. The manual's page `docs/embedding.md` compares the calls.
 ///
 /// A call with a `timeout` ends within about half a second after it, even if a state machine or a shard is blocked.
 #[derive(Clone)]

@@ -2,6 +2,13 @@
 //!
 //! `tests/released` has the directories, each named by the commit of its release: `tar cJ` of the nodes' files and
 //! directories. Tests that run an earlier release need `SYNOD_RELEASED`, the directory that `.ci/released` prints.
+//!
+//! After a release:
+//! 1. Record its API listing with `.ci/api --record COMMIT`, which also makes `.ci/released` build it.
+//! 2. Add data directories that it wrote as fixtures, and make it `previous` in this file.
+//! 3. Put its C headers, its `synod_` symbols and a program in each language into `engine/c/tests/released`.
+//! 4. Raise the last number of the version in `Cargo.toml`, the lock files and the Kubernetes manifests. The version stays
+//!    within 0.1, since Cargo treats 0.2 as incompatible.
 
 mod embedded;
 mod placed;

@@ -26,6 +26,9 @@ impl Handle {
     /// Drops a dynamic group, or one [placed on specific nodes](crate::placement). The group stops accepting proposals,
     /// its [archive](crate::backup::Claim) catches up, and then every node deletes its replica. The id can be reused once
     /// this resolves to `Ok`. Call it on the leader of the group's catalog.
+    ///
+    /// When a node deletes its replica, readers get `UnknownGroup`, proposals in flight get an unknown outcome, and batches
+    /// that were not yet proposed get `GroupDropped`.
     pub fn drop_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Drop(group, None), timeout)
     }

@@ -211,7 +211,7 @@ impl Handle {
             .or_after(timeout, || Err(E::of(Error::new(ErrorKind::OutcomeUnknown, OVERDUE).with_effect(true))))
     }
 
-    /// Pauses or resumes trimming of this node's log of a group.
+    /// Pauses or resumes trimming of this node's log of a group. A pause ends with the process.
     ///
     /// # Errors
     /// When there is no such group, or the node is stopping.
