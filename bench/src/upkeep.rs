@@ -2,6 +2,7 @@
 
 mod nodes;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread::sleep;
@@ -17,13 +18,17 @@ use nodes::{Nodes, POLL};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
+/// The main results by name, for scripts.
+type Figures = BTreeMap<&'static str, f64>;
+
 const MIB: u64 = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The flags of `synod-bench upkeep`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Where the nodes keep their data: a new or empty directory, or that of an earlier run, whose files are deleted
+    /// For the nodes' data, and for figures.json of idle, restart and catch-up: a new or empty directory, or that of an
+    /// earlier run, whose files are deleted
     #[arg(long, global = true, default_value_os_t = run_dir(Path::new("")))]
     dir: PathBuf,
     #[command(subcommand)]
@@ -94,11 +99,15 @@ enum Mode {
 /// When a node fails, a wait times out, or the WAL outgrows its budget.
 pub fn run(Args { dir, mode }: &Args) -> Result {
     crate::child::log_at(tracing::Level::ERROR);
+    let save = |figures: Figures| Ok(std::fs::write(dir.join("figures.json"), serde_json::to_vec(&figures)?)?);
     match *mode {
         Mode::Curve { groups, seconds, retain_mib } => curve(dir, groups, seconds, retain_mib),
-        Mode::Idle { groups, seconds, learner } => idle(dir, groups, seconds, learner),
-        Mode::Restart { mib } => restart(dir, mib),
-        Mode::CatchUp { mib } => catch_up(dir, mib, false).and_then(|()| catch_up(dir, mib, true)),
+        Mode::Idle { groups, seconds, learner } => save(idle(dir, groups, seconds, learner)?),
+        Mode::Restart { mib } => save(restart(dir, mib)?),
+        Mode::CatchUp { mib } => save(Figures::from([
+            ("log_mib_per_second", catch_up(dir, mib, false)?),
+            ("checkpoint_mib_per_second", catch_up(dir, mib, true)?),
+        ])),
         Mode::Cost { seconds, runs, window, rate, learn_mib } => {
             let load = rate.map_or(Load::Closed { window }, |rate| Load::Open { rate });
             cost(dir, Duration::from_secs(seconds), runs, load, learn_mib)
@@ -138,10 +147,10 @@ fn usage() -> Option<(f64, u64, u64)> {
     Some((cpu_seconds(&read("/proc/self/stat")?)?, proc_bytes(&read("/proc/self/status")?, "VmRSS:")?, packets))
 }
 
-fn idle(dir: &Path, groups: u64, seconds: u64, learner: bool) -> Result {
+fn idle(dir: &Path, groups: u64, seconds: u64, learner: bool) -> Result<Figures> {
     println!("three nodes in one process, over loopback; idle for {seconds} seconds\n");
     println!("groups  first start, s  restart, s  packets/s  CPU cores  memory, MiB");
-    for groups in [1, groups] {
+    let measure = |groups: u64| -> Result<_> {
         let mut nodes = Nodes::init(dir, groups, 64, |config| config.spare_segments = 1)?;
         let time_until_ready = |nodes: &mut Nodes| -> Result<f64> {
             let start = Instant::now();
@@ -171,11 +180,19 @@ fn idle(dir: &Path, groups: u64, seconds: u64, learner: bool) -> Result {
         let (time, (cpu, memory, packets)) = (start.elapsed().as_secs_f64(), usage().ok_or("cannot read /proc")?);
         let (packets, cpu) = ((packets - packets_before) as f64 / time, (cpu - cpu_before) / time);
         println!("{groups:>6}  {first:>14.1}  {again:>10.1}  {packets:>9.0}  {cpu:>9.3}  {:>11}", memory / MIB);
-    }
-    Ok(())
+        Ok((again, cpu, memory as f64))
+    };
+    let ((.., memory_of_one), (restart, cpu, memory)) = (measure(1)?, measure(groups)?);
+    let added_replicas = 3.0 * (groups - 1) as f64;
+    Ok(Figures::from([
+        ("restart_seconds", restart),
+        ("cpu_percent_per_node", 100.0 * cpu / 3.0),
+        ("base_mib_per_node", memory_of_one / MIB as f64 / 3.0),
+        ("kib_per_replica", (memory - memory_of_one) / 1024.0 / added_replicas),
+    ]))
 }
 
-fn restart(dir: &Path, mib: u64) -> Result {
+fn restart(dir: &Path, mib: u64) -> Result<Figures> {
     let mut nodes = Nodes::start(dir, 8, 1024, |config| {
         (config.retain_mib, config.wal_mib_max) = (mib, 2 * mib + 512);
         (config.checkpoint_mib, config.checkpoint_entries) = (0, 0);
@@ -187,11 +204,13 @@ fn restart(dir: &Path, mib: u64) -> Result {
     nodes.serve(&[2])?;
     let started = start.elapsed();
     nodes.catch_up(2, 1..=8, POLL)?;
-    println!("WAL of {wal_mib} MiB: started after {started:.2?}, replayed after {:.2?}", start.elapsed());
-    Ok(())
+    let replayed = start.elapsed();
+    println!("WAL of {wal_mib} MiB: started after {started:.2?}, replayed after {replayed:.2?}");
+    Ok(Figures::from([("started_seconds", started.as_secs_f64()), ("replayed_seconds", replayed.as_secs_f64())]))
 }
 
-fn catch_up(dir: &Path, mib: u64, by_checkpoint: bool) -> Result {
+/// Returns MiB per second.
+fn catch_up(dir: &Path, mib: u64, by_checkpoint: bool) -> Result<f64> {
     let mut nodes = Nodes::start(dir, 1, if by_checkpoint { mib * MIB } else { 1024 }, |config| {
         (config.catch_up_mib_per_second, config.learn_mib_per_second) = (4096, 0);
         (config.retain_mib, config.wal_mib_max) = if by_checkpoint { (64, 2048) } else { (2 * mib, 4 * mib) };
@@ -208,8 +227,9 @@ fn catch_up(dir: &Path, mib: u64, by_checkpoint: bool) -> Result {
     nodes.serve(&[3])?;
     let took = nodes.catch_up(3, 1..=1, POLL)?;
     let source = if by_checkpoint { "a checkpoint" } else { "the log" };
-    println!("from {source}: {mib} MiB in {took:.2?}, {:.0} MiB/s", mib as f64 / took.as_secs_f64());
-    Ok(())
+    let rate = mib as f64 / took.as_secs_f64();
+    println!("from {source}: {mib} MiB in {took:.2?}, {rate:.0} MiB/s");
+    Ok(rate)
 }
 
 fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64>) -> Result {

@@ -49,7 +49,7 @@ impl Conditions {
     /// The conditions of runs that start now, with their data in `dir`.
     pub fn current(runner: &Runner, root: &Path, dir: &Path, commit: Option<String>) -> Result<Self> {
         let mut build = DefaultHasher::new();
-        for path in Program::ALL.map(|program| runner.path(program)) {
+        for path in Program::ALL.map(|program| runner.path(program)).into_iter().chain([runner.synod.clone()]) {
             build.write(&std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?);
         }
         let peers = ["raft", "raft-engine", "omnipaxos", "openraft"].map(|name| format!("`{name}` {}", version(name)));
@@ -84,7 +84,7 @@ impl Conditions {
         };
         format!(
             "- Host: {host}.\n- Synod: commit `{commit}`, measured on {date}.\n- Versions: {versions}.\n\
-             - Figures: {runs} of {seconds} s, after {warmup} s of warm-up.\n"
+             - Figures: {runs} of {seconds} s, after {warmup} s of warm-up; ± is half of their range.\n"
         )
     }
 }

@@ -1,6 +1,8 @@
 //! Measures Synod and its peers in turn, and rewrites the tables and the plot of `docs/performance.md`.
 
+mod cluster;
 mod conditions;
+mod figures;
 mod page;
 mod plan;
 mod plot;
@@ -18,12 +20,12 @@ use clap::builder::PossibleValuesParser;
 use clap::{Parser, value_parser};
 
 use crate::conditions::Conditions;
+use crate::figures::{P50, RATE};
+use crate::plot::Point;
 use crate::results::Results;
 use crate::run::{Run, Runner};
 use crate::table::{Table, rounded};
 
-/// The name of the plot for `--only`.
-const PLOT: &str = "plot";
 /// The name of the block that describes the series.
 const CONDITIONS: &str = "conditions";
 
@@ -38,12 +40,12 @@ struct Args {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
     /// How long each run measures
-    #[arg(long, default_value_t = 1.0, value_parser = seconds)]
+    #[arg(long, default_value_t = 2.0, value_parser = seconds)]
     seconds: f64,
     /// How long the load runs before each measurement
     #[arg(long, value_name = "SECONDS", default_value_t = 0.4, value_parser = seconds)]
     warmup: f64,
-    /// Measure and rewrite only these tables, or the plot
+    /// Measure only these tables, and print them instead: all figures of the page must come from one series
     #[arg(long, value_name = "TABLE", value_delimiter = ',', value_parser = names())]
     only: Vec<String>,
     /// Discard the saved results, and start a new series
@@ -52,21 +54,12 @@ struct Args {
     /// Build and measure nothing: only rewrite the page and the plot from the saved results
     #[arg(long)]
     redraw: bool,
-    /// Use this synod-bench instead of building one
+    /// Use this synod-bench, and the synod beside it, instead of building them
     #[arg(long, value_name = "FILE")]
     synod_bench: Option<PathBuf>,
-    /// The bare loop that goes with --synod-bench [default: examples/floor or floor beside it]
-    #[arg(long, value_name = "FILE", requires = "synod_bench")]
-    floor: Option<PathBuf>,
     /// The commit from which --synod-bench was built [default: the repository's]
     #[arg(long, requires = "synod_bench")]
     commit: Option<String>,
-    /// The page whose blocks are rewritten [default: docs/performance.md, and the README's table]
-    #[arg(long, value_name = "FILE")]
-    page: Option<PathBuf>,
-    /// Where to write the plot [default: docs/latency.svg]
-    #[arg(long, value_name = "FILE")]
-    plot: Option<PathBuf>,
     /// Where to save the raw results [default: bench/peers/target/results.jsonl]
     #[arg(long, value_name = "FILE")]
     results: Option<PathBuf>,
@@ -83,15 +76,10 @@ fn seconds(text: &str) -> Result<f64, &'static str> {
 }
 
 fn names() -> PossibleValuesParser {
-    plan::tables().iter().map(|table| table.name).chain([PLOT]).into()
+    plan::tables().iter().map(|table| table.name).collect::<Vec<_>>().into()
 }
 
 impl Args {
-    fn selects(&self, name: &str) -> bool {
-        self.only.is_empty() && (name != plan::HEADLINE || self.page.is_none())
-            || self.only.iter().any(|only| only == name)
-    }
-
     fn path(&self, given: &Option<PathBuf>, default: &str) -> PathBuf {
         given.clone().unwrap_or_else(|| self.root.join(default))
     }
@@ -101,22 +89,17 @@ impl Args {
             Some(path) => path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?,
             None => build_synod(&self.root)?,
         };
-        let example = Some(synod_bench.with_file_name("examples/floor")).filter(|path| path.exists());
-        let floor = self.floor.clone().or(example).unwrap_or_else(|| synod_bench.with_file_name("floor"));
-        let (floor, harnesses) = (std::path::absolute(floor)?, std::env::current_exe()?.with_file_name(""));
-        Ok(Runner { synod_bench, floor, harnesses, seconds: self.seconds, warmup: self.warmup })
+        let (synod, harnesses) = (synod_bench.with_file_name("synod"), std::env::current_exe()?.with_file_name(""));
+        Ok(Runner { synod_bench, synod, harnesses, seconds: self.seconds, warmup: self.warmup })
     }
 }
 
-/// Builds `synod-bench` and the bare loop, and returns the path of the first.
+/// Builds `synod-bench` and `synod`, and returns the path of the first.
 fn build_synod(root: &Path) -> Result<PathBuf> {
-    // Separately, or the example's dependencies would compile the simulator's counters into the benchmark.
-    for target in ["--example=floor", "--bin=synod-bench"] {
-        let arguments = "build --release --locked --target-dir target -p synod-bench".split(' ').chain([target]);
-        let status = Command::new("cargo").args(arguments).current_dir(root).status();
-        ensure!(status.context("cannot start cargo")?.success(), "cannot build synod-bench");
-    }
-    Ok(root.join("target/release/synod-bench"))
+    let arguments = "build --release --locked --target-dir target -p synod-bench -p synod-tools --bins".split(' ');
+    let status = Command::new("cargo").args(arguments).current_dir(root).status();
+    ensure!(status.context("cannot start cargo")?.success(), "cannot build Synod");
+    Ok(root.join("target/release/synod-bench").canonicalize()?)
 }
 
 /// Measures the runs that `results` lacks. A failed run is reported and skipped; returns how many failed.
@@ -134,12 +117,15 @@ fn measure(args: &Args, tables: &[Table], results_path: &Path) -> Result<(Result
     };
 
     let in_tables: BTreeSet<Run> = tables.iter().flat_map(Table::runs).cloned().collect();
-    let curves = plan::CURVES.into_iter().filter(|_| args.selects(PLOT)).flat_map(plan::curve);
+    let curves = plan::CURVES.into_iter().filter(|_| args.only.is_empty()).flat_map(plan::curve);
     let mut runs = Vec::from_iter(&in_tables | &curves.collect());
     let mut failures = 0;
     for round in 1..=args.rounds {
         for (index, run) in runs.iter().enumerate() {
-            let saturated = |lower: Run| results.get(round, &lower).is_some_and(|got| plot::is_saturated(&lower, &got));
+            let saturated = |lower: Run| {
+                Point::new(|name| results.get(round, &lower)?.get(name).copied())
+                    .is_some_and(|got| got.is_saturated(&lower))
+            };
             let line = plan::CURVES.into_iter().find(|line| plan::curve(*line).any(|point| point == *run));
             let beyond_curve = line.into_iter().flat_map(plan::curve).take_while(|lower| lower != run).any(saturated);
             if results.get(round, run).is_some() || (beyond_curve && !in_tables.contains(run)) {
@@ -149,8 +135,11 @@ fn measure(args: &Args, tables: &[Table], results_path: &Path) -> Result<(Result
             let start = Instant::now();
             match runner.measure(run, &dir) {
                 Ok(figures) => {
-                    let [rate, p50] = [figures.entries_per_second, figures.p50_us].map(|value| rounded(value, 3));
-                    eprintln!("{rate} entries/s, p50 {p50} us ({:.1} s)", start.elapsed().as_secs_f64());
+                    let is_shown = |name: &str| [RATE, P50].contains(&name) || !figures.contains_key(RATE);
+                    for (name, value) in figures.iter().filter(|(name, _)| is_shown(name)) {
+                        eprint!("{name} {}, ", rounded(*value, 3));
+                    }
+                    eprintln!("in {:.1} s", start.elapsed().as_secs_f64());
                     results.add(results_path, round, run, figures)?;
                 }
                 Err(error) => {
@@ -178,46 +167,48 @@ fn write(path: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
+/// The README and the page, with the given content in the block of each table, and in that of the conditions.
+fn pages(
+    root: &Path,
+    tables: &[Table],
+    content: impl Fn(Option<&Table>) -> Result<String>,
+) -> Result<[(PathBuf, String); 2]> {
+    let blocks = tables.iter().map(|table| Ok((table.name, content(Some(table))?))).collect::<Result<Vec<_>>>()?;
+    let (headline, mut others): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(name, _)| *name == plan::HEADLINE);
+    others.push((CONDITIONS, content(None)?));
+    let page = |name, blocks| rewritten(&root.join(name), blocks).map(|text| (root.join(name), text));
+    Ok([page("README.md", headline)?, page("docs/performance.md", others)?])
+}
+
 fn series(args: &Args) -> Result<()> {
-    let tables: Vec<_> = plan::tables().into_iter().filter(|table| args.selects(table.name)).collect();
-    let page = args.path(&args.page, "docs/performance.md");
+    let mut tables = plan::tables();
+    tables.retain(|table| args.only.is_empty() || args.only.iter().any(|name| name == table.name));
     let results_path = args.path(&args.results, "bench/peers/target/results.jsonl");
     // A missing marker must show before the measurements, not after them.
-    let readme = args.root.join("README.md");
-    for name in tables.iter().map(|table| table.name).chain([CONDITIONS]) {
-        rewritten(if name == plan::HEADLINE { &readme } else { &page }, [(name, String::new())])?;
-    }
+    pages(&args.root, &tables, |_| Ok(String::new()))?;
 
     let (results, failures) = if args.redraw {
         (Results::read(&results_path)?.with_context(|| format!("{} does not exist", results_path.display()))?, 0)
     } else {
         measure(args, &tables, &results_path)?
     };
-
-    let (mut blocks, mut incomplete, mut counts) = (Vec::new(), Vec::new(), BTreeSet::new());
-    for table in &tables {
-        match table.markdown(&results) {
-            Some(text) if table.name == plan::HEADLINE => write(&readme, &rewritten(&readme, [(table.name, text)])?)?,
-            Some(text) => {
-                blocks.push((table.name, text));
-                counts.extend(table.runs().map(|run| results.count(run)));
-            }
-            None => incomplete.push(table.name),
-        }
-    }
-    if args.selects(PLOT) {
-        match plot::svg(&results) {
-            Some(svg) => write(&args.path(&args.plot, "docs/latency.svg"), &svg)?,
-            None => incomplete.push(PLOT),
-        }
-    }
-    if let Some((fewest, most)) = counts.first().zip(counts.last()) {
-        blocks.push((CONDITIONS, results.conditions.markdown(*fewest, *most)));
-        write(&page, &rewritten(&page, blocks)?)?;
-    }
-    ensure!(incomplete.is_empty(), "not rewritten, because runs are missing: {}", incomplete.join(", "));
     ensure!(failures == 0, "{failures} of the runs failed; the same command repeats them");
-    Ok(())
+
+    let counts = || tables.iter().flat_map(Table::runs).map(|run| results.count(run));
+    let content = |table: Option<&Table>| match table {
+        Some(table) => table.markdown(&results).with_context(|| format!("the table {} lacks runs", table.name)),
+        None => Ok(results.conditions.markdown(counts().min().unwrap_or(0), counts().max().unwrap_or(0))),
+    };
+    if !args.only.is_empty() {
+        return tables
+            .iter()
+            .map(Some)
+            .chain([None])
+            .try_for_each(|table| content(table).map(|text| println!("{text}")));
+    }
+    // Nothing is written unless all is complete, so that the pages never mix two series.
+    let plot = (args.root.join("docs/latency.svg"), plot::svg(&results).context("the plot lacks runs")?);
+    pages(&args.root, &tables, content)?.iter().chain([&plot]).try_for_each(|(path, text)| write(path, text))
 }
 
 fn main() -> ExitCode {

@@ -1,11 +1,10 @@
 //! Everything that is measured. To add a figure, add a row or a column here; equal runs are measured only once.
 
-use crate::run::Program::{Aeron, Dragonboat, Floor, OmniPaxos, Openraft, RaftRs, Synod};
-use crate::run::{IN_MEMORY, Load, Program, Run, SAMPLES, samples_dir};
-use crate::table::Show::{
-    ClassThroughput, Cpu, LatencyAndCpu, Median, RateAndLatency, Throughput, WrittenPerEntry, WrittenPerNode,
-};
-use crate::table::{Cell, Show, Table, thousands};
+use crate::cluster::{APPEND, BULK_RATE, SMALL_P50, TAIL};
+use crate::figures::{CLASS_RATE, MAX, P50, RATE, WRITTEN};
+use crate::run::Program::{Aeron, Dragonboat, OmniPaxos, Openraft, RaftRs, Synod};
+use crate::run::{IN_MEMORY, KILL, Load, Program, Run, SAMPLES, samples_dir};
+use crate::table::{Cell, Figure, Table, thousands};
 
 /// The flags for the call that the README teaches.
 pub const SUBMIT: &str = "--client submit-at-leader";
@@ -20,18 +19,21 @@ pub const CURVES: [Curve; 5] = [
     ("OmniPaxos", OmniPaxos, ""),
     ("openraft", Openraft, ""),
 ];
-const SYSTEMS: [Program; 4] = [Synod, RaftRs, OmniPaxos, Openraft];
-const PEERS: [Program; 3] = [RaftRs, OmniPaxos, Openraft];
+/// The systems whose load can run in their event loop.
+const RUST: [Program; 4] = [Synod, OmniPaxos, Openraft, RaftRs];
 /// The plot's offered rates. A system's curve ends at the first one that saturates it.
 const CURVE_RATES: [u32; 9] = [5_000, 60_000, 200_000, 400_000, 600_000, 850_000, 1_200_000, 1_700_000, 2_400_000];
 
 const CLOUD: &str = "--disk-model cloud";
-/// The bare loop's flags for 8 MiB in flight.
-const BARE_BULK: &str = "--bulk-kib 1024 --depth 8";
 const BULK_CLASS: &str = "--class groups=4,payload=64KiB,window=64";
 const LONE: Load = closed(1, 128, 1);
-const SLOW: Load = open(1, 5_000);
-const SPREAD: Load = open(1_000, 20_000);
+const MANY: Load = closed(64, 128, 64);
+const BULK: Load = closed(8, 1024, 1024);
+/// The loads of the comparisons.
+const SHAPES: [Load; 4] = [LONE, closed(1, 128, 1024), MANY, closed(4096, 128, 1)];
+const SHAPE: &str = "groups x bytes x window";
+
+type Row = Vec<(&'static str, Cell)>;
 
 const fn closed(groups: u32, payload: u32, window: u32) -> Load {
     Load::Closed { groups, payload, window }
@@ -41,238 +43,212 @@ const fn open(groups: u32, rate: u32) -> Load {
     Load::Open { groups, rate }
 }
 
-/// A program with the settings that suit `load` best. README.md has the reasons.
-fn best(program: Program, load: Load) -> Run {
-    let flags = match (program, load) {
-        (RaftRs, LONE) => "--prefill-mib 0",
-        (Openraft, Load::Closed { groups: 1, .. } | Load::Open { groups: 1, .. }) => "--broadcast-on-append",
-        _ => "",
-    };
-    Run { load, program, flags: flags.to_owned() }
-}
-
-/// Some systems are left out of loads with many groups: see README.md.
-fn is_measured(program: Program, load: Load) -> bool {
-    let (Load::Closed { groups, .. } | Load::Open { groups, .. }) = load;
-    let groups_max = match program {
-        Aeron => 1,
-        Openraft => 64,
-        _ => u32::MAX,
-    };
-    program.is_built() && groups <= groups_max
-}
-
-fn system(program: Program, load: Load, flags: &str, show: Show) -> (&'static str, Cell) {
-    (
-        program.name(),
-        if is_measured(program, load) { Cell::Figure(best_with(program, load, flags), show) } else { Cell::Empty },
-    )
-}
-
-/// Synod's throughput, as a multiple of the best Rust peer's.
-fn lead(load: Load, flags: &str, peer_flags: &str) -> Cell {
-    let peers = PEERS.into_iter().filter(|peer| is_measured(*peer, load));
-    Cell::Lead(synod(load, flags), peers.map(|peer| best_with(peer, load, peer_flags)).collect())
-}
-
-fn best_with(program: Program, load: Load, flags: &str) -> Run {
-    let run = best(program, load);
-    Run { flags: format!("{} {flags}", run.flags).trim().to_owned(), ..run }
-}
-
 fn synod(load: Load, flags: &str) -> Run {
     Run { load, program: Synod, flags: flags.to_owned() }
 }
 
-/// The runs of small commits alone, of the bulk alone, and of both. The last two have flags of their own.
-fn neighbours(program: Program, flags: &str, bulk: &str, both: &str) -> [Run; 3] {
-    [(open(1, 500), ""), (closed(4, 65_536, 64), bulk), (open(1, 500), both)]
-        .map(|(load, own)| best_with(program, load, &format!("{flags} {own}")))
+/// A program with `flags`, and with the settings that suit `load` best. README.md has the reasons.
+fn best(program: Program, load: Load, flags: &str) -> Run {
+    let settings = match (program, load) {
+        (RaftRs, LONE) => "--prefill-mib 0",
+        (Openraft, Load::Closed { groups: 1, .. } | Load::Open { groups: 1, .. }) => "--broadcast-on-append",
+        _ => "",
+    };
+    Run { load, program, flags: format!("{settings} {flags}").trim().to_owned() }
+}
+
+/// A program with its load on other threads than its event loop. The programs in Go and Java have no other kind.
+fn from_tasks(program: Program, load: Load) -> Run {
+    match program {
+        Synod => synod(load, SUBMIT),
+        Dragonboat | Aeron => best(program, load, ""),
+        RaftRs | OmniPaxos | Openraft => best(program, load, "--tasks"),
+    }
+}
+
+/// Some systems are left out of loads with many groups: see README.md.
+fn is_measured(run: &Run) -> bool {
+    let (Load::Closed { groups, .. } | Load::Open { groups, .. }) = run.load else { return true };
+    let groups_max = match run.program {
+        Aeron => 1,
+        Openraft | Dragonboat => 64,
+        _ => u32::MAX,
+    };
+    run.program.is_built() && groups <= groups_max
+}
+
+fn rate(run: Run) -> Cell {
+    Cell::Number((run, RATE))
+}
+
+fn ratio(figure: Figure, baseline: Figure) -> Cell {
+    Cell::Ratio(figure, vec![baseline])
+}
+
+fn text(text: impl ToString) -> Cell {
+    Cell::Text(text.to_string())
 }
 
 fn label(load: Load) -> Cell {
-    Cell::Text(match load {
+    text(match load {
         Load::Closed { groups, payload, window } => format!("{groups} x {payload} x {window}"),
         Load::Open { groups: 1, rate } => format!("{}/s in 1 group", thousands(rate.into())),
         Load::Open { groups, rate } => format!("{}/s in {} groups", thousands(rate.into()), thousands(groups.into())),
+        Load::Upkeep | Load::Neighbour | Load::Reading => unreachable!("their tables name their rows"),
     })
+}
+
+/// A column for each run's program.
+fn columns(runs: &[Run], show: fn(Run) -> Cell) -> Row {
+    runs.iter()
+        .map(|run| (run.program.name(), if is_measured(run) { show(run.clone()) } else { Cell::Empty }))
+        .collect()
+}
+
+/// A row with the load, a column for each run, and the throughput of the first, Synod's, as a multiple of the best other.
+fn comparison(heading: &'static str, runs: &[Run], show: fn(Run) -> Cell) -> Row {
+    let peers = runs[1..].iter().filter(|run| is_measured(run)).map(|run| (run.clone(), RATE));
+    let lead = ("Synod / best peer", Cell::Ratio((runs[0].clone(), RATE), peers.collect()));
+    [(heading, label(runs[0].load))].into_iter().chain(columns(runs, show)).chain([lead]).collect()
 }
 
 /// A system's runs in the plot, by rising rate.
 pub fn curve((_, program, flags): Curve) -> impl Iterator<Item = Run> {
-    CURVE_RATES.into_iter().map(move |rate| best_with(program, open(1, rate), flags))
+    CURVE_RATES.into_iter().map(move |rate| best(program, open(1, rate), flags))
 }
 
 pub fn tables() -> Vec<Table> {
-    let shape = "groups x bytes x window";
-    let main = [
-        LONE,
-        closed(1, 128, 64),
-        closed(1, 128, 1024),
-        closed(8, 128, 64),
-        closed(64, 128, 64),
-        closed(8, 1024, 1024),
-        closed(4096, 128, 1),
-    ];
-    let batched = [closed(1, 128, 1024), closed(64, 128, 64), closed(4096, 128, 1)];
-    let bulk = closed(8, 1024, 1024);
+    comparisons().into_iter().chain(settings()).chain([neighbours()]).chain(operations()).collect()
+}
+
+/// The tables with the peers.
+fn comparisons() -> [Table; 6] {
     let wide = closed(1, 1024, 16_384);
-    let links = [(1, wide), (30, wide), (80, wide), (80, open(1, 60_000))];
-    vec![
-        Table::new("main", main, |load| {
-            let client = match load {
-                Load::Closed { groups: 1, payload: 128, .. } => {
-                    Cell::Figure(synod(load, "--client process"), RateAndLatency)
-                }
-                _ => Cell::Empty,
-            };
-            vec![
-                (shape, label(load)),
-                system(Synod, load, "", RateAndLatency),
-                ("Synod, client over TCP", client),
-                system(RaftRs, load, "", RateAndLatency),
-                system(OmniPaxos, load, "", RateAndLatency),
-                system(Openraft, load, "", RateAndLatency),
-                ("Synod / best peer", lead(load, "", "")),
-            ]
+    [
+        Table::new(HEADLINE, SHAPES, |load| {
+            let runs = [Synod, OmniPaxos, Openraft, RaftRs, Dragonboat].map(|program| from_tasks(program, load));
+            comparison("groups x bytes x entries in flight per group", &runs, rate)
         }),
-        Table::new(HEADLINE, batched, |load| {
-            vec![
-                ("groups x bytes x entries in flight", label(load)),
-                ("`submit` from tokio tasks", Cell::Figure(synod(load, SUBMIT), Throughput)),
-                ("to the best peer", lead(load, SUBMIT, "--tasks")),
-                ("`Producer` on the shard", Cell::Figure(synod(load, ""), Throughput)),
-                ("to the best peer", lead(load, "", "")),
-            ]
+        Table::new("tasks", SHAPES, |load| {
+            let runs = [Synod, OmniPaxos, Openraft, RaftRs, Dragonboat, Aeron].map(|program| from_tasks(program, load));
+            comparison(SHAPE, &runs, Cell::RateAndLatency)
         }),
-        Table::new("tasks", batched, |load| {
-            let rate = |flags| Cell::Figure(synod(load, flags), Throughput);
-            let own = [(shape, label(load)), ("`submit`", rate(SUBMIT)), ("`propose`", rate("--client tasks"))];
-            let peers = PEERS.map(|program| system(program, load, "--tasks", Throughput));
-            own.into_iter().chain(peers).chain([("`submit` / best peer", lead(load, SUBMIT, "--tasks"))]).collect()
+        Table::new("main", SHAPES.into_iter().chain([BULK]), |load| {
+            comparison(SHAPE, &RUST.map(|program| best(program, load, "")), Cell::RateAndLatency)
         }),
-        Table::new("crossings", [closed(64, 128, 64)], |load| {
-            let share = |flags| Cell::Ratio(synod(load, flags), synod(load, SUBMIT), Throughput);
-            vec![
-                (shape, label(load)),
-                ("share at a follower", share("--client submit")),
-                ("share with apply threads", share("--client submit-at-leader --machine threads")),
-            ]
+        Table::new("memory", [LONE, MANY], |load| {
+            comparison(SHAPE, &[Synod, OmniPaxos].map(|program| best(program, load, IN_MEMORY)), rate)
         }),
-        Table::new("memory", [LONE, closed(1, 128, 64), closed(64, 128, 64), bulk], |load| {
-            let [ours, theirs] = [Synod, OmniPaxos].map(|program| system(program, load, IN_MEMORY, Throughput));
-            let ratio = Cell::Ratio(synod(load, IN_MEMORY), best_with(OmniPaxos, load, IN_MEMORY), Throughput);
-            vec![(shape, label(load)), ours, theirs, ("ratio", ratio)]
-        }),
-        Table::new("languages", [LONE, closed(1, 128, 1024), closed(64, 128, 64)], |load| {
-            let systems = [Synod, Dragonboat, Aeron].map(|program| system(program, load, "", RateAndLatency));
-            [(shape, label(load))].into_iter().chain(systems).collect()
-        }),
-        Table::new("steady", [SLOW, open(1, 60_000), SPREAD], |load| {
-            let systems = SYSTEMS.map(|program| system(program, load, "", LatencyAndCpu));
+        Table::new("steady", [open(1, 5_000), open(1, 60_000), open(1_000, 20_000)], |load| {
+            let systems = columns(&RUST.map(|program| best(program, load, "")), Cell::LatencyAndCpu);
             [("entries of 128 bytes", label(load))].into_iter().chain(systems).collect()
         }),
-        Table::new("links", links, |(ms, load)| {
-            let flags = &format!("--rtt {ms}");
-            let systems = SYSTEMS.map(|program| system(program, load, flags, RateAndLatency));
-            let labels = [("round trip", Cell::Text(format!("{ms} ms"))), ("load", label(load))];
-            let bare = best_with(Floor, load, &format!("{flags} --bulk-kib 1024 --depth 16"));
-            let bare = if load == wide { Cell::Figure(bare, ClassThroughput) } else { Cell::Empty };
-            let last = [("Synod / best peer", lead(load, flags, flags)), ("bare loop", bare)];
-            labels.into_iter().chain(systems).chain(last).collect()
+        Table::new("links", [(30, wide), (80, wide), (80, open(1, 60_000))], |(ms, load)| {
+            let runs = RUST.map(|program| best(program, load, &format!("--rtt {ms}")));
+            [("round trip", text(format!("{ms} ms")))]
+                .into_iter()
+                .chain(comparison("load", &runs, Cell::RateAndLatency))
+                .collect()
         }),
-        Table::new("forwarding", [30, 80], |ms| {
-            let [submit, producer] = [" --client submit", ""].map(|client| synod(wide, &format!("--rtt {ms}{client}")));
-            vec![
-                ("round trip", Cell::Text(format!("{ms} ms"))),
-                ("`submit` at a follower", Cell::Figure(submit.clone(), RateAndLatency)),
-                ("share of the producer", Cell::Ratio(submit, producer, Throughput)),
-            ]
+    ]
+}
+
+/// The tables of Synod's own settings and hardware.
+fn settings() -> [Table; 4] {
+    let options = [
+        ("`submit` at the leader", SUBMIT.to_owned()),
+        ("`submit` at a follower", "--client submit".to_owned()),
+        ("`propose`", "--client tasks".to_owned()),
+        ("a client over TCP", "--client process".to_owned()),
+        ("apply threads", format!("{SUBMIT} --machine threads")),
+        ("TLS", format!("{SUBMIT} --tls")),
+        ("without io_uring", format!("{SUBMIT} --io portable")),
+    ];
+    let volumes = [(LONE, 1, 1), (open(8, 5_000), 1, 1), (open(8, 5_000), 4, 1), (BULK, 1, 1), (BULK, 2, 2)];
+    [
+        Table::new("options", options, |(name, flags)| {
+            let share = ratio((synod(MANY, &flags), RATE), (synod(MANY, SUBMIT), RATE));
+            vec![("64 x 128 x 64", text(name)), ("entries/s", rate(synod(MANY, &flags))), ("to the first row", share)]
         }),
-        Table::new(
-            "volumes",
-            [(LONE, 1, 1), (open(8, 5_000), 1, 1), (open(8, 5_000), 4, 1), (bulk, 1, 1), (bulk, 4, 1), (bulk, 2, 2)],
-            |(load, shards, volumes)| {
-                let run = synod(load, &format!("{CLOUD} {IN_MEMORY} --shards {shards} --volumes {volumes}"));
-                vec![
-                    ("load", label(load)),
-                    ("shards", Cell::Text(shards.to_string())),
-                    ("volumes", Cell::Text(volumes.to_string())),
-                    ("Synod", Cell::Figure(run, RateAndLatency)),
-                ]
-            },
-        ),
-        Table::new(
-            "neighbours",
-            [
-                ("this host's", neighbours(Synod, "", "", BULK_CLASS)),
-                ("this host's, bare loop", neighbours(Floor, "", BARE_BULK, "--bulk-kib 320")),
-                ("cloud volume", neighbours(Synod, &format!("{CLOUD} {IN_MEMORY}"), "", BULK_CLASS)),
-            ],
-            |(disk, [alone, bulk, both])| {
-                vec![
-                    ("disk", Cell::Text(disk.to_owned())),
-                    ("p50 alone", Cell::Figure(alone.clone(), Median)),
-                    ("p50 beside the bulk", Cell::Figure(both.clone(), Median)),
-                    ("ratio", Cell::Ratio(both.clone(), alone, Median)),
-                    ("share that the bulk keeps", Cell::Ratio(both, bulk, ClassThroughput)),
-                ]
-            },
-        ),
-        Table::new(
-            "compression",
-            [("PostgreSQL's WAL", "wal"), ("JSON rows", "json"), ("random bytes", "")],
-            |(name, file)| {
-                let samples = if file.is_empty() { String::new() } else { format!("--samples {SAMPLES}{file}.lines") };
-                let [ours, theirs] =
-                    [Synod, RaftRs].map(|program| best_with(program, bulk, &format!("--compression {samples}")));
-                let (plain, bare) = (synod(bulk, ""), best_with(Floor, bulk, &format!("{BARE_BULK} {samples}")));
-                let cells = [
-                    ("compression ratio", Cell::Ratio(plain.clone(), ours.clone(), WrittenPerEntry)),
-                    ("Synod", Cell::Figure(ours.clone(), Throughput)),
-                    ("to Synod without compression", Cell::Ratio(ours, plain, Throughput)),
-                    ("raft-rs", Cell::Figure(theirs, Throughput)),
-                    ("bare loop", Cell::Figure(bare, ClassThroughput)),
-                ];
-                let is_measured = file.is_empty() || samples_dir().is_some();
-                let cells = cells.map(|(heading, cell)| (heading, if is_measured { cell } else { Cell::Empty }));
-                [("entries", Cell::Text(name.to_owned()))].into_iter().chain(cells).collect()
-            },
-        ),
-        Table::new("variants", [LONE, closed(64, 128, 64)], |load| {
-            let share = |flags| Cell::Ratio(synod(load, flags), synod(load, ""), Throughput);
-            vec![
-                (shape, label(load)),
-                ("default: entries/s", Cell::Figure(synod(load, ""), Throughput)),
-                ("share with the portable driver", share("--io portable")),
-                ("share with TLS", share("--tls")),
-            ]
+        Table::new("compression", [("PostgreSQL's WAL", "wal"), ("random bytes", "")], |(name, file)| {
+            let samples = if file.is_empty() { String::new() } else { format!(" --samples {SAMPLES}{file}.lines") };
+            let (plain, compressed) = (synod(BULK, ""), synod(BULK, &format!("--compression{samples}")));
+            let cells = [
+                ("compression ratio", ratio((plain.clone(), WRITTEN), (compressed.clone(), WRITTEN))),
+                ("entries/s", rate(compressed.clone())),
+                ("to no compression", ratio((compressed, RATE), (plain, RATE))),
+            ];
+            let is_measured = file.is_empty() || samples_dir().is_some();
+            let cells = cells.map(|(heading, cell)| (heading, if is_measured { cell } else { Cell::Empty }));
+            [("8 x 1024 x 1024", text(name))].into_iter().chain(cells).collect()
         }),
-        Table::new("floor", [LONE, SLOW, SPREAD], |load| {
+        Table::new("volumes", volumes, |(load, shards, volumes)| {
+            let run = synod(load, &format!("{CLOUD} {IN_MEMORY} --shards {shards} --volumes {volumes}"));
             vec![
-                ("load", if load == LONE { Cell::Text("one entry at a time".to_owned()) } else { label(load) }),
-                ("bare loop", Cell::Figure(best(Floor, load), LatencyAndCpu)),
-                ("Synod", Cell::Figure(synod(load, ""), LatencyAndCpu)),
-                ("ratio of CPU time", Cell::Ratio(synod(load, ""), best(Floor, load), Cpu)),
+                ("load", label(load)),
+                ("shards", text(shards)),
+                ("volumes", text(volumes)),
+                ("Synod", Cell::RateAndLatency(run)),
             ]
         }),
         Table::new("shards", [closed(64, 16, 64), closed(4096, 16, 1)], |load| {
             let [one, two] = [1, 2].map(|shards| synod(load, &format!("--replicas 1 --shards {shards}")));
-            vec![
-                (shape, label(load)),
-                ("one shard: entries/s", Cell::Figure(one.clone(), Throughput)),
-                ("two shards: entries/s", Cell::Figure(two.clone(), Throughput)),
-                ("ratio", Cell::Ratio(two, one, Throughput)),
-            ]
-        }),
-        Table::new("nodes", [(100, 3), (100, 9), (20_000, 3), (20_000, 9)], |(rate, nodes)| {
-            let run = synod(open(4 * nodes, rate * nodes), &format!("--nodes {nodes} --copies 3 --leaders spread"));
-            vec![
-                ("entries/s of 128 bytes per node", Cell::Text(thousands(rate.into()))),
-                ("nodes", Cell::Text(nodes.to_string())),
-                ("MB/s written per node", Cell::Figure(run.clone(), WrittenPerNode(nodes))),
-                ("p50 / p99 ms, CPU time per entry", Cell::Figure(run, LatencyAndCpu)),
-            ]
+            let gain = ratio((two.clone(), RATE), (one.clone(), RATE));
+            vec![(SHAPE, label(load)), ("one shard", rate(one)), ("two shards", rate(two)), ("ratio", gain)]
         }),
     ]
+}
+
+fn neighbours() -> Table {
+    // The small commits' latency and the bulk's throughput, each alone and beside the other.
+    let inside = |flags: &str| {
+        let run = |load, class| synod(load, format!("{flags} {class}").trim());
+        let both = run(open(1, 500), BULK_CLASS);
+        (
+            [(run(open(1, 500), ""), P50), (both.clone(), P50)],
+            [(run(closed(4, 65_536, 64), ""), RATE), (both, CLASS_RATE)],
+        )
+    };
+    let outside = |names: [&'static str; 2]| names.map(|name| (synod(Load::Neighbour, ""), name));
+    let rows = [
+        ("two clients over TCP", (outside(SMALL_P50), outside(BULK_RATE))),
+        ("one leader's shard", inside("")),
+        ("the same, on a cloud volume", inside(&format!("{CLOUD} {IN_MEMORY}"))),
+    ];
+    Table::new("neighbours", rows, |(name, ([alone, beside], [bulk_alone, bulk_beside]))| {
+        vec![
+            ("the loads come from", text(name)),
+            ("p50 alone, ms", Cell::Number(alone.clone())),
+            ("beside the bulk", Cell::Number(beside.clone())),
+            ("ratio", ratio(beside, alone)),
+            ("share that the bulk keeps", ratio(bulk_beside, bulk_alone)),
+        ]
+    })
+}
+
+/// The tables with one figure in each row.
+fn operations() -> [Table; 2] {
+    let list = |name, heading: &'static str, rows: Vec<(&str, Figure)>| {
+        Table::new(name, rows, |(what, figure)| vec![(heading, text(what)), ("", Cell::Number(figure))])
+    };
+    let upkeep = |mode, name| (synod(Load::Upkeep, mode), name);
+    let failover = |groups| (synod(open(groups, 1000), KILL), MAX);
+    let (restart, catch_up, idle) = ("restart --mib 1024", "catch-up --mib 256", "idle --groups 10000 --seconds 5");
+    let operations = vec![
+        ("`synod append` of 1,000-byte lines to a new log, MB/s", (synod(Load::Reading, ""), APPEND)),
+        ("`synod tail` of those 500 MB, MB/s", (synod(Load::Reading, ""), TAIL)),
+        ("failover of 1 group, s", failover(1)),
+        ("failover of 1,000 groups, s", failover(1000)),
+        ("start of a node with 1 GiB of log, s", upkeep(restart, "started_seconds")),
+        ("the same, until its state machine has replayed the log, s", upkeep(restart, "replayed_seconds")),
+        ("catch-up from the leader's log, MiB/s", upkeep(catch_up, "log_mib_per_second")),
+        ("catch-up from a checkpoint, MiB/s", upkeep(catch_up, "checkpoint_mib_per_second")),
+    ];
+    let idle = vec![
+        ("memory with one group, MiB", upkeep(idle, "base_mib_per_node")),
+        ("memory for each further group, KiB", upkeep(idle, "kib_per_replica")),
+        ("CPU time with 10,000 groups, % of a core", upkeep(idle, "cpu_percent_per_node")),
+        ("restart of all nodes, until each of 10,000 groups has committed, s", upkeep(idle, "restart_seconds")),
+    ];
+    [list("operations", "operation", operations), list("idle", "one node", idle)]
 }

@@ -2,9 +2,10 @@
 //!
 //! It has no background, and only colours of medium brightness, since an image cannot know the theme of its page.
 
+use crate::figures::{P50, P99, RATE};
 use crate::plan;
 use crate::results::Results;
-use crate::run::{Figures, Load, Run};
+use crate::run::{Load, Run};
 use crate::table::rounded;
 
 const TEXT: &str = "#768390";
@@ -21,21 +22,35 @@ const TOP: f64 = 92.0;
 const BOTTOM: f64 = 322.0;
 const LATENCY_MAX_US: f64 = 100_000.0;
 
-/// Whether the system fell behind the rate that `run` offered. A stall at the end of a run also lowers the
-/// throughput, but only a backlog raises the median latency.
-pub fn is_saturated(run: &Run, figures: &Figures) -> bool {
-    matches!(run.load, Load::Open { rate, .. } if figures.entries_per_second < 0.9 * f64::from(rate))
-        && 10_000.0 < figures.p50_us
+/// A run's result in the plot.
+pub struct Point {
+    entries_per_second: f64,
+    p50_us: f64,
+    p99_us: f64,
+}
+
+impl Point {
+    pub fn new(figure: impl Fn(&str) -> Option<f64>) -> Option<Self> {
+        Some(Self { entries_per_second: figure(RATE)?, p50_us: figure(P50)? * 1e3, p99_us: figure(P99)? * 1e3 })
+    }
+
+    /// Whether the system fell behind the rate that `run` offered. A stall at the end of a run also lowers the
+    /// throughput, but only a backlog raises the median latency.
+    pub fn is_saturated(&self, run: &Run) -> bool {
+        matches!(run.load, Load::Open { rate, .. } if self.entries_per_second < 0.9 * f64::from(rate))
+            && 10_000.0 < self.p50_us
+    }
 }
 
 /// A system's medians up to its saturation. A rate that most rounds did not reach is left out.
-fn curve(results: &Results, line: plan::Curve) -> Vec<Figures> {
+fn curve(results: &Results, line: plan::Curve) -> Vec<Point> {
     let rounds = plan::curve(line).next().map_or(0, |run| results.count(&run));
     let mut points = Vec::new();
     for run in plan::curve(line).take_while(|run| rounds <= 2 * results.count(run)) {
-        let Some(figures) = results.median(&run) else { break };
-        points.push(figures);
-        if is_saturated(&run, &figures) {
+        let Some(point) = Point::new(|name| results.median(&run, name)) else { break };
+        let is_last = point.is_saturated(&run);
+        points.push(point);
+        if is_last {
             break;
         }
     }
@@ -132,7 +147,7 @@ pub fn svg(results: &Results) -> Option<String> {
         svg += "<g clip-path='url(#panel)'>\n";
         // In reverse, so that Synod's line is on top.
         for (system, curve) in curves.iter().enumerate().rev() {
-            let latency = |point: &Figures| if is_median { point.p50_us } else { point.p99_us };
+            let latency = |point: &Point| if is_median { point.p50_us } else { point.p99_us };
             let points: Vec<_> =
                 curve.iter().map(|point| (axes.x(point.entries_per_second), axes.y(latency(point)))).collect();
             let visible: Vec<_> = points.iter().copied().filter(|(_, y)| TOP + 4.0 <= *y).collect();
@@ -150,8 +165,8 @@ mod tests {
 
     #[test]
     fn a_stall_is_not_saturation() {
-        let figures = |p50_us| Figures { entries_per_second: 3_000.0, p50_us, ..Figures::default() };
-        assert_eq!([800.0, 50_000.0].map(|p50_us| is_saturated(&run(5_000), &figures(p50_us))), [false, true]);
+        let point = |p50_us| Point { entries_per_second: 3_000.0, p50_us, p99_us: p50_us };
+        assert_eq!([800.0, 50_000.0].map(|p50_us| point(p50_us).is_saturated(&run(5_000))), [false, true]);
     }
 
     #[test]

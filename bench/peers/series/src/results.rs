@@ -8,13 +8,13 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::conditions::Conditions;
-use crate::run::{Figures, Run};
+use crate::figures::Figures;
+use crate::run::Run;
 
 #[derive(Serialize, Deserialize)]
 struct Record {
     round: u32,
     run: String,
-    #[serde(flatten)]
     figures: Figures,
 }
 
@@ -63,8 +63,8 @@ impl Results {
         self.records.iter().filter(move |record| record.run == run)
     }
 
-    pub fn get(&self, round: u32, run: &Run) -> Option<Figures> {
-        self.of(run).find(|record| record.round == round).map(|record| record.figures)
+    pub fn get(&self, round: u32, run: &Run) -> Option<&Figures> {
+        self.of(run).find(|record| record.round == round).map(|record| &record.figures)
     }
 
     /// In how many rounds `run` was measured.
@@ -72,30 +72,30 @@ impl Results {
         self.of(run).count()
     }
 
-    /// Each figure's own median over the rounds.
-    pub fn median(&self, run: &Run) -> Option<Figures> {
-        let of =
-            |figure: fn(&Figures) -> Option<f64>| median(self.of(run).filter_map(|record| figure(&record.figures)));
-        Some(Figures {
-            entries_per_second: of(|figures| Some(figures.entries_per_second))?,
-            p50_us: of(|figures| Some(figures.p50_us))?,
-            p99_us: of(|figures| Some(figures.p99_us))?,
-            cpu_us_per_entry: of(|figures| Some(figures.cpu_us_per_entry))?,
-            written_mb_per_second: of(|figures| figures.written_mb_per_second),
-            class_entries_per_second: of(|figures| figures.class_entries_per_second),
-        })
+    /// A figure's values in all rounds, sorted.
+    fn values(&self, run: &Run, name: &str) -> Vec<f64> {
+        let mut values: Vec<_> = self.of(run).filter_map(|record| record.figures.get(name).copied()).collect();
+        values.sort_by(f64::total_cmp);
+        values
     }
-}
 
-fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
-    let mut values: Vec<_> = values.collect();
-    values.sort_by(f64::total_cmp);
-    Some(values.get(values.len() / 2)?.midpoint(values[(values.len() - 1) / 2]))
+    pub fn median(&self, run: &Run, name: &str) -> Option<f64> {
+        let values = self.values(run, name);
+        Some(values.get(values.len() / 2)?.midpoint(values[(values.len() - 1) / 2]))
+    }
+
+    /// Half of a figure's range, as a share of its median.
+    pub fn spread(&self, run: &Run, name: &str) -> Option<f64> {
+        let values = self.values(run, name);
+        let half = (values.last()? - values.first()?) / 2.0;
+        Some(if half == 0.0 { 0.0 } else { half / self.median(run, name)?.abs() })
+    }
 }
 
 #[cfg(test)]
 pub mod tests {
     use super::*;
+    use crate::figures::{P50, P99, RATE, named};
     use crate::run::{Load, Program};
 
     pub fn run(rate: u32) -> Run {
@@ -103,7 +103,7 @@ pub mod tests {
     }
 
     fn figures(entries_per_second: f64) -> Figures {
-        Figures { entries_per_second, p50_us: 50_000.0, p99_us: 90_000.0, ..Figures::default() }
+        named([(RATE, entries_per_second), (P50, 50.0), (P99, 90.0)])
     }
 
     /// Each record is a round, an offered rate and the achieved rate.
@@ -116,8 +116,9 @@ pub mod tests {
     #[test]
     fn medians_are_taken_over_the_rounds_of_one_run() {
         let results = results(&[(1, 1, 90.0), (1, 2, 4.0), (2, 1, 1.0), (2, 2, 2.0), (3, 1, 5.0), (1, 3, 7.0)]);
-        let medians = [1, 2, 3, 4].map(|rate| results.median(&run(rate)));
-        assert_eq!(medians, [Some(figures(5.0)), Some(figures(3.0)), Some(figures(7.0)), None]);
+        let medians = [1, 2, 3, 4].map(|rate| results.median(&run(rate), RATE));
+        assert_eq!(medians, [Some(5.0), Some(3.0), Some(7.0), None]);
+        assert_eq!([1, 3, 4].map(|rate| results.spread(&run(rate), RATE)), [Some(8.9), Some(0.0), None]);
     }
 
     #[test]
@@ -130,7 +131,10 @@ pub mod tests {
         append(r#"{"round":2,"ru"#);
         Results::read(path).unwrap().unwrap().add(path, 2, &run(1), figures(2.0)).unwrap();
         let results = Results::read(path).unwrap().unwrap();
-        assert_eq!([1, 2, 3].map(|round| results.get(round, &run(1))), [Some(figures(1.0)), Some(figures(2.0)), None]);
+        assert_eq!(
+            [1, 2, 3].map(|round| results.get(round, &run(1))),
+            [Some(&figures(1.0)), Some(&figures(2.0)), None]
+        );
         append("damage\n");
         assert!(Results::read(path).err().unwrap().to_string().starts_with("line 4 of"));
     }

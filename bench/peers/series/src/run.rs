@@ -1,4 +1,4 @@
-//! One run of one program: its command line, and the figures in its output.
+//! One run of one program, and its command line.
 
 use std::fmt;
 use std::fs::File;
@@ -7,14 +7,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::figures::{self, Figures};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Program {
     Synod,
-    /// The bare loop of `bench/examples/floor.rs`.
-    Floor,
     RaftRs,
     OmniPaxos,
     Openraft,
@@ -23,13 +22,12 @@ pub enum Program {
 }
 
 impl Program {
-    pub const ALL: [Self; 7] =
-        [Self::Synod, Self::Floor, Self::RaftRs, Self::OmniPaxos, Self::Openraft, Self::Dragonboat, Self::Aeron];
+    pub const ALL: [Self; 6] =
+        [Self::Synod, Self::RaftRs, Self::OmniPaxos, Self::Openraft, Self::Dragonboat, Self::Aeron];
 
     pub fn file_name(self) -> &'static str {
         match self {
             Self::Synod => "synod-bench",
-            Self::Floor => "floor",
             Self::RaftRs => "peer-raft-rs",
             Self::OmniPaxos => "peer-omnipaxos",
             Self::Openraft => "peer-openraft",
@@ -51,7 +49,6 @@ impl Program {
     pub fn name(self) -> &'static str {
         match self {
             Self::Synod => "Synod",
-            Self::Floor => "bare loop",
             Self::RaftRs => "raft-rs",
             Self::OmniPaxos => "OmniPaxos",
             Self::Openraft => "openraft",
@@ -73,10 +70,19 @@ pub enum Load {
         groups: u32,
         rate: u32,
     },
+    /// The mode of `synod-bench upkeep` that the run's flags name.
+    Upkeep,
+    /// See [`Cluster::neighbour`].
+    Neighbour,
+    /// See [`Cluster::reading`].
+    Reading,
 }
 
 /// Among a run's flags: its files are in memory.
 pub const IN_MEMORY: &str = "(tmpfs)";
+
+/// Among a run's flags: a failover.
+pub const KILL: &str = "--kill-leader-after 1";
 
 /// Among a run's flags: the directory that the script `samples` fills.
 pub const SAMPLES: &str = "(samples)";
@@ -97,8 +103,8 @@ pub struct Run {
 impl Run {
     fn arguments(&self) -> String {
         let load = match (self.program, self.load) {
-            (Program::Floor, Load::Closed { .. }) => String::new(),
-            (Program::Floor, Load::Open { rate, .. }) => format!("--rate {rate}"),
+            (_, Load::Upkeep) => return format!("upkeep {}", self.flags),
+            (_, Load::Neighbour | Load::Reading) => unreachable!("`Cluster` has their command lines"),
             (Program::Synod, Load::Closed { groups, window, .. }) if self.flags.contains(SAMPLES) => {
                 format!("--groups {groups} --window {window} --client inside")
             }
@@ -115,61 +121,25 @@ impl Run {
 /// The command line without paths and run lengths, which identifies the run in the results.
 impl fmt::Display for Run {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
-        formatter.write_str(format!("{} {}", self.program.file_name(), self.arguments()).trim())
+        match self.load {
+            Load::Neighbour => formatter.write_str("synod-bench run, small commits and bulk"),
+            Load::Reading => formatter.write_str("synod append, synod tail"),
+            _ => write!(formatter, "{} {}", self.program.file_name(), self.arguments()),
+        }
     }
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Figures {
-    pub entries_per_second: f64,
-    pub p50_us: f64,
-    pub p99_us: f64,
-    /// Of all replicas together.
-    pub cpu_us_per_entry: f64,
-    /// Of all replicas together. Only Synod reports it.
-    pub written_mb_per_second: Option<f64>,
-    /// Of the groups of `--class`; or the KiB per second of the bare loop's bulk.
-    pub class_entries_per_second: Option<f64>,
-}
-
-impl Figures {
-    /// Reads a report of `synod-bench` or of a harness.
-    fn from_report(json: &[u8]) -> Result<Self> {
-        let report: Value = serde_json::from_slice(json).context("the report is not JSON")?;
-        let number =
-            |key| report.pointer(key).and_then(Value::as_f64).with_context(|| format!("the report lacks {key}"));
-        let (commits, seconds) = (number("/commits")?, number("/measured_seconds")?);
-        ensure!(0.0 < commits && 0.0 < seconds, "no entry was committed during the measurement");
-        Ok(Self {
-            entries_per_second: number("/commits_per_second")?,
-            p50_us: number("/latency_us/p50")?,
-            p99_us: number("/latency_us/p99")?,
-            cpu_us_per_entry: number("/cpu_seconds")? * 1e6 / commits,
-            written_mb_per_second: number("/written_bytes").ok().map(|bytes| bytes / 1e6 / seconds),
-            class_entries_per_second: number("/class_results/0/commits_per_second").ok(),
-        })
-    }
-
-    fn from_floor(text: &str) -> Result<Self> {
-        let words: Vec<_> = text.split_whitespace().collect();
-        let after = |label| words.iter().position(|word| *word == label).and_then(|index| words.get(index + 1));
-        let number = |word: Option<&&str>| {
-            word.and_then(|word| word.parse().ok()).with_context(|| format!("unexpected output: {text}"))
-        };
-        Ok(Self {
-            entries_per_second: number(words.first())?,
-            p50_us: number(after("p50"))?,
-            p99_us: number(after("p99"))?,
-            cpu_us_per_entry: number(after("time:"))?,
-            written_mb_per_second: None,
-            class_entries_per_second: number(after("bulk:")).ok().map(|mb: f64| mb * 1e6 / 1024.0),
-        })
-    }
+/// Runs a command to its end, and returns its stdout. The error of a failed command has all its output.
+pub fn output(command: &mut Command) -> Result<Vec<u8>> {
+    let output = command.output().with_context(|| format!("cannot start {}", command.get_program().display()))?;
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    ensure!(output.status.success(), "{}\n{stdout}{stderr}", output.status);
+    Ok(output.stdout)
 }
 
 pub struct Runner {
     pub synod_bench: PathBuf,
-    pub floor: PathBuf,
+    pub synod: PathBuf,
     /// The directory with the harnesses' programs.
     pub harnesses: PathBuf,
     pub seconds: f64,
@@ -180,7 +150,6 @@ impl Runner {
     pub fn path(&self, program: Program) -> PathBuf {
         match program {
             Program::Synod => self.synod_bench.clone(),
-            Program::Floor => self.floor.clone(),
             _ => self.harnesses.join(program.file_name()),
         }
     }
@@ -196,10 +165,14 @@ impl Runner {
         rustix::fs::syncfs(File::open(&data)?)?;
         // Two seconds after the previous run has freed its memory, a virtual machine may return the memory to its host,
         // which stalls the disk. The Rust harnesses wait by themselves, after they have prepared their files.
-        if matches!(run.program, Program::Synod | Program::Floor | Program::Dragonboat | Program::Aeron) {
+        if matches!(run.program, Program::Synod | Program::Dragonboat | Program::Aeron) {
             std::thread::sleep(Duration::from_millis(2500));
         }
-        let figures = self.execute(run, &data);
+        let figures = match run.load {
+            Load::Neighbour => Cluster::start(self, &data).and_then(|cluster| cluster.neighbour()),
+            Load::Reading => Cluster::start(self, &data).and_then(|cluster| cluster.reading()),
+            _ => self.execute(run, &data),
+        };
         let _ = std::fs::remove_dir_all(&data);
         figures
     }
@@ -212,52 +185,20 @@ impl Runner {
                 None => command.arg(word),
             };
         }
-        command.arg("--dir").arg(data);
+        command.arg("--dir").arg(data).stdin(Stdio::null());
+        if run.load == Load::Upkeep {
+            output(&mut command)?;
+            return Ok(serde_json::from_slice(&std::fs::read(data.join("figures.json"))?)?);
+        }
         // Windows take some dozen round trips to open, and new segments in memory take CPU time until they are recycled.
         let warmup = if run.flags.contains("--rtt") || run.flags.contains(IN_MEMORY) {
             self.warmup.max(2.0)
         } else {
             self.warmup
         };
-        match run.program {
-            // It takes whole seconds, and has a warm-up of its own.
-            Program::Floor => command.arg(format!("--seconds={}", self.seconds.ceil())),
-            _ => command.arg(format!("--seconds={}", self.seconds)).arg(format!("--warmup={warmup}")),
-        };
-        let output = command.stdin(Stdio::null()).output().context("cannot start the program")?;
-        let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-        ensure!(output.status.success(), "{}\n{stdout}{stderr}", output.status);
-        match run.program {
-            Program::Synod => Figures::from_report(&std::fs::read(data.join("report.json"))?),
-            Program::Floor => Figures::from_floor(&stdout),
-            _ => Figures::from_report(&output.stdout),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn outputs_become_figures() {
-        let expected = Figures {
-            entries_per_second: 5000.0,
-            p50_us: 460.0,
-            p99_us: 1500.0,
-            cpu_us_per_entry: 125.0,
-            written_mb_per_second: None,
-            class_entries_per_second: None,
-        };
-        let floor =
-            "5000 entries/s in 3000 rounds/s, p50 460 us, p99 1500 us\nCPU time: 125 us per entry, 208 us per round";
-        assert_eq!(Figures::from_floor(floor).unwrap(), expected);
-        let bulk = Figures::from_floor(&format!("{floor}\nbulk: 256 MB/s")).unwrap();
-        assert_eq!(bulk, Figures { class_entries_per_second: Some(250_000.0), ..expected });
-        assert!(Figures::from_floor("5000 entries/s").is_err());
-        let report = r#"{"commits": 10000, "measured_seconds": 2, "commits_per_second": 5000, "cpu_seconds": 1.25,
-            "latency_us": {"p50": 460, "p99": 1500}}"#;
-        assert_eq!(Figures::from_report(report.as_bytes()).unwrap(), expected);
-        assert!(Figures::from_report(report.replace("460", "null").as_bytes()).is_err());
+        // A killed leader's successor must commit within the measurement.
+        let seconds = if run.flags.contains(KILL) { self.seconds.max(5.0) } else { self.seconds };
+        let stdout = output(command.arg(format!("--seconds={seconds}")).arg(format!("--warmup={warmup}")))?;
+        if run.program == Program::Synod { figures::from_report_in(data) } else { figures::from_report(&stdout) }
     }
 }

@@ -1,77 +1,48 @@
 //! Tables whose cells name runs, and their Markdown.
 
+use crate::figures::{CPU, P50, P99, RATE};
 use crate::results::Results;
-use crate::run::{Figures, Run};
+use crate::run::Run;
 
-/// The figures of a run that a cell shows.
-#[derive(Clone, Copy)]
-pub enum Show {
-    Throughput,
-    /// The throughput of the groups of `--class`, if there are any.
-    ClassThroughput,
-    Median,
-    Cpu,
-    /// MB/s written by each of so many nodes.
-    WrittenPerNode(u32),
-    /// Bytes written for each entry, by all replicas.
-    WrittenPerEntry,
-    RateAndLatency,
-    LatencyAndCpu,
-}
-
-impl Show {
-    /// The main figure, which a ratio compares.
-    fn value(self, figures: &Figures) -> Option<f64> {
-        match self {
-            Self::Throughput | Self::RateAndLatency => Some(figures.entries_per_second),
-            Self::ClassThroughput => figures.class_entries_per_second.or(Some(figures.entries_per_second)),
-            Self::Median => Some(figures.p50_us / 1e3),
-            Self::Cpu | Self::LatencyAndCpu => Some(figures.cpu_us_per_entry),
-            Self::WrittenPerNode(nodes) => Some(figures.written_mb_per_second? / f64::from(nodes)),
-            Self::WrittenPerEntry => Some(figures.written_mb_per_second? * 1e6 / figures.entries_per_second),
-        }
-    }
-
-    fn text(self, figures: &Figures) -> Option<String> {
-        let value = rounded(self.value(figures)?, 3);
-        let latency = format!("{} / {} ms", rounded(figures.p50_us / 1e3, 2), rounded(figures.p99_us / 1e3, 2));
-        Some(match self {
-            Self::ClassThroughput | Self::Throughput | Self::WrittenPerNode(_) | Self::WrittenPerEntry => value,
-            Self::Median => format!("{value} ms"),
-            Self::Cpu => format!("{value} us"),
-            Self::RateAndLatency => format!("**{value}**<br>{latency}"),
-            Self::LatencyAndCpu => format!("{latency}, {value} us"),
-        })
-    }
-}
+/// A run, and the name of one of its figures.
+pub type Figure = (Run, &'static str);
 
 pub enum Cell {
     /// Deliberately not measured.
     Empty,
     Text(String),
-    Figure(Run, Show),
-    /// The first run's median divided by the second's.
-    Ratio(Run, Run, Show),
-    /// The first run's throughput divided by the best of the others.
-    Lead(Run, Vec<Run>),
+    /// A figure and its spread.
+    Number(Figure),
+    /// The throughput and its spread, and below them the latencies.
+    RateAndLatency(Run),
+    /// The median latency and its spread, the p99, and below them the CPU time.
+    LatencyAndCpu(Run),
+    /// The first median divided by the highest of the others.
+    Ratio(Figure, Vec<Figure>),
 }
 
 impl Cell {
     fn text(&self, results: &Results) -> Option<String> {
-        match self {
-            Self::Empty => Some("-".to_owned()),
-            Self::Text(text) => Some(text.clone()),
-            Self::Figure(run, show) => show.text(&results.median(run)?),
-            Self::Lead(run, others) => {
-                let rate = |run| Some(results.median(run)?.entries_per_second);
-                let best = others.iter().try_fold(0.0, |best, other| Some(rate(other)?.max(best)))?;
-                Some(format!("{:.2}", rate(run)? / best))
+        let median = |run, name, digits| Some(rounded(results.median(run, name)?, digits));
+        let spread = |run, name| Some(format!("±{:.0}%", 100.0 * results.spread(run, name)?));
+        Some(match self {
+            Self::Empty => "-".to_owned(),
+            Self::Text(text) => text.clone(),
+            Self::Number((run, name)) => format!("{} {}", median(run, name, 3)?, spread(run, name)?),
+            Self::RateAndLatency(run) => {
+                let (p50, p99) = (median(run, P50, 2)?, median(run, P99, 2)?);
+                format!("**{}** {}<br>{p50}/{p99} ms", median(run, RATE, 3)?, spread(run, RATE)?)
             }
-            Self::Ratio(run, baseline, show) => {
-                let ratio = show.value(&results.median(run)?)? / show.value(&results.median(baseline)?)?;
-                ratio.is_finite().then(|| format!("{ratio:.2}"))
+            Self::LatencyAndCpu(run) => {
+                let (p99, cpu) = (median(run, P99, 2)?, median(run, CPU, 3)?);
+                format!("**{}** {}<br>{p99} ms, {cpu} µs", median(run, P50, 2)?, spread(run, P50)?)
             }
-        }
+            Self::Ratio((run, name), others) => {
+                let best =
+                    others.iter().try_fold(0.0, |best, (run, name)| Some(results.median(run, name)?.max(best)))?;
+                format!("{:.2}", Some(results.median(run, name)? / best).filter(|ratio| ratio.is_finite())?)
+            }
+        })
     }
 }
 
@@ -94,9 +65,8 @@ impl Table {
     pub fn runs(&self) -> impl Iterator<Item = &Run> {
         self.rows.iter().flatten().flat_map(|(_, cell)| match cell {
             Cell::Empty | Cell::Text(_) => vec![],
-            Cell::Figure(run, _) => vec![run],
-            Cell::Ratio(run, baseline, _) => vec![run, baseline],
-            Cell::Lead(run, others) => others.iter().chain([run]).collect(),
+            Cell::Number((run, _)) | Cell::RateAndLatency(run) | Cell::LatencyAndCpu(run) => vec![run],
+            Cell::Ratio(figure, others) => others.iter().chain([figure]).map(|(run, _)| run).collect(),
         })
     }
 
@@ -146,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_lead_is_over_the_best_of_all_others() {
-        let lead = Cell::Lead(run(1), vec![run(2), run(3)]);
+        let lead = Cell::Ratio((run(1), RATE), vec![(run(2), RATE), (run(3), RATE)]);
         assert_eq!(lead.text(&results(&[(1, 1, 6.0), (1, 2, 2.0)])), None);
         assert_eq!(lead.text(&results(&[(1, 1, 6.0), (1, 2, 2.0), (1, 3, 4.0)])).unwrap(), "1.50");
     }
@@ -154,11 +124,11 @@ mod tests {
     #[test]
     fn a_table_needs_all_its_runs() {
         let table = Table::new("test", [()], |()| {
-            let share = Cell::Ratio(run(2), run(1), Show::Throughput);
-            vec![("rate", Cell::Figure(run(1), Show::Throughput)), ("share", share)]
+            let share = Cell::Ratio((run(2), RATE), vec![(run(1), RATE)]);
+            vec![("rate", Cell::Number((run(1), RATE))), ("share", share)]
         });
         assert_eq!(table.markdown(&results(&[(1, 1, 4000.0)])), None);
-        let text = table.markdown(&results(&[(1, 1, 4000.0), (1, 2, 3000.0)]));
-        assert_eq!(text.unwrap(), "| rate | share |\n|---|---|\n| 4,000 | 0.75 |\n");
+        let text = table.markdown(&results(&[(1, 1, 3600.0), (2, 1, 4400.0), (1, 2, 3000.0)]));
+        assert_eq!(text.unwrap(), "| rate | share |\n|---|---|\n| 4,000 ±10% | 0.75 |\n");
     }
 }
