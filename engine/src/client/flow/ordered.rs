@@ -130,3 +130,31 @@ impl<T> Ordered<T> {
         Some(self.attempt_ns + (timeout + oldest.entries.transfer_time()).as_nanos() as u64)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::flow::BATCHES_MAX;
+
+    /// The most batches in flight while a backlog of full batches crosses a link with this round trip.
+    fn most_in_flight(round_trip: Duration) -> usize {
+        let mut ordered = Ordered::new(BATCHES_MAX);
+        ordered.queued.extend((0..500).map(|_| (Entries::one(b"x").unwrap(), ())));
+        let (mut now_ns, mut most) = (0, 0);
+        while !ordered.is_empty() {
+            while ordered.due_ns(|_, ()| false).is_some_and(|due_ns| due_ns <= now_ns) {
+                ordered.begin_attempt(now_ns);
+            }
+            most = most.max(ordered.in_flight());
+            now_ns = ordered.batches[0].sent_ns + round_trip.as_nanos() as u64;
+            ordered.on_committed(now_ns);
+        }
+        most
+    }
+
+    #[test]
+    fn a_short_link_has_no_more_batches_in_flight_than_a_session_has_positions() {
+        assert_eq!(most_in_flight(Duration::from_millis(1)), POSITIONS_MAX);
+        assert!(most_in_flight(Duration::from_millis(80)) > POSITIONS_MAX);
+    }
+}
