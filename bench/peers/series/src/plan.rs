@@ -229,7 +229,7 @@ fn neighbours() -> Table {
 /// The tables with one figure in each row.
 fn operations() -> [Table; 2] {
     let list = |name, heading: &'static str, rows: Vec<(&str, Figure)>| {
-        Table::new(name, rows, |(what, figure)| vec![(heading, text(what)), ("", Cell::Number(figure))])
+        Table::new(name, rows, |(what, figure)| vec![(heading, text(what)), ("result", Cell::Number(figure))])
     };
     let upkeep = |mode, name| (synod(Load::Upkeep, mode), name);
     let failover = |groups| (synod(open(groups, 1000), KILL), MAX);
@@ -239,8 +239,7 @@ fn operations() -> [Table; 2] {
         ("`synod tail` of those 500 MB, MB/s", (synod(Load::Reading, ""), TAIL)),
         ("failover of 1 group, s", failover(1)),
         ("failover of 1,000 groups, s", failover(1000)),
-        ("start of a node with 1 GiB of log, s", upkeep(restart, "started_seconds")),
-        ("the same, until its state machine has replayed the log, s", upkeep(restart, "replayed_seconds")),
+        ("start of a node that replays 1 GiB of log, s", upkeep(restart, "replayed_seconds")),
         ("catch-up from the leader's log, MiB/s", upkeep(catch_up, "log_mib_per_second")),
         ("catch-up from a checkpoint, MiB/s", upkeep(catch_up, "checkpoint_mib_per_second")),
     ];

@@ -84,11 +84,10 @@ impl Results {
         Some(values.get(values.len() / 2)?.midpoint(values[(values.len() - 1) / 2]))
     }
 
-    /// Half of a figure's range, as a share of its median.
-    pub fn spread(&self, run: &Run, name: &str) -> Option<f64> {
+    /// A figure's lowest and highest value.
+    pub fn range(&self, run: &Run, name: &str) -> Option<(f64, f64)> {
         let values = self.values(run, name);
-        let half = (values.last()? - values.first()?) / 2.0;
-        Some(if half == 0.0 { 0.0 } else { half / self.median(run, name)?.abs() })
+        Some((*values.first()?, *values.last()?))
     }
 }
 
@@ -118,7 +117,7 @@ pub mod tests {
         let results = results(&[(1, 1, 90.0), (1, 2, 4.0), (2, 1, 1.0), (2, 2, 2.0), (3, 1, 5.0), (1, 3, 7.0)]);
         let medians = [1, 2, 3, 4].map(|rate| results.median(&run(rate), RATE));
         assert_eq!(medians, [Some(5.0), Some(3.0), Some(7.0), None]);
-        assert_eq!([1, 3, 4].map(|rate| results.spread(&run(rate), RATE)), [Some(8.9), Some(0.0), None]);
+        assert_eq!([1, 3, 4].map(|rate| results.range(&run(rate), RATE)), [Some((1.0, 90.0)), Some((7.0, 7.0)), None]);
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub enum Cell {
 impl Cell {
     fn text(&self, results: &Results) -> Option<String> {
         let median = |run, name, digits| Some(rounded(results.median(run, name)?, digits));
-        let spread = |run, name| Some(format!("±{:.0}%", 100.0 * results.spread(run, name)?));
+        let spread = |run, name| Some(spread(results.median(run, name)?, results.range(run, name)?));
         Some(match self {
             Self::Empty => "-".to_owned(),
             Self::Text(text) => text.clone(),
@@ -43,6 +43,14 @@ impl Cell {
                 format!("{:.2}", Some(results.median(run, name)? / best).filter(|ratio| ratio.is_finite())?)
             }
         })
+    }
+}
+
+/// Half of the range as a share of the median. A wide range is lopsided, so its ends say more.
+fn spread(median: f64, (lowest, highest): (f64, f64)) -> String {
+    match 50.0 * (highest - lowest) / median {
+        percent @ ..=60.0 => format!("±{percent:.0}%"),
+        _ => format!("({} to {})", rounded(lowest, 2), rounded(highest, 2)),
     }
 }
 
@@ -112,6 +120,11 @@ mod tests {
     fn numbers_keep_their_significant_digits() {
         let texts = [0.0, 0.04567, 9.996, 12.34, 2617.0, 999_600.0, 1_049_208.0].map(|value| rounded(value, 3));
         assert_eq!(texts, ["0", "0.0457", "10.0", "12.3", "2,620", "1,000,000", "1,050,000"]);
+    }
+
+    #[test]
+    fn an_outlier_shows_as_a_range() {
+        assert_eq!([(9.0, 12.0), (9.0, 130.0)].map(|range| spread(10.0, range)), ["±15%", "(9.0 to 130)"]);
     }
 
     #[test]
