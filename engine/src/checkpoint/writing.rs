@@ -87,6 +87,7 @@ impl Writer {
         if self.stopping.load(Ordering::Relaxed) { Err(io::Error::other("the node is stopping")) } else { Ok(()) }
     }
 
+    /// Callers pass about one chunk at a time, because long writes would delay the WAL's syncs.
     fn append(&self, files: &mut dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.check_stopping()?;
         let _turn = self.disk.lock().unwrap_or_else(PoisonError::into_inner);

@@ -86,7 +86,7 @@ impl Writes {
     }
 
     /// Aborts large entries that were started in an earlier epoch, and so can never take effect. Also rejects all
-    /// batches queued behind them.
+    /// batches queued behind them, to preserve the order of proposals.
     pub(crate) fn abort_stale_large(&mut self, groups: &Groups) {
         if self.large.waiting() == 0 {
             return;
