@@ -31,7 +31,6 @@ const MANY: Load = closed(64, 128, 64);
 const BULK: Load = closed(8, 1024, 1024);
 /// The loads of the comparisons.
 const SHAPES: [Load; 4] = [LONE, closed(1, 128, 1024), MANY, closed(4096, 128, 1)];
-const SHAPE: &str = "groups x bytes x window";
 
 type Row = Vec<(&'static str, Cell)>;
 
@@ -106,10 +105,10 @@ fn columns(runs: &[Run], show: fn(Run) -> Cell) -> Row {
 }
 
 /// A row with the load, a column for each run, and the throughput of the first, Synod's, as a multiple of the best other.
-fn comparison(heading: &'static str, runs: &[Run], show: fn(Run) -> Cell) -> Row {
+fn comparison(runs: &[Run], show: fn(Run) -> Cell) -> Row {
     let peers = runs[1..].iter().filter(|run| is_measured(run)).map(|run| (run.clone(), RATE));
     let lead = ("Synod / best peer", Cell::Ratio((runs[0].clone(), RATE), peers.collect()));
-    [(heading, label(runs[0].load))].into_iter().chain(columns(runs, show)).chain([lead]).collect()
+    [("load", label(runs[0].load))].into_iter().chain(columns(runs, show)).chain([lead]).collect()
 }
 
 /// A system's runs in the plot, by rising rate.
@@ -127,17 +126,17 @@ fn comparisons() -> [Table; 6] {
     [
         Table::new(HEADLINE, SHAPES, |load| {
             let runs = [Synod, OmniPaxos, Openraft, RaftRs, Dragonboat].map(|program| from_tasks(program, load));
-            comparison("groups x bytes x entries in flight per group", &runs, rate)
+            comparison(&runs, rate)
         }),
         Table::new("tasks", SHAPES, |load| {
             let runs = [Synod, OmniPaxos, Openraft, RaftRs, Dragonboat, Aeron].map(|program| from_tasks(program, load));
-            comparison(SHAPE, &runs, Cell::RateAndLatency)
+            comparison(&runs, Cell::RateAndLatency)
         }),
         Table::new("main", SHAPES.into_iter().chain([BULK]), |load| {
-            comparison(SHAPE, &RUST.map(|program| best(program, load, "")), Cell::RateAndLatency)
+            comparison(&RUST.map(|program| best(program, load, "")), Cell::RateAndLatency)
         }),
         Table::new("memory", [LONE, MANY], |load| {
-            comparison(SHAPE, &[Synod, OmniPaxos].map(|program| best(program, load, IN_MEMORY)), rate)
+            comparison(&[Synod, OmniPaxos].map(|program| best(program, load, IN_MEMORY)), rate)
         }),
         Table::new("steady", [open(1, 5_000), open(1, 60_000), open(1_000, 20_000)], |load| {
             let systems = columns(&RUST.map(|program| best(program, load, "")), Cell::LatencyAndCpu);
@@ -147,7 +146,7 @@ fn comparisons() -> [Table; 6] {
             let runs = RUST.map(|program| best(program, load, &format!("--rtt {ms}")));
             [("round trip", text(format!("{ms} ms")))]
                 .into_iter()
-                .chain(comparison("load", &runs, Cell::RateAndLatency))
+                .chain(comparison(&runs, Cell::RateAndLatency))
                 .collect()
         }),
     ]
@@ -194,7 +193,7 @@ fn settings() -> [Table; 4] {
         Table::new("shards", [closed(64, 16, 64), closed(4096, 16, 1)], |load| {
             let [one, two] = [1, 2].map(|shards| synod(load, &format!("--replicas 1 --shards {shards}")));
             let gain = ratio((two.clone(), RATE), (one.clone(), RATE));
-            vec![(SHAPE, label(load)), ("one shard", rate(one)), ("two shards", rate(two)), ("ratio", gain)]
+            vec![("load", label(load)), ("one shard", rate(one)), ("two shards", rate(two)), ("ratio", gain)]
         }),
     ]
 }
