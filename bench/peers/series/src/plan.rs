@@ -238,7 +238,7 @@ fn operations() -> [Table; 2] {
         ("`synod tail` of those 500 MB, MB/s", (synod(Load::Reading, ""), TAIL)),
         ("failover of 1 group, s", failover(1)),
         ("failover of 1,000 groups, s", failover(1000)),
-        ("start of a node that replays 1 GiB of log, s", upkeep(restart, "replayed_seconds")),
+        ("start of a node with 1 GiB of log, s", upkeep(restart, "started_seconds")),
         ("catch-up from the leader's log, MiB/s", upkeep(catch_up, "log_mib_per_second")),
         ("catch-up from a checkpoint, MiB/s", upkeep(catch_up, "checkpoint_mib_per_second")),
     ];
