@@ -12,7 +12,7 @@ const TEXT: &str = "#768390";
 /// For the systems of [`plan::CURVES`]: a colour, and a marker that tells them apart without colour.
 const STYLES: [(&str, &str); 5] = [
     ("#2f81f7", "m-4 0a4 4 0 1 0 8 0a4 4 0 1 0-8 0"),
-    ("#1fa7b8", "m0 4.2l4-7h-8z"),
+    ("#2f81f7", "m0 4.2l4-7h-8z"),
     ("#e06c1b", "m-3-3h6v6h-6z"),
     ("#22a06b", "m0-4.2l4 7h-8z"),
     ("#b362d9", "m0-4.2l4.2 4.2l-4.2 4.2l-4.2-4.2z"),
