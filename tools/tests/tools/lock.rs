@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -82,8 +81,10 @@ fn one_command_at_a_time_runs_under_a_lock() {
     assert!(token(store.lock(&[], &tells).output().unwrap()) > second);
 
     // While the store is away, nobody can say who has the lock.
-    let lost = store.lock(&["--lease", "1"], &["sleep", "100"]).stderr(Stdio::piped()).spawn().unwrap();
-    std::thread::sleep(Duration::from_millis(300));
+    let sleeps = ["sh", "-c", ": > started; exec sleep 100"];
+    let lost = store.lock(&["--lease", "1"], &sleeps).stderr(Stdio::piped()).spawn().unwrap();
+    // Before it has the lock, `synod lock` would wait for the stopped store without end.
+    wait_for("the command", || store.dir.path().join("started").exists().then_some(()));
     store.signal(Signal::STOP);
     let output = lost.wait_with_output().unwrap();
     store.signal(Signal::CONT);
