@@ -204,9 +204,8 @@ fn restart(dir: &Path, mib: u64) -> Result<Figures> {
     nodes.serve(&[2])?;
     let started = start.elapsed();
     nodes.catch_up(2, 1..=8, POLL)?;
-    let replayed = start.elapsed();
-    println!("WAL of {wal_mib} MiB: started after {started:.2?}, replayed after {replayed:.2?}");
-    Ok(Figures::from([("started_seconds", started.as_secs_f64()), ("replayed_seconds", replayed.as_secs_f64())]))
+    println!("WAL of {wal_mib} MiB: started after {started:.2?}, replayed after {:.2?}", start.elapsed());
+    Ok(Figures::from([("started_seconds", started.as_secs_f64())]))
 }
 
 /// Returns MiB per second.
