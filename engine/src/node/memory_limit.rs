@@ -51,7 +51,7 @@ mod tests {
         }
         let config = Config { shards: 1, buffer_mib: 72, cache_mib: 8, ..Config::new(7, 1, "", Vec::new()) };
         let warning = |cgroups| warning(&config, cgroups, mount.path());
-        assert!(warning("0::/pods/node\n").unwrap().contains("total 368 MiB, but its cgroup allows 256 MiB"));
+        assert!(warning("0::/pods/node\n").unwrap().contains("total 496 MiB, but its cgroup allows 256 MiB"));
         assert!(warning("5:cpu:/\n4:memory:/docker/1f\n0::/\n").unwrap().contains("allows 128 MiB"));
         assert_eq!(["0::/large\n", "0::/\n", ""].map(warning), [None, None, None]);
     }
