@@ -14,12 +14,22 @@ pub struct RequestId {
     pub sequence: u32,
 }
 
+/// Any node takes submissions, so the cause is never that this one does not lead.
+fn reason(rejection: &Rejection) -> &dyn std::fmt::Display {
+    match rejection {
+        Rejection::NotLeader { .. } => {
+            &"no leader of the group was reached: an election may be in progress, or too few voters are up"
+        }
+        other => other,
+    }
+}
+
 /// Why a submission failed. The engine has already retried where that could help.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubmitError {
     /// The entry never takes effect. After a timeout, this is the last rejection: no leader, or overload.
-    #[error("rejected: {0}")]
+    #[error("rejected: {}", reason(.0))]
     Rejected(#[from] Rejection),
     /// The entry never takes effect: the leader's release does not accept forwarded entries, or none above 1 MiB.
     /// With a request id: some
@@ -51,4 +61,16 @@ pub enum SubmitError {
     /// The entry never takes effect: the log is [sealed](crate::log::Log::seal).
     #[error("the log is sealed, and takes no more entries")]
     Sealed,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_submission_without_a_leader_does_not_blame_its_node() {
+        let text = |rejection| SubmitError::Rejected(rejection).to_string();
+        assert!(text(Rejection::NotLeader { leader: None }).starts_with("rejected: no leader of the group"));
+        assert_eq!(text(Rejection::GroupDropped), format!("rejected: {}", Rejection::GroupDropped));
+    }
 }
