@@ -28,6 +28,7 @@ use crate::data_dir::meta::{self, DataDir, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Contact, LocalIdentity, Owner, Peers};
 use crate::data_dir::pins::Pins;
 use crate::data_dir::seen::PeerWatermarks;
+use crate::data_dir::volume;
 use crate::log_store::{CheckedStore, LogStore};
 use crate::monitoring::server::Server;
 use crate::node::dialers::{DialerEvent, Dialers};
@@ -217,7 +218,7 @@ struct Shared {
 impl Node {
     /// Creates the data directory of an initial member of a new cluster. A node starts only from an initialized data
     /// directory. Initialize each node only once: a node that has voted and then lost its data must not come back
-    /// empty, see [`init_replacement`].
+    /// empty, see [`init_replacement`]. An interrupted call can be repeated.
     ///
     /// The groups of a new cluster start once all its nodes have contacted each other.
     ///
@@ -268,6 +269,12 @@ impl Node {
     }
 
     fn create_data_dir(config: &Config, origin: Origin) -> Result<(), StartError> {
+        let (meta, founding) = Self::new_identity(config, origin)?;
+        Ok(volume::init(&config.dir, &meta, founding)?)
+    }
+
+    /// The `meta` of a new data directory, and the cluster's initial members if the node is one of them.
+    fn new_identity(config: &Config, origin: Origin) -> Result<(MetaV8, Vec<NodeId>), StartError> {
         config.validate()?;
         let cluster = config.cluster_id().expect("validated");
         let (shards, groups) = ((config.shards, config.first_shards()), (config.groups, config.phase_2));
@@ -283,7 +290,7 @@ impl Node {
         let meta = MetaV8::generate(cluster, config.node, shards, groups, (witness, origin == Origin::Replacement));
         reshard::check_rules(&meta, config.shards)?;
         let founding = if origin == Origin::Founder { config.nodes() } else { Vec::new() };
-        Ok(DataDir::init(&config.dir, &meta, founding)?)
+        Ok((meta, founding))
     }
 
     /// Starts a node: locks its data directory, recovers its shards, listens, and connects to its peers. If the config

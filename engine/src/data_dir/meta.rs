@@ -28,7 +28,7 @@ use synod_transport::hello::ReplicaRule;
 
 use super::superblock::SuperblockFile;
 use crate::api::formats::Format;
-use crate::api::outcome::{GroupId, NodeId};
+use crate::api::outcome::GroupId;
 use crate::api::roster::{Roster, RosterEntry};
 use crate::api::shard_map::{self, MigratedTo, ReplicaIds, ShardMap};
 use crate::config::Config;
@@ -459,19 +459,6 @@ impl FormatRecorder {
 }
 
 impl DataDir {
-    /// Creates a new data directory. `founding` lists the cluster's initial members: see [`peers::init`].
-    pub(crate) fn init(path: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DataDirError> {
-        fs::create_dir_all(path).map_err(io_error(path))?;
-        for entry in fs::read_dir(path).map_err(io_error(path))? {
-            if !is_of_volume(&entry.map_err(io_error(path))?.file_name()) {
-                return Err(DataDirError::NotEmpty(path.to_owned()));
-            }
-        }
-        // Write `meta` last: it marks the data directory as complete.
-        peers::init(path, meta.incarnation, founding)?;
-        write_meta(path, meta)
-    }
-
     /// Locks the data directory and increments its boot count.
     pub(crate) fn open(
         path: &Path,

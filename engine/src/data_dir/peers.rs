@@ -28,7 +28,7 @@ use crate::api::outcome::NodeId;
 use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::sealed::{self, Broken};
 
-const MAGIC: [u8; 8] = *b"SYNODPRS";
+pub(super) const MAGIC: [u8; 8] = *b"SYNODPRS";
 const FORMAT: u32 = 2;
 pub(super) const PEERS: &str = "peers";
 /// How many ids of replaced data directories are remembered per peer; the oldest are evicted first.

@@ -54,9 +54,10 @@ pub(crate) fn read(file: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Like [`replace`], for a file that is written only once.
+/// Like [`replace`], but reserves no blocks for a next version.
 pub(crate) fn create(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    replace(dir, name, bytes).inspect(|()| drop(fs::remove_file(temporary(dir, name))))
+    fs::rename(write_temporary(dir, name, bytes)?, dir.join(name))?;
+    sync_dir(dir)
 }
 
 /// Reserves the blocks for a file's next replacement, if there is space.
@@ -72,8 +73,8 @@ pub(super) fn temporary(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.new"))
 }
 
-/// Atomically and durably replaces the file `name` in `dir`.
-pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+/// Writes and syncs the next version of the file `name`, and returns its path.
+fn write_temporary(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<PathBuf> {
     let temporary = temporary(dir, name);
     // A copy made of hard links must keep its content.
     if !File::options()
@@ -90,7 +91,12 @@ pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     new.write_all(bytes)?;
     new.set_len(bytes.len() as u64)?;
     new.sync_all()?;
-    let file = dir.join(name);
+    Ok(temporary)
+}
+
+/// Atomically and durably replaces the file `name` in `dir`.
+pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let (temporary, file) = (write_temporary(dir, name, bytes)?, dir.join(name));
     if !file.is_file() || crate::platform::exchange(&temporary, &file).is_err() {
         fs::rename(&temporary, file)?;
         reserve(dir, name);

@@ -84,7 +84,7 @@ impl Bootstrap {
         mut on_wait: impl FnMut(&str),
     ) -> Result<Result<Option<Origin>, String>, StartError> {
         config.validate()?;
-        let Some(_volume) = EmptyVolume::claim(&config.dir, self.allow_root_disk)? else { return Ok(Ok(None)) };
+        let Some(volume) = EmptyVolume::claim(&config.dir, self.allow_root_disk)? else { return Ok(Ok(None)) };
         let survey = Survey::start(config, deadline)?;
         let reason = Arc::new(Mutex::new("asking the peers".to_owned()));
         let _health = serve_health(config, Arc::clone(&reason));
@@ -110,10 +110,9 @@ impl Bootstrap {
             let text = format!("the cluster began with {theirs} shards: leave `first_shards` out");
             return Err(ConfigError::Invalid(text).into());
         }
-        Node::create_data_dir(
-            &Config { first_shards: first_shards.or(config.first_shards), ..config.clone() },
-            origin,
-        )?;
+        let config = Config { first_shards: first_shards.or(config.first_shards), ..config.clone() };
+        let (meta, founding) = Node::new_identity(&config, origin)?;
+        volume.init(&meta, founding)?;
         Ok(Ok(Some(origin)))
     }
 }

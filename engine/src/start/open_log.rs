@@ -244,6 +244,7 @@ mod tests {
     use crate::config::{DiskBackend, Member};
     use crate::data_dir::meta::{DataDirLock, MetaV8};
     use crate::data_dir::peers::Owner;
+    use crate::data_dir::volume;
     use crate::start::repair::ShardWriter;
     use crate::state::apply::ApplyState;
 
@@ -257,7 +258,7 @@ mod tests {
     fn node(path: &Path) -> Node {
         let members = (1..=3).map(|node| Member { node, address: "127.0.0.1:1".parse().unwrap() });
         let config = Config::new(5, 1, path, members.collect());
-        DataDir::init(path, &MetaV8::generate(5, 1, (1, 1), (1, 0), (false, false)), vec![1]).unwrap();
+        volume::init(path, &MetaV8::generate(5, 1, (1, 1), (1, 0), (false, false)), vec![1]).unwrap();
         let (directory, _lock) = DataDir::open(path, 5, 1, (1, 0, false)).unwrap();
         let founders = Some(directory.first());
         let owner = Owner { node: 1, incarnation: directory.incarnation(), founders, shards: 1 };

@@ -3,6 +3,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
+use crate::data_dir::volume;
 
 fn meta() -> MetaV8 {
     MetaV8 {
@@ -34,8 +35,8 @@ fn a_directory_is_one_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node");
     assert!(matches!(open(&path), Err(DataDirError::NotInitialised(_))));
-    DataDir::init(&path, &meta(), vec![1]).unwrap();
-    assert!(matches!(DataDir::init(&path, &meta(), vec![1]), Err(DataDirError::NotEmpty(_))));
+    volume::init(&path, &meta(), vec![1]).unwrap();
+    assert!(matches!(volume::init(&path, &meta(), vec![1]), Err(DataDirError::NotEmpty(_))));
     let (first, lock) = open(&path).unwrap();
     assert_eq!((first.boot(), first.incarnation(), first.log_id(1)), (1, 9, 12));
     assert!(first.is_founder(0));
@@ -63,16 +64,16 @@ fn what_a_volume_brings_along_is_no_content() {
     }
     std::os::unix::fs::symlink("..2026_12_20_05_00_00.123", dir.path().join("..data")).unwrap();
     fs::write(dir.path().join("letter"), "of somebody else").unwrap();
-    assert!(matches!(DataDir::init(dir.path(), &meta(), vec![1]), Err(DataDirError::NotEmpty(_))));
+    assert!(matches!(volume::init(dir.path(), &meta(), vec![1]), Err(DataDirError::NotEmpty(_))));
     fs::remove_file(dir.path().join("letter")).unwrap();
-    DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
+    volume::init(dir.path(), &meta(), vec![1]).unwrap();
     open(dir.path()).unwrap();
 }
 
 #[test]
 fn a_lock_that_is_about_to_go_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
-    DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
+    volume::init(dir.path(), &meta(), vec![1]).unwrap();
     let (_, lock) = open(dir.path()).unwrap();
     let ends = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(100));
@@ -95,14 +96,14 @@ fn all_ids_of_a_new_directory_differ() {
 #[test]
 fn a_replacement_founds_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    DataDir::init(dir.path(), &MetaV8 { replacement: true, ..meta() }, vec![]).unwrap();
+    volume::init(dir.path(), &MetaV8 { replacement: true, ..meta() }, vec![]).unwrap();
     let (directory, _lock) = open(dir.path()).unwrap();
     assert!(directory.is_replacement() && !directory.is_founder(0));
 }
 
 /// Gives shard 0 a non-empty WAL with its marker files.
 fn with_a_log(path: &Path) {
-    DataDir::init(path, &meta(), vec![1]).unwrap();
+    volume::init(path, &meta(), vec![1]).unwrap();
     fs::create_dir(path.join("shard-0")).unwrap();
     fs::write(path.join("shard-0/1"), b"old").unwrap();
     mark_opened(path, 0).unwrap();
@@ -157,7 +158,7 @@ fn a_new_log_is_not_set_aside_at_the_next_start() {
 #[test]
 fn a_log_that_is_gone_is_renewed_too() {
     let dir = tempfile::tempdir().unwrap();
-    DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
+    volume::init(dir.path(), &meta(), vec![1]).unwrap();
     let (directory, _lock) = open(dir.path()).unwrap();
     assert_ne!(directory.renew_replica(1).unwrap(), 12);
     assert_eq!(directory.snapshot().logs[1].aside, 0);
@@ -183,7 +184,7 @@ fn the_head_of_the_meta_file_is_golden() {
 #[test]
 fn the_format_of_an_older_release_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
+    volume::init(dir.path(), &meta(), vec![1]).unwrap();
     // The first format had zeros where the format's number is now.
     fs::write(dir.path().join(META), sealed::seal(MAGIC, 0, &[1; 64])).unwrap();
     let error = open(dir.path()).unwrap_err();
@@ -202,7 +203,7 @@ proptest! {
 fn a_format_of_a_later_release_is_refused_and_nothing_is_changed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path();
-    DataDir::init(path, &meta(), vec![1]).unwrap();
+    volume::init(path, &meta(), vec![1]).unwrap();
     let marker = open(path).unwrap().0.marker();
     for (name, version) in [("machine", 3), ("machine", 2), ("other", 1)] {
         marker.require(Format::new(name, version)).unwrap();

@@ -9,6 +9,7 @@ use crate::codec::persist::{Summary, arrival_header, readable_record, record_hea
 use crate::config::Member;
 use crate::data_dir::meta::{DataDir, DataDirLock};
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity, Peers};
+use crate::data_dir::volume;
 use crate::state::formats::COMPRESSION;
 use crate::state::payload::{BatchHeader, PayloadLocation};
 
@@ -53,7 +54,7 @@ fn make(config: &Config) -> (DataDir, DataDirLock) {
     let mut meta = MetaV8::generate(CLUSTER, config.node, (1, 1), (GROUPS, 0), (false, false));
     let me = u128::from(config.node);
     (meta.logs[0].log, meta.first[0]) = (me, me);
-    DataDir::init(&config.dir, &meta, (1..=5).collect()).unwrap();
+    volume::init(&config.dir, &meta, (1..=5).collect()).unwrap();
     let (directory, lock) = DataDir::open(&config.dir, CLUSTER, config.node, (GROUPS, 0, false)).unwrap();
     let owner = Owner { node: config.node, incarnation: directory.incarnation(), founders: Some(vec![me]), shards: 1 };
     let peers = Peers::open(&config.dir, owner).unwrap();
@@ -434,7 +435,7 @@ fn what_cannot_be_repaired_is_refused_and_says_why() {
     // No directory, one that was never started, and one whose log is gone.
     let none = Room { config: config(room.dir.path(), CLUSTER, 2, "none"), ..Room::new(&[]) };
     assert!(none.refusal(&RepairOptions::default()).contains("holds no node"));
-    DataDir::init(
+    volume::init(
         &none.config.dir,
         &MetaV8::generate(CLUSTER, 2, (1, 1), (GROUPS, 0), (false, false)),
         (1..=5).collect(),

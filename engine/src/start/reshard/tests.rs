@@ -15,6 +15,7 @@ use crate::codec::wire::kind;
 use crate::config::{DiskBackend, Member};
 use crate::data_dir::meta::{DataDirLock, MigratedGroup, MigrationUpdate};
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity};
+use crate::data_dir::volume;
 use crate::log_store::failing::FailingStore;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::{CatalogCommand, InitialConfig};
@@ -87,7 +88,7 @@ impl Room {
         let mut config = Config::new(CLUSTER, 1, dir.path().join("node"), members.collect());
         (config.groups, config.shards, config.segment_mib) = (GROUPS, 2, 4);
         let meta = MetaV8::generate(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false));
-        DataDir::init(&config.dir, &meta, vec![1, 2, 3]).unwrap();
+        volume::init(&config.dir, &meta, vec![1, 2, 3]).unwrap();
         let room = Self { config, _dir: dir };
         let open = room.open(2);
         for shard in 0..2 {
@@ -476,7 +477,7 @@ fn who_has_not_met_the_others_waits_for_them() {
     let dir = tempfile::tempdir().unwrap();
     let room = Room::without_logs();
     let config = Config { dir: dir.path().join("other"), ..room.config.clone() };
-    DataDir::init(&config.dir, &MetaV8::generate(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false)), vec![1, 2, 3])
+    volume::init(&config.dir, &MetaV8::generate(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false)), vec![1, 2, 3])
         .unwrap();
     let room = Room { config, _dir: dir };
     let error = room.open(3).reshard(STEPS.len()).unwrap_err().to_string();
