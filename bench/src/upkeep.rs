@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::value_parser;
-use synod::{GroupId, MembershipChange, MembershipError};
+use synod::{Consistency, GroupId, MembershipChange, MembershipError};
 
 use crate::args::run_dir;
 use crate::conditions::Load;
@@ -194,7 +194,8 @@ fn idle(dir: &Path, groups: u64, seconds: u64, learner: bool) -> Result<Figures>
 
 fn restart(dir: &Path, mib: u64) -> Result<Figures> {
     let mut nodes = Nodes::start(dir, 8, 1024, |config| {
-        (config.retain_mib, config.wal_mib_max) = (mib, 2 * mib + 512);
+        // Near `retain_mib`, the group would take a checkpoint, and replay only the entries after it.
+        (config.retain_mib, config.wal_mib_max) = (2 * mib + 256, 4 * mib + 1024);
         (config.checkpoint_mib, config.checkpoint_entries) = (0, 0);
     })?;
     nodes.fill(1, mib, 64 << 10)?;
@@ -203,7 +204,8 @@ fn restart(dir: &Path, mib: u64) -> Result<Figures> {
     let start = Instant::now();
     nodes.serve(&[2])?;
     let started = start.elapsed();
-    nodes.catch_up(2, 1..=8, POLL)?;
+    // The log is complete at once, but a read waits for the state machine.
+    nodes.handle(2).read_index(1, Consistency::Linearizable, 600 * SECOND).wait()?;
     println!("WAL of {wal_mib} MiB: started after {started:.2?}, replayed after {:.2?}", start.elapsed());
     Ok(Figures::from([("started_seconds", started.as_secs_f64())]))
 }
