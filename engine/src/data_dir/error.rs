@@ -16,7 +16,10 @@ pub enum DataDirError {
     )]
     NotInitialised(PathBuf),
     /// The directory is not empty.
-    #[error("{0} is not empty: a node is only initialised in a new or empty directory")]
+    #[error(
+        "{0} is not empty: a node is only initialised in a new or empty directory. If it has a file named `meta`, it \
+         holds a node already: keep it"
+    )]
     NotEmpty(PathBuf),
     /// Another process is using the data directory.
     #[error("{0} is in use by another process: two nodes must never share a directory")]
