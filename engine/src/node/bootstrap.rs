@@ -24,7 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// On an empty volume it queries the other `members` over TCP. It then acts like [`Node::init`] if no member has ever
 /// known this node, like [`Node::init_replacement`] if one has and a majority is running, or like
-/// [`Node::init_joining`] if the cluster was created without this node.
+/// [`Node::init_joining`] if the cluster was created without this node. A replacement counts as a lost voter until
+/// [`Handle::info`](crate::Handle::info) says that it `votes`.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), synod::StartError> {
