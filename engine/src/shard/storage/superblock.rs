@@ -89,6 +89,12 @@ impl Storage {
         }
     }
 
+    /// The end that the start has found, while it may describe damaged frames that the WAL still has.
+    fn needed_found_end(&self) -> Option<(u64, u64, u64)> {
+        let end = self.superblock.found_end.filter(|_| self.is_damage_unsummarized());
+        end.filter(|(newest, ..)| self.oldest_generation() <= *newest)
+    }
+
     /// The superblock for the shard's present state.
     pub(crate) fn superblock(&self, groups: &Groups, peers: &Peers) -> Superblock {
         let trimmed = groups.user_groups().take_while(|_| self.superblock.has_trims);
@@ -96,10 +102,10 @@ impl Storage {
         // A finished trim matters less, but a crash can bring its segments back.
         trimmed.sort_by_key(|group| group.retention.trim_index <= group.first_index());
         let end = (self.writer.newest_generation(), self.wal_end.essential, self.writer.durable_through());
-        let (newest, essential, durable) =
-            self.superblock.found_end.filter(|_| self.is_damage_unsummarized()).unwrap_or(end);
+        let (oldest, (newest, essential, durable)) = (self.oldest_generation(), self.needed_found_end().unwrap_or(end));
+        debug_assert!(oldest <= newest, "the superblock names a reclaimed segment");
         Superblock {
-            oldest: self.oldest_generation(),
+            oldest,
             newest,
             essential,
             durable,
@@ -116,9 +122,7 @@ impl Storage {
         if cx.now_ns < self.superblock.due_ns || self.superblock.is_in_flight {
             return None;
         }
-        if !self.is_damage_unsummarized() {
-            self.superblock.found_end = None;
-        }
+        self.superblock.found_end = self.needed_found_end();
         let (superblock, updates) = (self.superblock(groups, peers), &mut self.superblock);
         (updates.due_ns, updates.is_in_flight) = (cx.now_ns + INTERVAL_NS, superblock != updates.latest);
         updates.latest = superblock;
