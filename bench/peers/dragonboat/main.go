@@ -140,9 +140,11 @@ func load(host *dragonboat.NodeHost, group uint64, begin, end time.Duration) (la
 }
 
 func measure(host *dragonboat.NodeHost) {
-	for group := uint64(1); group <= groups; time.Sleep(time.Millisecond) {
+	for group := uint64(1); group <= groups; {
 		if node, isKnown, _ := host.GetLeaderID(group); isKnown && node == leader {
 			group++
+		} else {
+			time.Sleep(time.Millisecond)
 		}
 	}
 	warmup, length := time.Duration(warmupMs)*time.Millisecond, time.Duration(measureMs)*time.Millisecond

@@ -15,6 +15,8 @@ use crate::{Flags, NODES};
 
 /// How much longer than its planned duration a stage of the run may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// dragonboat syncs several files for each group that it creates.
+const TIMEOUT_PER_GROUP: Duration = Duration::from_millis(50);
 
 /// The replica processes, which are killed on drop.
 struct Replicas(Vec<Child>);
@@ -91,7 +93,7 @@ fn supervise(flags: &Flags, replicas: &mut Replicas, lines: &Receiver<(usize, Op
     let (mut cpu_seconds, mut measurement) = (0.0, None);
     let mut proxies = Vec::new();
     while logs.contains(&None) || measurement.is_none() {
-        let timeout = flags.warmup + flags.seconds + TIMEOUT;
+        let timeout = flags.warmup + flags.seconds + TIMEOUT + flags.groups * TIMEOUT_PER_GROUP;
         let Ok((index, line)) = lines.recv_timeout(timeout) else {
             bail!("the replicas made no progress for {} seconds", timeout.as_secs());
         };

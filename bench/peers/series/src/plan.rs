@@ -51,6 +51,7 @@ fn best(program: Program, load: Load, flags: &str) -> Run {
     let settings = match (program, load) {
         (RaftRs, LONE) => "--prefill-mib 0",
         (Openraft, Load::Closed { groups: 1, .. } | Load::Open { groups: 1, .. }) => "--broadcast-on-append",
+        (Dragonboat, Load::Closed { groups: 1000.., window: 1, .. }) => "--many-groups",
         _ => "",
     };
     Run { load, program, flags: format!("{settings} {flags}").trim().to_owned() }
@@ -70,7 +71,7 @@ fn is_measured(run: &Run) -> bool {
     let (Load::Closed { groups, .. } | Load::Open { groups, .. }) = run.load else { return true };
     let groups_max = match run.program {
         Aeron => 1,
-        Openraft | Dragonboat => 64,
+        Openraft => 64,
         _ => u32::MAX,
     };
     run.program.is_built() && groups <= groups_max
