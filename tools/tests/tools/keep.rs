@@ -72,7 +72,9 @@ fn a_quiet_group_keeps_its_lines_beside_a_busy_one() {
     let check = |cluster: &TestCluster| assert_eq!(cluster.tail(1, 1, &[]), few);
     check(&cluster);
     let log = cluster.node_dir(1).join("shard-0");
-    assert!(disk_bytes(&log) < 64 << 20, "{} bytes for 10 lines and a window", disk_bytes(&log));
+    // A window of two segments, the open one, a reserve of up to four, and two for reuse. The lines alone would fill ten.
+    let bytes_max = 9 * (synod_sim::SEGMENT_MIB << 20);
+    wait_for("a WAL with only 10 lines and a window", || (disk_bytes(&log) <= bytes_max).then_some(()));
     for _ in 0..2 {
         cluster.kill(1);
         cluster.serve(1);
