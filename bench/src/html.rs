@@ -64,7 +64,7 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
     );
     out += &figure(
         "Where the time goes",
-        "On the leader’s shard, without the way to it and back. wal and remote run in parallel within quorum; remote_wal and \
+        "As the leader sees it: callers wait longer. wal and remote run in parallel within quorum; remote_wal and \
          network make up remote.",
         &series_legend(&["mean", "p50 to p99"]),
         plot::phases(report)?,
