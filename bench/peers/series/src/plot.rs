@@ -17,7 +17,7 @@ const STYLES: [(&str, &str); 5] = [
     ("#22a06b", "m0-4.2l4 7h-8z"),
     ("#b362d9", "m0-4.2l4.2 4.2l-4.2 4.2l-4.2-4.2z"),
 ];
-const PANEL_WIDTH: f64 = 296.0;
+const PANEL_WIDTH: f64 = 288.0;
 const TOP: f64 = 92.0;
 const BOTTOM: f64 = 322.0;
 const LATENCY_MAX_US: f64 = 100_000.0;
