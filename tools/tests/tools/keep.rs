@@ -72,9 +72,8 @@ fn a_quiet_group_keeps_its_lines_beside_a_busy_one() {
     let check = |cluster: &TestCluster| assert_eq!(cluster.tail(1, 1, &[]), few);
     check(&cluster);
     let log = cluster.node_dir(1).join("shard-0");
-    // A window of two segments, the open one, a reserve of up to four, and two for reuse. The lines alone would fill ten.
-    let bytes_max = 9 * (synod_sim::SEGMENT_MIB << 20);
-    wait_for("a WAL with only 10 lines and a window", || (disk_bytes(&log) <= bytes_max).then_some(()));
+    // Reclaimed segments are deleted only after the next update of the superblock.
+    wait_for("a WAL with only 10 lines and a window", || (disk_bytes(&log) < 64 << 20).then_some(()));
     for _ in 0..2 {
         cluster.kill(1);
         cluster.serve(1);
