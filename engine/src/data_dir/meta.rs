@@ -466,7 +466,7 @@ impl DataDir {
         node: u64,
         (groups, phase_2, witness): (u64, u16, bool),
     ) -> Result<(Self, DataDirLock), DataDirError> {
-        if !path.join(META).try_exists().map_err(io_error(path))? {
+        if !is_initialised(path)? {
             return Err(DataDirError::NotInitialised(path.to_owned()));
         }
         let lock_path = path.join(LOCK);
@@ -653,7 +653,7 @@ pub(crate) fn open_stopped(
     (cluster, node, shards): (u128, Option<u64>, usize),
     groups: u64,
 ) -> Result<(MetaV8, DataDirLock), DataDirError> {
-    if !path.join(META).try_exists().map_err(io_error(path))? {
+    if !is_initialised(path)? {
         return Err(DataDirError::NotInitialised(path.to_owned()));
     }
     let lock_path = path.join(LOCK);

@@ -46,12 +46,7 @@ impl<'a> EmptyVolume<'a> {
         if is_initialised(dir)? {
             return Ok(None);
         }
-        for entry in fs::read_dir(dir).map_err(io_error(dir))? {
-            let entry = entry.map_err(io_error(dir))?;
-            if !is_of_volume(&entry.file_name()) && !is_leftover(dir, &entry.path()) {
-                return Err(DataDirError::NotEmpty(dir.to_owned()));
-            }
-        }
+        check_empty(dir)?;
         // This reports a read-only volume now, and not after a bootstrap's wait for peers.
         let probe = sealed::temporary(dir, META);
         File::create(&probe).and_then(|_| fs::remove_file(&probe)).map_err(io_error(dir))?;
@@ -60,10 +55,22 @@ impl<'a> EmptyVolume<'a> {
 
     /// Writes a new node's files. `founding` lists the cluster's initial members: see [`peers::init`].
     pub(crate) fn init(self, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DataDirError> {
+        // While a bootstrap waited for its peers, an operator may have restored or mounted the node's own volume.
+        check_empty(self.dir)?;
         peers::init(self.dir, meta.incarnation, founding)?;
         // No write may follow this one: as soon as `meta` exists, another process can start the node.
         sealed::create(self.dir, META, &encode_meta(meta)).map_err(io_error(&self.dir.join(META)))
     }
+}
+
+fn check_empty(dir: &Path) -> Result<(), DataDirError> {
+    for entry in fs::read_dir(dir).map_err(io_error(dir))? {
+        let entry = entry.map_err(io_error(dir))?;
+        if !is_of_volume(&entry.file_name()) && !is_leftover(dir, &entry.path()) {
+            return Err(DataDirError::NotEmpty(dir.to_owned()));
+        }
+    }
+    Ok(())
 }
 
 /// Whether an interrupted initialization may have left `file`. A data directory that was ever started also has a lock
@@ -136,6 +143,17 @@ mod tests {
         // Now the node has started, and may have voted.
         fs::remove_file(dir.path().join(META)).unwrap();
         assert!(matches!(init_node(dir.path()), Err(DataDirError::NotEmpty(_))));
+    }
+
+    #[test]
+    fn a_volume_that_returns_during_a_bootstrap_is_kept() {
+        let (dir, lost) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let incarnation = init_node(lost.path()).unwrap();
+        let volume = EmptyVolume::claim(dir.path(), true).unwrap().unwrap();
+        fs::rename(lost.path(), dir.path()).unwrap();
+        let replacement = MetaV8::generate(5, 1, (1, 1), (1, 0), (false, true));
+        assert!(matches!(volume.init(&replacement, Vec::new()), Err(DataDirError::NotEmpty(_))));
+        assert_whole(dir.path(), incarnation);
     }
 
     #[test]
