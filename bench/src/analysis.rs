@@ -7,7 +7,6 @@ mod merge;
 mod sweep;
 mod table;
 
-use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -52,12 +51,7 @@ pub fn run(command: Command, command_line: &str) -> ExitCode {
         Command::Merge(args) => merge::run(&args, command_line),
     };
     result.unwrap_or_else(|error| {
-        eprintln!("synod-bench: {error}");
+        crate::output::error(error);
         ExitCode::from(2)
     })
-}
-
-/// Prints a result that is also in a file. A closed pipe must not change the exit status.
-fn print(text: &str) {
-    let _ = std::io::stdout().write_all(text.as_bytes());
 }

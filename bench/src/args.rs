@@ -42,9 +42,14 @@ Examples:
 What the numbers mean:
   commits/s   entries committed per second of measured time: durable on a
               quorum, and applied by the leader
-  latency     closed loop: from the proposal to its completion; open loop
-              (--rate): from the time when the entry was due, so a stall
-              counts for every entry that it delays
+  entries     each entry that is due in the measured time is committed,
+              fails (it may have taken effect), is refused, or is unfinished
+              10 s after that time. With --rate, an entry is due by the
+              schedule; otherwise when its predecessor ends
+  latency     from the due time until the commit, however late, so a stall
+              counts for every entry that it delays; an unfinished entry
+              counts with its age. `errors` is the wait of the failed and
+              refused entries, and `all due` has both rows together
   phases      how long each phase of a commit takes; the leader's disk (wal)
               and the peers (remote) work at the same time, within quorum
   durability  durable: synced to disk before the ack; os: written to the
@@ -54,7 +59,8 @@ What the numbers mean:
 After each run, the logs of all replicas are verified: each acknowledged entry must be on every replica exactly once, \
 and in order. Violations are printed.
 
-The exit status is 1 after a violation or a failed run, and 2 on a usage error.";
+A missed rate, errors and unfinished entries are stated first. They set `passed` in the JSON to false, and fail `sweep` and \
+`compare --fail-if-worse`. The exit status is 1 after a violation or a failed run, and 2 on a usage error.";
 
 /// Measure Synod's throughput and latency, and verify that no entry is lost.
 #[derive(Debug, Parser)]

@@ -1,6 +1,7 @@
 //! The run directory, which is emptied before each run, and the report files.
 //!
-//! Invariants: nothing is deleted from a directory without the marker file; two runs never share a directory.
+//! Invariants: nothing is deleted from a directory without the marker file; two runs never share a directory; the
+//! JSON file of a run that failed never holds an earlier run's report.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -9,11 +10,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::args::Outputs;
+use crate::args::{Outputs, Plan};
 use crate::conditions::{Durability, SyncMode};
-use crate::histogram::LatencyHistogram;
 use crate::report::{Host, Report};
-use crate::{hgrm, html};
+use crate::{hgrm, html, output};
 
 /// The file that marks a directory as a run directory.
 pub const MARKER: &str = "synod-bench.marker";
@@ -138,6 +138,30 @@ fn is_in_memory(path: &Path) -> Result<bool, FilesError> {
     synod_wal::disk::is_in_memory(path).map_err(failed("examine the file system of", path))
 }
 
+/// Empties the JSON file of an earlier run, so that `compare` cannot take that report for the result of a run that fails. The
+/// earlier report stays in a file beside it until the new one is written.
+///
+/// # Errors
+/// When the file cannot be emptied.
+pub fn withdraw_report(plan: &Plan) -> Result<(), FilesError> {
+    let json = &plan.outputs.json;
+    let has_content = fs::metadata(json).is_ok_and(|file| file.is_file() && 0 < file.len());
+    // The run will refuse such a directory, and say that it has touched nothing.
+    let is_in_foreign_dir = json.starts_with(&plan.dir) && !is_marked(&plan.dir.join(MARKER))?;
+    if !has_content || is_in_foreign_dir {
+        return Ok(());
+    }
+    let kept = withdrawn(json);
+    fs::copy(json, &kept).map_err(failed("keep the earlier report in", &kept))?;
+    write(json, "")
+}
+
+fn withdrawn(json: &Path) -> PathBuf {
+    let mut name = json.as_os_str().to_owned();
+    name.push(".before-run");
+    name.into()
+}
+
 /// Creates any missing report files, so that an unwritable path fails before the run instead of after it.
 ///
 /// # Errors
@@ -149,18 +173,43 @@ pub fn prepare_reports(outputs: &Outputs) -> Result<(), FilesError> {
     Ok(())
 }
 
-/// Writes the report files.
+/// Writes the report files, and prints the report. A file that cannot be written costs neither the others nor the text.
 ///
 /// # Errors
-/// When a report cannot be rendered or written; files already written stay.
-pub fn write_reports(report: &Report, latencies: &LatencyHistogram, outputs: &Outputs) -> Result<(), FilesError> {
-    let mut json = serde_json::to_string_pretty(report).expect("a report has string keys only");
-    json.push('\n');
-    write(&outputs.json, &json)?;
-    write(&outputs.hgrm, &hgrm::render(latencies))?;
-    let hlog = report.hlog().map_err(io::Error::other);
-    hlog.and_then(|hlog| fs::write(&outputs.hlog, hlog)).map_err(failed("write", &outputs.hlog))?;
-    write(&outputs.html, &html::render(report, latencies)?)
+/// The first file that could not be rendered or written. The errors of later files are printed.
+pub fn publish(report: &Report, outputs: &Outputs) -> Result<(), FilesError> {
+    let (written, errors) = write_reports(report, outputs);
+    output::print(report.text(&written));
+    let mut errors = errors.into_iter();
+    let first = errors.next();
+    for error in errors {
+        output::error(error);
+    }
+    first.map_or(Ok(()), Err)
+}
+
+/// Returns the files that were written, and the errors of the others.
+fn write_reports<'a>(report: &Report, outputs: &'a Outputs) -> (Vec<&'a Path>, Vec<FilesError>) {
+    let latencies = report.histogram.clone().unwrap_or_default();
+    let json = serde_json::to_string_pretty(report).expect("a report has string keys only") + "\n";
+    let hlog = report.hlog().map_err(|error| failed("write", &outputs.hlog)(io::Error::other(error)));
+    let files = [
+        (&outputs.json, Ok(json.into_bytes())),
+        (&outputs.hgrm, Ok(hgrm::render(&latencies).into_bytes())),
+        (&outputs.hlog, hlog),
+        (&outputs.html, html::render(report, &latencies).map(String::into_bytes).map_err(FilesError::from)),
+    ];
+    let (mut written, mut errors) = (Vec::new(), Vec::new());
+    for (path, content) in files {
+        match content.and_then(|bytes| fs::write(path, bytes).map_err(failed("write", path))) {
+            Ok(()) => written.push(path.as_path()),
+            Err(error) => errors.push(error),
+        }
+    }
+    if written.contains(&outputs.json.as_path()) {
+        let _ = fs::remove_file(withdrawn(&outputs.json));
+    }
+    (written, errors)
 }
 
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), FilesError> {
@@ -314,21 +363,35 @@ mod tests {
     }
 
     #[test]
-    fn reports_are_written_and_a_missing_place_is_named() {
+    fn a_file_that_cannot_be_written_is_named_and_costs_no_other() {
+        let root = temporary();
+        let at = |name: &str| root.path().join(name);
+        let outputs = Outputs { json: at("r.json"), hgrm: at("no/r.hgrm"), hlog: at("r.hlog"), html: at("r.html") };
+        assert!(prepare_reports(&outputs).is_err());
+        let report = crate::report::sample::full();
+        let (written, errors) = write_reports(&report, &outputs);
+        assert_eq!(written, [&outputs.json, &outputs.hlog, &outputs.html]);
+        assert!(matches!(&errors[..], [error] if error.to_string().contains("no/r.hgrm")), "{errors:?}");
+        assert_eq!(serde_json::from_slice::<Report>(&fs::read(&outputs.json).unwrap()).unwrap(), report);
+        assert!(fs::read_to_string(&outputs.html).unwrap().starts_with("<!doctype html>"));
+    }
+
+    #[test]
+    fn an_earlier_report_is_set_aside_until_the_new_one_is_written() {
         let root = temporary();
         let at = |name: &str| root.path().join(name);
         let outputs = Outputs { json: at("r.json"), hgrm: at("r.hgrm"), hlog: at("r.hlog"), html: at("r.html") };
-        let (report, latencies) = (crate::report::sample::full(), crate::report::sample::histogram());
-        write_reports(&report, &latencies, &outputs).unwrap();
-        let json = fs::read_to_string(&outputs.json).unwrap();
-        assert_eq!(serde_json::from_str::<Report>(&json).unwrap(), report);
-        assert!(fs::read_to_string(&outputs.html).unwrap().starts_with("<!doctype html>"));
-        prepare_reports(&outputs).unwrap();
-        assert_eq!(fs::read_to_string(&outputs.json).unwrap(), json, "what is there stays till the run is over");
-        let outputs = Outputs { hgrm: at("no/r.hgrm"), ..outputs };
-        assert!(prepare_reports(&outputs).is_err());
-        let error = write_reports(&report, &latencies, &outputs).unwrap_err().to_string();
-        assert!(error.contains("no/r.hgrm"), "{error}");
+        let plan = Plan { conditions: crate::conditions::sample(), seed: 0, label: None, dir: at("run"), outputs };
+        let read = |name| fs::read_to_string(at(name)).unwrap();
+        fs::write(at("r.json"), "earlier").unwrap();
+        withdraw_report(&Plan { dir: root.path().to_owned(), ..plan.clone() }).unwrap();
+        assert_eq!(read("r.json"), "earlier", "a foreign directory is left alone");
+        for _failed_run in 0..2 {
+            withdraw_report(&plan).unwrap();
+            assert_eq!([read("r.json"), read("r.json.before-run")], ["", "earlier"]);
+        }
+        write_reports(&crate::report::sample::full(), &plan.outputs);
+        assert!(!at("r.json.before-run").exists());
     }
 
     #[test]

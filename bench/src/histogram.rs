@@ -6,8 +6,8 @@
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// The highest distinguishable latency, in nanoseconds: two minutes.
-pub const VALUE_NS_MAX: u64 = 120_000_000_000;
+/// The highest distinguishable latency, in nanoseconds: an hour.
+pub const VALUE_NS_MAX: u64 = 3_600_000_000_000;
 
 const DIGITS: u8 = 3;
 const TEXT_HEAD: &str = "v1;";
@@ -27,7 +27,7 @@ impl Default for LatencyHistogram {
 }
 
 impl LatencyHistogram {
-    /// An empty histogram; about 230 KiB.
+    /// An empty histogram; about 260 KiB.
     ///
     /// # Panics
     /// Never: the bounds are constants.
@@ -166,7 +166,7 @@ pub enum DecodeError {
     #[error("not a latency histogram: the text must begin with `v1;SATURATED;`; are both sides of the same version?")]
     Head,
     /// A `value:count` pair is malformed or out of order.
-    #[error("damaged latency histogram: expected pairs `NANOSECONDS:COUNT`, ascending, at most two minutes each")]
+    #[error("damaged latency histogram: expected pairs `NANOSECONDS:COUNT`, ascending, at most an hour each")]
     Pair,
     /// The counts overflow or are inconsistent.
     #[error("damaged latency histogram: its counts do not add up")]
@@ -221,7 +221,7 @@ mod tests {
         histogram.record_n(u64::MAX, 3);
         assert_eq!((histogram.saturated(), histogram.count()), (3, 6));
         let max_us = histogram.max_us().unwrap();
-        assert!((max_us / 120e6 - 1.0).abs() < 0.001, "{max_us}");
+        assert!((max_us / 3600e6 - 1.0).abs() < 0.001, "{max_us}");
     }
 
     #[test]
@@ -264,7 +264,7 @@ mod tests {
             "v1;0;2:1,1:1",
             "v1;0;1:1,1:1",
             "v1;0;1:1,",
-            "v1;0;120000000001:1",
+            "v1;0;3600000000001:1",
             "v1;0;1:18446744073709551615,2:1",
             "v1;0;1:18446744073709551616",
         ] {

@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 use crate::conditions::Disk;
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, seconds};
 use crate::histogram::LatencyHistogram;
-use crate::report::{Phase, Report, event_lines, setting, stalls, verdict_lines};
+use crate::report::{Phase, Report, account_line, event_lines, heading, latency_rows, setting, stalls, verdict_lines};
 
 const EVENTS_LISTED_MAX: usize = 20;
 
@@ -35,12 +35,17 @@ pub fn render(report: &Report, latencies: &LatencyHistogram) -> Result<String, H
         Some(false) => Tone::Bad,
         None => Tone::Open,
     };
-    let mut body = banner(tone, &verdict_lines(report));
+    let findings = report.judge();
+    let lines = heading(&findings).into_iter().chain(findings.iter().map(|finding| finding.text.as_str()));
+    let mut body = banner(Tone::Bad, &lines.map(str::to_owned).collect::<Vec<_>>());
+    body += &banner(tone, &verdict_lines(report));
     let load = &report.load_results;
-    let partial = load.partial.iter().map(|reason| format!("the run is partial: {reason}"));
-    let caveats = load.generator_limit.iter().chain(&load.caveats).chain(&report.notes).cloned();
-    body += &notes(&partial.chain(caveats).collect::<Vec<_>>());
-    body += &cards(report);
+    body += &notes(
+        &load.generator_limit.iter().chain(&load.caveats).chain(report.other_notes()).cloned().collect::<Vec<_>>(),
+    );
+    let latency_rows = latency_rows(report);
+    body += &cards(report, &latency_rows[0]);
+    body += &error_waits(&latency_rows);
     body += &plots(report, latencies)?;
     body += "<div class=\"tables\">\n<div>\n";
     body += &phases(report);
@@ -56,12 +61,7 @@ pub fn render(report: &Report, latencies: &LatencyHistogram) -> Result<String, H
 
 fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlError> {
     let mut out = "<div class=\"plots\">\n".to_owned();
-    out += &figure(
-        "Latency by percentile",
-        "Every entry of the measured time. Both axes are logarithmic: each step to the right is a ten times rarer entry.",
-        "",
-        plot::percentiles(&[(0, plot::percentile_points(latencies))])?,
-    );
+    out += &percentiles(report, latencies)?;
     out += &figure(
         "Where the time goes",
         "As the leader sees it: callers wait longer. wal and remote run in parallel within quorum; remote_wal and \
@@ -73,7 +73,7 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
         1 => (
             String::new(),
             "Entries committed in each second.".to_owned(),
-            "Of the entries committed in each second".to_owned(),
+            "Of the entries that ended in each second".to_owned(),
         ),
         seconds => (
             series_legend(&["mean", "worst second"]),
@@ -86,7 +86,7 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
     out += &figure("Throughput over time", &(throughput + lines), &legend, plot::throughput(report)?);
     out += &figure(
         "Latency over time",
-        &format!("{latency}; logarithmic.{lines}"),
+        &format!("{latency}; the last second includes those that ended later. Logarithmic.{lines}"),
         &series_legend(&["p50", "p99"]),
         plot::latency(report)?,
     );
@@ -104,6 +104,39 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
     Ok(out)
 }
 
+fn percentiles(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlError> {
+    let mut curves = vec![(0, plot::percentile_points(latencies))];
+    let mut legend = String::new();
+    let entries = match &report.account {
+        None => "The committed entries.".to_owned(),
+        Some(account) => {
+            if 0 < account.errors() {
+                curves.push((1, plot::percentile_points(&account.with_error_waits(latencies))));
+                legend = series_legend(&["committed or unfinished", "all due, with the waits until an error"]);
+            }
+            format!("{}.", account_line(report))
+        }
+    };
+    let caption = format!("{entries} Both axes are logarithmic: each step to the right is a ten times rarer entry.");
+    Ok(figure("Latency by percentile", &caption, &legend, plot::percentiles(&curves)?))
+}
+
+/// The percentiles beside those of the failed and refused entries; nothing if there were none.
+fn error_waits(rows: &[[String; 7]]) -> String {
+    if rows.len() == 1 {
+        return String::new();
+    }
+    let mut out =
+        "<section class=\"waits\">\n<table class=\"numbers\">\n<thead><tr><th>entries, \u{b5}s</th><th>p50</th>\
+        <th>p90</th><th>p99</th><th>p99.9</th><th>p99.99</th><th>max</th><th>mean</th></tr></thead>\n<tbody>\n"
+            .to_owned();
+    for (name, cells) in ["committed or unfinished", "failed or refused, until the error", "all due"].iter().zip(rows) {
+        let cells: String = cells.iter().map(|cell| format!("<td>{}</td>", escape(cell))).collect();
+        out += &format!("<tr><th>{name}</th>{cells}</tr>\n");
+    }
+    out + "</tbody>\n</table>\n</section>\n"
+}
+
 /// A table of names and values, all plain text; nothing if there are no rows.
 fn facts(title: &str, rows: &[(impl AsRef<str>, String)]) -> String {
     if rows.is_empty() {
@@ -114,16 +147,16 @@ fn facts(title: &str, rows: &[(impl AsRef<str>, String)]) -> String {
     format!("<section class=\"facts\">\n<h2>{title}</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
 }
 
-fn cards(report: &Report) -> String {
-    let l = &report.latency_us;
+fn cards(report: &Report, latencies: &[String; 7]) -> String {
+    let [p50, _, p99, _, p9999, max, _] = latencies.each_ref().map(|cell| escape(cell));
     let mut out = "<section class=\"cards\">\n".to_owned();
     for (value, unit, what) in [
         (decimal(report.commits_per_second, 0), "/s", "commits"),
         (decimal(report.megabytes_per_second, 1), "MB/s", "of entries"),
-        (micros(l.p50), "\u{b5}s", "p50"),
-        (micros(l.p99), "\u{b5}s", "p99"),
-        (micros(l.p9999), "\u{b5}s", "p99.99"),
-        (micros(l.max), "\u{b5}s", "max"),
+        (p50, "\u{b5}s", "p50"),
+        (p99, "\u{b5}s", "p99"),
+        (p9999, "\u{b5}s", "p99.99"),
+        (max, "\u{b5}s", "max"),
     ] {
         out += &format!("<div><b>{value}</b> <span>{unit}</span><small>{what}</small></div>\n");
     }
@@ -186,6 +219,7 @@ fn conditions(report: &Report) -> String {
         ("added round trip", run.rtt_ms.map_or_else(|| ABSENT.to_owned(), |ms| format!("{ms} ms"))),
         ("log kept per shard", run.retain_mib.map_or_else(|| ABSENT.to_owned(), |mib| format!("{} MiB", count(mib)))),
         ("commits measured", count(report.commits)),
+        ("entries", account_line(report)),
         ("refused", count(report.refused)),
         ("elections", count(report.elections)),
         (

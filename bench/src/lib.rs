@@ -1,7 +1,7 @@
 //! Synod's benchmark: drives a cluster, verifies its logs, and reports throughput and latency.
 //!
-//! The engine-independent half parses the command line ([`args`]) into [`conditions`], paces entries ([`pace`]),
-//! records latencies ([`histogram`]) and host [`stalls`], checks the replicas ([`verify`]), and writes the results
+//! The engine-independent half parses the command line ([`args`]) into [`conditions`], paces entries ([`pace`],
+//! [`stream`]), keeps their [`account`], records latencies ([`histogram`]) and host [`stalls`], checks the replicas ([`verify`]), and writes the results
 //! ([`report`], [`live`], [`hgrm`], [`html`]) to a run directory ([`files`]).
 //!
 //! In the other half, [`local`] is the controller, and exchanges [`messages`] with its child processes. These are
@@ -12,10 +12,13 @@
 //! [`analysis`] has the subcommands that work on reports: `compare`, `merge` and `sweep`.
 //!
 //! Invariants: a number that was not measured is never shown (`null` in JSON, `-` in text); a run is clean only if
-//! every acknowledged entry was found exactly once, in order, on every replica.
+//! every acknowledged entry was found exactly once, in order, on every replica; every entry that was due in the measured
+//! time is in the report.
 
 #![forbid(unsafe_code)]
+#![warn(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe: use `output`")]
 
+pub mod account;
 pub mod analysis;
 pub mod args;
 mod bare_channel;
@@ -34,12 +37,14 @@ pub mod load_results;
 pub mod local;
 pub mod measure;
 pub mod messages;
+pub mod output;
 pub mod pace;
 pub mod remote;
 pub mod replica;
 pub mod report;
 pub mod runs;
 pub mod stalls;
+pub mod stream;
 pub mod task_load;
 pub mod upkeep;
 pub mod verify;

@@ -19,6 +19,8 @@ pub enum Stage {
     WarmUp,
     /// Under load, during the measurement.
     Measure,
+    /// After the measured time, waiting for its entries.
+    Wait,
     /// Waiting for replicas and comparing them.
     Verify,
     /// Dropping the run's groups.
@@ -31,6 +33,7 @@ impl Stage {
             Self::Start => "starting",
             Self::WarmUp => "warm-up",
             Self::Measure => "measuring",
+            Self::Wait => "waiting",
             Self::Verify => "verifying",
             Self::CleanUp => "dropping",
         }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::account::Account;
 use crate::format::{decimal, micros, plural, thousands};
 use crate::histogram::LatencyHistogram;
 use crate::report::LatencyUs;
@@ -13,6 +14,8 @@ use crate::workload::Class;
 pub struct LoadResults {
     /// Why the run ended early, if it did.
     pub partial: Option<String>,
+    /// The error with which the run ended, if it had one.
+    pub error: Option<String>,
     /// Why the load generator, not the cluster, limited the results, if it did.
     pub generator_limit: Option<String>,
     /// The CPU time of the load generator's busiest thread, in percent of the time; `None` for a load inside a replica.
@@ -43,8 +46,14 @@ pub struct ClassResults {
     pub commits_per_second: f64,
     /// Proposals that were rejected, or have an unknown outcome.
     pub errors: u64,
-    /// The latency of the committed entries.
+    /// The latency of the committed entries, and the age of the unfinished ones.
     pub latency_us: LatencyUs,
+    /// Entries committed within the measured time.
+    #[serde(default)]
+    pub commits: Option<u64>,
+    /// How the entries of the measurement ended.
+    #[serde(default)]
+    pub account: Option<Account>,
 }
 
 impl ClassResults {
@@ -52,7 +61,8 @@ impl ClassResults {
         let (Self { class, commits_per_second: rate, latency_us: us, .. }, errors) = (self, thousands(self.errors));
         let (rate, megabytes) = (decimal(*rate, 0), decimal(rate * f64::from(class.payload) / 1e6, 1));
         let [p50, p99] = [us.p50, us.p99].map(micros);
-        ("class", format!("{class}: {rate} commits/s, {megabytes} MB/s, p50 {p50} us, p99 {p99} us; {errors} failed"))
+        let failed = format!("{errors} failed{}", error_waits(self.account.as_ref()));
+        ("class", format!("{class}: {rate} commits/s, {megabytes} MB/s, p50 {p50} us, p99 {p99} us; {failed}"))
     }
 }
 
@@ -71,12 +81,15 @@ pub struct ReaderResults {
 /// The results of linearizable reads.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Reads {
-    /// The latency of each successful read.
+    /// The latency of each successful read, and the age of each unfinished one.
     pub latencies: LatencyHistogram,
     /// Reads that were rejected, or got no response.
     pub failed: u64,
     /// Reads that missed an entry that was acknowledged before they began: violations.
     pub stale: u64,
+    /// How the reads of the measurement ended.
+    #[serde(default)]
+    pub account: Option<Account>,
 }
 
 /// The results of tailing readers.
@@ -88,6 +101,9 @@ pub struct Tailers {
     pub trimmed: u64,
     /// Requests that failed, and were repeated.
     pub failed: u64,
+    /// Acknowledged entries that a reader lacked when the wait ended. In `latencies`, they count with the time of the wait.
+    #[serde(default)]
+    pub unfinished: u64,
 }
 
 /// The results of readers that catch up.
@@ -105,23 +121,34 @@ pub struct CatchUps {
     pub trimmed: u64,
     /// Requests that failed, and were repeated.
     pub failed: u64,
+    /// The readers that were still catching up at the end of the measured time.
+    #[serde(default)]
+    pub unfinished: u64,
+    /// The longest time for which one of them had been reading, in nanoseconds.
+    #[serde(default)]
+    pub unfinished_ns_max: u64,
 }
 
 impl ReaderResults {
     /// Adds the results of another period or generator.
     pub fn merge(&mut self, other: &Self) {
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        if let Some(other) = &other.reads {
-            let reads = self.reads.get_or_insert_default();
-            reads.latencies.merge(&other.latencies);
-            add(&mut reads.failed, other.failed);
-            add(&mut reads.stale, other.stale);
+        match (&mut self.reads, &other.reads) {
+            (Some(reads), Some(other)) => {
+                reads.latencies.merge(&other.latencies);
+                add(&mut reads.failed, other.failed);
+                add(&mut reads.stale, other.stale);
+                reads.account = Account::sum(reads.account.take(), other.account.as_ref());
+            }
+            (None, other) => self.reads.clone_from(other),
+            (Some(_), None) => {}
         }
         if let Some(other) = &other.tailers {
             let tailers = self.tailers.get_or_insert_default();
             tailers.latencies.merge(&other.latencies);
             add(&mut tailers.trimmed, other.trimmed);
             add(&mut tailers.failed, other.failed);
+            add(&mut tailers.unfinished, other.unfinished);
         }
         if let Some(other) = &other.catch_up {
             let catch_up = self.catch_up.get_or_insert_default();
@@ -131,59 +158,75 @@ impl ReaderResults {
             add(&mut catch_up.reading_ns, other.reading_ns);
             add(&mut catch_up.trimmed, other.trimmed);
             add(&mut catch_up.failed, other.failed);
+            add(&mut catch_up.unfinished, other.unfinished);
+            catch_up.unfinished_ns_max = catch_up.unfinished_ns_max.max(other.unfinished_ns_max);
         }
     }
 
     fn rows(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let percentiles = |of: &LatencyHistogram| {
-            let [p50, p99, max] = [of.quantile_us(0.5), of.quantile_us(0.99), of.max_us()].map(micros);
-            format!("p50 {p50} us, p99 {p99} us, max {max} us")
-        };
-        let missed = |trimmed, failed| {
-            let counts = [(trimmed, "entries trimmed first"), (failed, "requests failed")].into_iter();
-            String::from_iter(
-                counts.filter(|(count, _)| 0 < *count).map(|(count, noun)| format!("; {} {noun}", thousands(count))),
-            )
-        };
-        let reads = self.reads.as_ref().map(|Reads { latencies, failed, stale }| {
-            let [count, failed, stale] = [latencies.count(), *failed, *stale].map(thousands);
-            ("reads", format!("{count} linearizable: {}; {failed} failed, {stale} stale", percentiles(latencies)))
-        });
-        let tailers = self.tailers.as_ref().map(|Tailers { latencies, trimmed, failed }| {
-            let (count, times) = (thousands(latencies.count()), percentiles(latencies));
-            ("tailers", format!("{count} entries, from proposal to delivery: {times}{}", missed(*trimmed, *failed)))
-        });
-        let catch_up =
-            self.catch_up.as_ref().map(|CatchUps { durations, entries, bytes, reading_ns, trimmed, failed }| {
-                let speed = decimal((0 < *reading_ns).then(|| *bytes as f64 * 1e3 / *reading_ns as f64), 1);
-                let ends = match durations.max_us() {
-                    None => "no reader reached the end".to_owned(),
-                    Some(us) => {
-                        format!(
-                            "caught up {}, in {} ms at most",
-                            plural(durations.count(), "time"),
-                            decimal(us / 1e3, 1)
-                        )
-                    }
-                };
-                (
-                    "catch-up",
-                    format!(
-                        "{} entries at {speed} MB/s per reader; {ends}{}",
-                        thousands(*entries),
-                        missed(*trimmed, *failed)
-                    ),
-                )
-            });
+        let reads = self.reads.as_ref().map(|reads| ("reads", reads.text()));
+        let tailers = self.tailers.as_ref().map(|tailers| ("tailers", tailers.text()));
+        let catch_up = self.catch_up.as_ref().map(|catch_up| ("catch-up", catch_up.text()));
         [reads, tailers, catch_up].into_iter().flatten()
     }
+}
+
+impl Reads {
+    fn text(&self) -> String {
+        let [count, failed, stale] = [self.latencies.count(), self.failed, self.stale].map(thousands);
+        let waits = error_waits(self.account.as_ref());
+        format!("{count} linearizable: {}; {failed} failed{waits}, {stale} stale", percentiles(&self.latencies))
+    }
+}
+
+impl Tailers {
+    fn text(&self) -> String {
+        let (count, times) = (thousands(self.latencies.count()), percentiles(&self.latencies));
+        format!("{count} entries, from proposal to delivery: {times}{}", missed(self.trimmed, self.failed))
+    }
+}
+
+impl CatchUps {
+    fn text(&self) -> String {
+        let speed = decimal((0 < self.reading_ns).then(|| self.bytes as f64 * 1e3 / self.reading_ns as f64), 1);
+        let mut text = format!("{} entries at {speed} MB/s per reader; ", thousands(self.entries));
+        text += &match self.durations.max_us() {
+            None => "no reader reached the end".to_owned(),
+            Some(us) => {
+                format!("caught up {}, in {} ms at most", plural(self.durations.count(), "time"), decimal(us / 1e3, 1))
+            }
+        };
+        if 0 < self.unfinished {
+            let longest = decimal(self.unfinished_ns_max as f64 / 1e6, 1);
+            text += &format!("; {} still reading at the end, for up to {longest} ms", thousands(self.unfinished));
+        }
+        text + &missed(self.trimmed, self.failed)
+    }
+}
+
+fn percentiles(latencies: &LatencyHistogram) -> String {
+    let [p50, p99, max] = [latencies.quantile_us(0.5), latencies.quantile_us(0.99), latencies.max_us()].map(micros);
+    format!("p50 {p50} us, p99 {p99} us, max {max} us")
+}
+
+/// How long the failed and refused operations had waited, if there were any.
+fn error_waits(account: Option<&Account>) -> String {
+    match account {
+        Some(account) if 0 < account.errors() => format!(" (after {})", percentiles(&account.error_waits)),
+        _ => String::new(),
+    }
+}
+
+fn missed(trimmed: u64, failed: u64) -> String {
+    let counts = [(trimmed, "entries trimmed first"), (failed, "requests failed")].into_iter();
+    counts.filter(|(count, _)| 0 < *count).map(|(count, noun)| format!("; {} {noun}", thousands(count))).collect()
 }
 
 impl LoadResults {
     /// The lines of the text and HTML reports, as (name, value).
     #[must_use]
     pub fn rows(&self) -> Vec<(&'static str, String)> {
-        let mut rows = Vec::from_iter(self.partial.clone().map(|text| ("partial", text)));
+        let mut rows = Vec::new();
         if !self.workload_settings.is_empty() {
             let seeds = self.seeds.iter().map(|seed| format!("seed = {seed}"));
             rows.push(("workload", Vec::from_iter(self.workload_settings.iter().cloned().chain(seeds)).join(", ")));
@@ -199,6 +242,7 @@ impl LoadResults {
     /// Adds the results of another generator of the same run.
     pub fn merge(&mut self, other: &Self) {
         self.partial = self.partial.take().or_else(|| other.partial.clone());
+        self.error = self.error.take().or_else(|| other.error.clone());
         self.generator_limit = self.generator_limit.take().or_else(|| other.generator_limit.clone());
         self.generator_cpu_percent =
             self.generator_cpu_percent.into_iter().chain(other.generator_cpu_percent).reduce(f64::max);

@@ -1,7 +1,7 @@
 //! `synod-bench local`: runs replicas on this host under load, verifies them, and reports.
 //!
-//! Invariants: no child outlives the run, however it ends; the report is written only after the verdict, or after an
-//! interrupt.
+//! Invariants: no child outlives the run, however it ends; the report is written only after the verdict, an
+//! interrupt or an error.
 
 pub(crate) mod cluster;
 mod delay;
@@ -15,12 +15,14 @@ use std::time::{Duration, Instant};
 
 use synod::{ConfigError, IoDriver};
 
+use crate::account::Timing;
 use crate::args::Plan;
 use crate::conditions::{Conditions, Io};
-use crate::files::{FilesError, RunDir, prepare_reports};
+use crate::files::{FilesError, RunDir, prepare_reports, withdraw_report};
 use crate::live::Stage;
 use crate::measure::{Measurement, NodeEvent, Outcome, Target};
-use crate::messages::Sample;
+use crate::messages::{Request, Sample};
+use crate::output;
 use crate::report::{EventKind, Host, ReplicaMemory, Report};
 use crate::verify::{Acknowledged, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 use cluster::Cluster;
@@ -47,6 +49,7 @@ pub enum LocalError {
 /// # Errors
 /// When the run could not be carried out.
 pub fn run(plan: &Plan, command: String) -> Result<Outcome, LocalError> {
+    withdraw_report(plan)?;
     let conditions = &Conditions { io: resolve_io(&plan.conditions)?, ..plan.conditions.clone() };
     let dir = RunDir::open(&plan.dir)?;
     prepare_reports(&plan.outputs)?;
@@ -60,22 +63,28 @@ pub fn run(plan: &Plan, command: String) -> Result<Outcome, LocalError> {
         cluster.place(conditions.all_groups(), copies.into(), |elapsed| run.idle(Stage::Start, elapsed))?;
     }
     cluster.wait_until_ready(conditions.all_groups(), |elapsed| run.idle(Stage::Start, elapsed))?;
+    cluster.prepare_load(conditions, plan.seed)?;
     run.interrupt.catch();
-    cluster.load(conditions, plan.seed)?;
-    let mut loaded = Loaded { cluster, conditions, kill: Kill::None, cpu_before: None, written_before: None };
-    run.run(&mut loaded)?;
-    if run.report.commits.is_some() {
-        loaded.report_costs(&mut run)?;
+    let loaded = Loaded { cluster, conditions, kill: Kill::None, cpu_before: None, written_before: None };
+    match loaded.measure_and_verify(&mut run) {
+        Ok(verdict) => Ok(run.finish(verdict.as_ref())?),
+        Err(error) if run.end().is_none() => Err(error.into()),
+        Err(error) => {
+            run.fail(&error);
+            if let Err(also) = run.finish(None) {
+                output::error(also);
+            }
+            Err(error.into())
+        }
     }
-    let verdict = if run.interrupt.is_set() { None } else { Some(verify(&mut loaded.cluster, &mut run)?) };
-    drop(loaded);
-    Ok(run.finish(verdict.as_ref())?)
 }
 
 /// Chooses one I/O driver for all replicas, so that the report can name it. The reason for a fallback goes to stderr.
 fn resolve_io(conditions: &Conditions) -> Result<Io, ConfigError> {
     let shards = usize::from(conditions.replicas) * usize::from(conditions.shards);
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).without_time().with_target(false);
+    // Otherwise a closed stderr would be a panic.
+    let log = log.log_internal_errors(false);
     let driver = tracing::subscriber::with_default(log.finish(), || IoDriver::from(conditions.io).resolve(shards))?;
     Ok(if driver == IoDriver::Uring { Io::Uring } else { Io::Portable })
 }
@@ -101,6 +110,10 @@ enum Kill {
 impl Target for Loaded<'_> {
     type Error = ClusterError;
 
+    fn start(&mut self, timing: Timing) -> Result<(), ClusterError> {
+        self.cluster.start_load(timing)
+    }
+
     fn begin(&mut self) -> Result<(), ClusterError> {
         self.cluster.measure()?;
         let kill_after = self.conditions.kill_leader_after();
@@ -112,7 +125,11 @@ impl Target for Loaded<'_> {
 
     fn sample(&mut self) -> Result<Sample, ClusterError> {
         self.cluster.check()?;
-        self.cluster.sample()
+        self.cluster.sample(&Request::Sample)
+    }
+
+    fn close(&mut self) -> Result<Sample, ClusterError> {
+        self.cluster.sample(&Request::Close)
     }
 
     fn next_fault(&self) -> Option<Instant> {
@@ -137,6 +154,16 @@ impl Target for Loaded<'_> {
 }
 
 impl Loaded<'_> {
+    /// There is no verdict after an interrupt. Ends the child processes.
+    fn measure_and_verify(mut self, run: &mut Measurement<'_>) -> Result<Option<Verdict>, ClusterError> {
+        run.run(&mut self)?;
+        if run.end().is_some() {
+            self.report_costs(run)?;
+        }
+        run.close(&mut self)?;
+        if run.interrupt.is_set() { Ok(None) } else { verify(&mut self.cluster, run).map(Some) }
+    }
+
     /// Puts the replicas' resource usage, phases and elections into the report. Restarts a replica that is still down.
     fn report_costs(&mut self, run: &mut Measurement<'_>) -> Result<(), ClusterError> {
         let (cluster, report) = (&self.cluster, &mut run.report);
@@ -162,9 +189,9 @@ impl Loaded<'_> {
     }
 }
 
-/// Stops the load, and compares its outcomes with the replicas' entries.
+/// Compares the load's outcomes with the replicas' entries.
 fn verify(cluster: &mut Cluster, run: &mut Measurement<'_>) -> Result<Verdict, ClusterError> {
-    let (outcomes, conditions) = (cluster.stop_load()?, &run.plan.conditions);
+    let (outcomes, conditions) = (cluster.outcomes()?, &run.plan.conditions);
     if !cluster.catch_up(|elapsed| run.idle(Stage::Verify, elapsed))? {
         run.live.note("the replicas did not catch up in time; verifying their current state");
     }

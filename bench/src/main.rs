@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use synod_bench::args::{Cli, Command, quote};
 use synod_bench::measure::Outcome;
-use synod_bench::{analysis, generator, local, remote, replica, upkeep};
+use synod_bench::{analysis, generator, local, output, remote, replica, upkeep};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -22,12 +22,12 @@ fn main() -> ExitCode {
         }
         Command::Cleanup(args) => match remote::cleanup(&args) {
             Ok(()) => return ExitCode::SUCCESS,
-            Err(error) => eprintln!("synod-bench: {error}"),
+            Err(error) => output::error(error),
         },
         Command::Analysis(command) => return analysis::run(command, &command_line()),
         Command::Upkeep(args) => match upkeep::run(&args) {
             Ok(()) => return ExitCode::SUCCESS,
-            Err(error) => eprintln!("synod-bench: {error}"),
+            Err(error) => output::error(error),
         },
         Command::Replica(child) => replica::run(&child),
         Command::Client(child) => generator::run_child(&child.file),
@@ -38,9 +38,9 @@ fn main() -> ExitCode {
 fn exit_code(outcome: Result<Outcome, impl std::fmt::Display>) -> ExitCode {
     match outcome {
         Ok(Outcome::Verified) => return ExitCode::SUCCESS,
-        Ok(Outcome::Violated) => eprintln!("synod-bench: the verification found violations: see above"),
-        Ok(Outcome::Unverified) => eprintln!("synod-bench: the run was not verified: see above"),
-        Err(error) => eprintln!("synod-bench: {error}"),
+        Ok(Outcome::Violated) => output::error("the verification found violations: see above"),
+        Ok(Outcome::Unverified) => output::error("the run was not verified: see above"),
+        Err(error) => output::error(error),
     }
     ExitCode::FAILURE
 }

@@ -1,49 +1,58 @@
 //! The warm-up and the measurement of `local` and `run`, and the writing of their reports.
 //!
-//! Invariant: only samples from the measurement reach the report; a measurement that ends early is marked as partial.
+//! The loads know the measured time in advance, and keep their [account](crate::account) by their own clocks. The controller
+//! only collects their samples, and decides how long to wait for late entries.
+//!
+//! Invariants: a measurement that ends early is marked as partial; results that were collected are shown, however the run ends.
+
+mod interrupt;
+mod results;
+
+pub(crate) use interrupt::Interrupt;
+pub(crate) use results::Results;
 
 use std::collections::BTreeMap;
 use std::io::Stderr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use signal_hook::consts::{SIGINT, SIGTERM};
-
+use crate::account::Timing;
 use crate::args::Plan;
-use crate::conditions::Client;
-use crate::files::{FilesError, write_reports};
-use crate::format::{decimal, micros, thousands};
+use crate::files::{FilesError, publish};
+use crate::format::{decimal, thousands};
 use crate::histogram::LatencyHistogram;
 use crate::live::{Live, Sample as Shown, Stage};
-use crate::load_results::ClassResults;
 use crate::messages::Sample;
-use crate::report::{Event, EventKind, LatencyUs, PhaseUs, PhasesUs, Report, Second, Verification, round3};
+use crate::report::{Event, EventKind, PhaseUs, PhasesUs, Report, Verification, round3};
 use crate::stalls::StallMonitor;
 use crate::verify::Verdict;
 
-/// The sampling interval of the progress line and the timeline.
+/// The sampling interval of the progress line.
 const SECOND: Duration = Duration::from_secs(1);
-const INTERRUPT_POLL: Duration = Duration::from_millis(50);
+/// The time for the loads to start their threads and tasks, before their first entry is due.
+const START_DELAY: Duration = Duration::from_millis(20);
+/// How long to wait after the measured time for its entries. Those that have not ended by then are unfinished.
+const WAIT: Duration = Duration::from_secs(10);
+const WAIT_POLL: Duration = Duration::from_millis(20);
 /// The most elections and checkpoints in a report, each.
 const EVENTS_MAX: usize = 100;
 /// Events of one kind on one node are combined within this time.
 const EVENT_SPAN_SECONDS: f64 = 0.25;
-/// A thread with this share of a CPU delays the load.
-const BUSY_PERCENT: f64 = 85.0;
-/// The load generator distorts the results if its lateness is this share of the latency, and at least `LATE_US_MIN`.
-const LATE_SHARE: f64 = 0.25;
-const LATE_US_MIN: f64 = 200.0;
 
 /// A cluster under load.
 pub(crate) trait Target {
     type Error;
 
-    /// Starts the measurement, and discards the load's earlier results.
+    /// Starts the load.
+    fn start(&mut self, timing: Timing) -> Result<(), Self::Error>;
+
+    /// Takes the nodes' statistics at the start of the measured time.
     fn begin(&mut self) -> Result<(), Self::Error>;
 
     /// The load's results since the last call.
     fn sample(&mut self) -> Result<Sample, Self::Error>;
+
+    /// Stops the load, and returns its last results, with all that has not ended as unfinished.
+    fn close(&mut self) -> Result<Sample, Self::Error>;
 
     /// When to call [`Target::inject_fault`].
     fn next_fault(&self) -> Option<Instant> {
@@ -67,33 +76,6 @@ pub enum Outcome {
     Unverified,
 }
 
-/// Whether SIGINT or SIGTERM has arrived.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Interrupt(Arc<AtomicBool>);
-
-impl Interrupt {
-    /// From now on the first signal only sets the flag; a second one ends the process.
-    pub(crate) fn catch(&self) {
-        for signal in [SIGINT, SIGTERM] {
-            signal_hook::flag::register_conditional_default(signal, Arc::clone(&self.0))
-                .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&self.0)))
-                .expect("these signals can be caught");
-        }
-    }
-
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    /// Returns false if the sleep was interrupted.
-    pub(crate) fn sleep_until(&self, time: Instant) -> bool {
-        while !self.is_set() && Instant::now() < time {
-            std::thread::sleep(time.saturating_duration_since(Instant::now()).min(INTERRUPT_POLL));
-        }
-        !self.is_set()
-    }
-}
-
 /// Seconds since 1970.
 pub(crate) fn unix_seconds() -> f64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
@@ -114,11 +96,13 @@ pub(crate) struct Measurement<'a> {
     pub(crate) report: Report,
     pub(crate) live: Live<Stderr>,
     pub(crate) interrupt: Interrupt,
-    /// The sum of the measurement's samples.
-    total: Sample,
-    /// The failed operations of the warm-up and the measurement.
+    results: Results,
+    /// The start of the measured time, once it has begun.
+    start: Option<Instant>,
+    /// The time of the previous sample.
+    sampled: Instant,
+    /// The failed and refused entries of the warm-up and the measurement.
     errors: u64,
-    stale_reads: u64,
 }
 
 impl<'a> Measurement<'a> {
@@ -128,7 +112,16 @@ impl<'a> Measurement<'a> {
         report.load_results.workload_settings = workload.settings();
         report.load_results.seeds.extend((!workload.is_plain()).then_some(plan.seed));
         let (live, interrupt) = (Live::stderr(), Interrupt::default());
-        Self { plan, report, live, interrupt, total: Sample::default(), errors: 0, stale_reads: 0 }
+        Self {
+            plan,
+            report,
+            live,
+            interrupt,
+            results: Results::default(),
+            start: None,
+            sampled: Instant::now(),
+            errors: 0,
+        }
     }
 
     /// Shows the progress of a stage without load.
@@ -145,64 +138,65 @@ impl<'a> Measurement<'a> {
         }
     }
 
-    /// Samples the load, and shows the result. `last` is the time of the previous sample.
-    fn sample<T: Target>(
-        &mut self,
-        target: &mut T,
-        stage: Stage,
-        start: Instant,
-        last: &mut Instant,
-    ) -> Result<Sample, T::Error> {
-        let sample = target.sample()?;
-        let within = std::mem::replace(last, Instant::now()).elapsed();
-        self.errors += sample.errors();
-        self.stale_reads += sample.readers.reads.as_ref().map_or(0, |reads| reads.stale);
+    /// The planned end of the measured time; `None` unless that time has begun.
+    pub(crate) fn end(&self) -> Option<Instant> {
+        Some(self.start? + self.plan.conditions.measured())
+    }
+
+    /// Samples the load, and shows the result. `since` is the start of the stage.
+    fn sample<T: Target>(&mut self, target: &mut T, stage: Stage, since: Instant) -> Result<(), T::Error> {
+        let recent = self.results.add(target.sample()?);
+        let within = std::mem::replace(&mut self.sampled, Instant::now()).elapsed();
+        self.errors += recent.errors;
         self.live.show(&Shown {
             stage,
-            elapsed: *last - start,
-            commits_per_second: Some(sample.commits as f64 / within.as_secs_f64().max(1e-9)),
-            p50_us: sample.latencies.quantile_us(0.5),
-            p99_us: sample.latencies.quantile_us(0.99),
+            elapsed: since.elapsed(),
+            commits_per_second: (stage != Stage::Wait).then(|| recent.commits as f64 / within.as_secs_f64().max(1e-9)),
+            p50_us: recent.latencies.quantile_us(0.5),
+            p99_us: recent.latencies.quantile_us(0.99),
             errors: self.errors,
         });
-        Ok(sample)
+        Ok(())
     }
 
-    /// Runs the warm-up and the measurement of a load that has just started.
+    /// Starts the load, and returns at the end of the measured time. [`Self::close`] must follow.
     pub(crate) fn run<T: Target>(&mut self, target: &mut T) -> Result<(), T::Error> {
-        let start = Instant::now();
-        let (end, mut last) = (start + self.plan.conditions.warmup(), start);
-        while last < end && self.interrupt.sleep_until(end.min(last + SECOND)) {
-            self.sample(target, Stage::WarmUp, start, &mut last)?;
+        let (warmup, measured) = (self.plan.conditions.warmup(), self.plan.conditions.measured());
+        let load_start = Instant::now() + START_DELAY;
+        let timing = Timing { uptime: synod::uptime() + START_DELAY, warmup, measured };
+        let start_unix_seconds = unix_seconds() + (START_DELAY + warmup).as_secs_f64();
+        target.start(timing)?;
+        self.sampled = load_start;
+        let start = load_start + warmup;
+        while self.sampled < start && self.interrupt.sleep_until(start.min(self.sampled + SECOND)) {
+            self.sample(target, Stage::WarmUp, load_start)?;
         }
-        if self.interrupt.is_set() { Ok(()) } else { self.measure(target) }
+        if !self.interrupt.sleep_until(start) {
+            return Ok(());
+        }
+        self.start = Some(start);
+        self.report.started_unix_seconds = Some(start_unix_seconds);
+        self.measure(target, start)
     }
 
-    fn measure<T: Target>(&mut self, target: &mut T) -> Result<(), T::Error> {
+    fn measure<T: Target>(&mut self, target: &mut T, start: Instant) -> Result<(), T::Error> {
+        let monitor_delay = start.elapsed();
+        let monitor = StallMonitor::start();
         target.begin()?;
-        let (start, monitor) = (Instant::now(), StallMonitor::start());
-        self.report.started_unix_seconds = Some(unix_seconds());
-        let (end, mut last) = (start + self.plan.conditions.measured(), start);
-        for second in 0.. {
-            let next_second = end.min(start + SECOND * (second + 1));
+        let end = start + self.plan.conditions.measured();
+        loop {
+            let next_second = end.min(start + Duration::from_secs(start.elapsed().as_secs() + 1));
             while let Some(time) = target.next_fault().filter(|time| *time <= next_second)
                 && self.interrupt.sleep_until(time)
             {
                 let what = target.inject_fault()?;
                 self.fault(what);
             }
-            let is_complete = self.interrupt.sleep_until(next_second);
-            let sample = self.sample(target, Stage::Measure, start, &mut last)?;
-            self.total.extend(&sample);
-            self.report.timeline.push(Second {
-                second,
-                commits: sample.commits,
-                p50_us: sample.latencies.quantile_us(0.5),
-                p99_us: sample.latencies.quantile_us(0.99),
-                errors: sample.errors(),
-                histogram: Some(sample.latencies.into()),
-            });
-            if end <= next_second || !is_complete {
+            if !self.interrupt.sleep_until(next_second) {
+                break;
+            }
+            self.sample(target, Stage::Measure, start)?;
+            if end <= next_second {
                 break;
             }
         }
@@ -211,31 +205,38 @@ impl<'a> Measurement<'a> {
         for pause in pauses {
             let what =
                 format!("the load generator's host paused for {} ms", decimal(pause.length.as_secs_f64() * 1e3, 1));
-            self.event(pause.start.as_secs_f64(), EventKind::Pause, what);
+            self.event((monitor_delay + pause.start).as_secs_f64(), EventKind::Pause, what);
         }
-        self.summarize(last - start);
         Ok(())
     }
 
-    fn summarize(&mut self, time: Duration) {
-        let (report, total) = (&mut self.report, &self.total);
-        report.measured(total.commits, time);
-        report.refused = Some(total.refused);
-        report.latency_us = LatencyUs::from(&total.latencies);
-        report.histogram = Some(total.latencies.clone());
-        report.load_results.readers = total.readers.clone();
-        let classes = report.conditions.classes.iter().zip(&total.classes).map(|(&class, sample)| ClassResults {
-            class,
-            commits_per_second: round3(sample.commits as f64 / time.as_secs_f64()),
-            errors: sample.errors(),
-            latency_us: LatencyUs::from(&sample.latencies),
-        });
-        report.load_results.class_results = classes.collect();
-        if report.conditions.client == Client::Process {
-            report.megabytes_per_second = Some(round3(total.bytes as f64 / time.as_secs_f64() / 1e6));
-            let percent = (100.0 * total.busiest_thread_ns as f64 / time.as_nanos() as f64).round().min(100.0);
-            report.load_results.generator_cpu_percent = Some(percent);
-            report.load_results.generator_limit = generator_limit(percent, total);
+    /// Waits for the entries of the measured time, stops the load, and puts its results into the report.
+    pub(crate) fn close<T: Target>(&mut self, target: &mut T) -> Result<(), T::Error> {
+        let Some(end) = self.end() else { return Ok(()) };
+        let deadline = Instant::now() + WAIT;
+        while self.results.has_pending()
+            && Instant::now() < deadline
+            && self.interrupt.sleep_until(Instant::now() + WAIT_POLL)
+        {
+            self.sample(target, Stage::Wait, end)?;
+        }
+        self.results.add(target.close()?);
+        self.summarize(true);
+        Ok(())
+    }
+
+    fn summarize(&mut self, is_closed: bool) {
+        if let Some(start) = self.start {
+            let time = start.elapsed().min(self.plan.conditions.measured());
+            self.results.summarize(time, is_closed, &mut self.report);
+        }
+    }
+
+    /// Records the error that ends the run, and keeps the results that were collected before it.
+    pub(crate) fn fail(&mut self, error: &dyn std::error::Error) {
+        self.report.load_results.error = error.to_string().lines().next().map(str::to_owned);
+        if self.report.commits.is_none() {
+            self.summarize(false);
         }
     }
 
@@ -274,25 +275,27 @@ impl<'a> Measurement<'a> {
 
     /// Writes and prints the report. Without a verdict, the report says that the run was not verified.
     pub(crate) fn finish(self, verdict: Option<&Verdict>) -> Result<Outcome, FilesError> {
-        let Self { plan, mut report, mut live, interrupt, total, stale_reads, .. } = self;
+        let Self { plan, mut report, mut live, interrupt, results, .. } = self;
         live.finish();
         report.events.sort_by(|one, other| one.at_seconds.total_cmp(&other.at_seconds));
         report.verification = verdict.map(Verification::from).unwrap_or_default();
-        if let Some(text) = total_failure(&total) {
+        if let Some(text) = results.total_failure() {
             report.verification.clean.take_if(|is_clean| *is_clean);
             report.load_results.caveats.push(text);
         }
-        if 0 < stale_reads {
+        if let stale_reads @ 1.. = results.stale_reads() {
             report.verification.clean = Some(false);
             let text = format!("{} linearizable reads missed an acknowledged entry", thousands(stale_reads));
             report.verification.violations.push(text);
         }
         if interrupt.is_set() && verdict.is_none() {
             let (done, planned) = (decimal(report.measured_seconds.unwrap_or(0.0), 1), plan.conditions.seconds);
-            report.load_results.partial = Some(format!("interrupted after {done} of {planned} s, and not verified"));
+            let cause = interrupt.cause().map(|cause| format!(": {cause}")).unwrap_or_default();
+            report.load_results.partial =
+                Some(format!("interrupted after {done} of {planned} s, and not verified{cause}"));
         }
-        write_reports(&report, &total.latencies, &plan.outputs)?;
-        print!("{}", report.text(&plan.outputs.named().map(|(_, path)| path)));
+        report.conclude();
+        publish(&report, &plan.outputs)?;
         Ok(match report.verification.clean {
             Some(true) => Outcome::Verified,
             Some(false) => Outcome::Violated,
@@ -336,48 +339,9 @@ fn combine<'a>(events: impl Iterator<Item = &'a NodeEvent>) -> Vec<(NodeEvent, u
     combined
 }
 
-/// Why nothing was measured, if all entries failed. Empty logs would pass the verification.
-fn total_failure(total: &Sample) -> Option<String> {
-    let cause = if 0 < total.refused_by_machine {
-        "the nodes' state machine refuses the benchmark's entries, as that of `synod kv` does; load nodes of `synod serve`"
-    } else {
-        "all entries were rejected or have an unknown outcome; see `synod status` and the nodes' logs"
-    };
-    (total.commits == 0 && 0 < total.errors()).then(|| format!("nothing was committed: {cause}"))
-}
-
-/// Why the load generator limited the results, if it did.
-fn generator_limit(cpu_percent: f64, total: &Sample) -> Option<String> {
-    const REMEDY: &str = "use more threads, or more generators on other hosts";
-    if BUSY_PERCENT <= cpu_percent {
-        return Some(format!("the load generator was the limit: a thread used {cpu_percent:.0}% of a CPU; {REMEDY}"));
-    }
-    let (late_us, latency_us) = (total.late_ns.checked_div(total.scheduled)? as f64 / 1e3, total.latencies.mean_us()?);
-    (LATE_US_MIN.max(LATE_SHARE * latency_us) <= late_us).then(|| {
-        let [late, latency] = [late_us, latency_us].map(micros);
-        format!(
-            "the load generator was the limit: it was {late} us late on average, of a mean latency of {latency} us; \
-             give it a CPU of its own"
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_busy_or_late_generator_is_named_as_the_limit() {
-        let late = |late_us: u64| {
-            let mut sample = Sample { scheduled: 10, late_ns: 10_000 * late_us, ..Sample::default() };
-            sample.latencies.record_n(2_000_000, 10);
-            sample
-        };
-        assert_eq!(generator_limit(50.0, &late(400)), None);
-        assert_eq!(generator_limit(50.0, &Sample::default()), None);
-        assert!(generator_limit(50.0, &late(900)).unwrap().contains("900 us late"));
-        assert!(generator_limit(97.0, &late(0)).unwrap().contains("97% of a CPU"));
-    }
 
     #[test]
     fn close_events_of_one_node_are_combined() {

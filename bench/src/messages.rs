@@ -3,12 +3,16 @@
 //! Invariant: every request gets exactly one response, in order. Only [`Response::Ready`] and [`Response::Failed`] may be
 //! unsolicited.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 
+use crate::account::{Ledger, Timing};
 use crate::conditions::{Client, Load};
 use crate::histogram::LatencyHistogram;
 use crate::load_results::ReaderResults;
-use crate::pace::{Pace, Payloads};
+use crate::stream::Payloads;
 use crate::verify::{Acknowledged, Observer};
 use crate::workload::Workload;
 
@@ -16,14 +20,18 @@ use crate::workload::Workload;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Start proposing: first the main load, then each class. Response: [`Response::Done`].
+    /// Prepare a load: first the main one, then each class. Response: [`Response::Done`].
     Load(LoadPlan),
-    /// Start the measurement, discarding earlier samples. Response: [`Response::Done`].
+    /// Start all loads. Response: [`Response::Done`].
+    Start(Timing),
+    /// Reset a replica's statistics, at the start of the measured time. Response: [`Response::Done`].
     Measure,
     /// Report the results since the last sample. Response: [`Response::Sample`].
     Sample,
-    /// Stop proposing, and wait for entries in flight. Response: [`Response::Outcomes`].
-    StopLoad,
+    /// Stop proposing, and count all that has not ended as unfinished. Response: the last [`Response::Sample`].
+    Close,
+    /// After `Close`, wait for the entries in flight. Response: [`Response::Outcomes`].
+    Outcomes,
     /// Report the commit phase latencies of the measurement. Response: [`Response::Phases`].
     Phases,
     /// Report each group's progress. Response: [`Response::Status`].
@@ -54,11 +62,19 @@ pub struct LoadPlan {
     pub workload: Workload,
     /// The seed of the workload's random choices.
     pub seed: u64,
+    /// For a load inside a replica: the groups with which this replica begins. Each group is in one replica's plan.
+    pub own_groups: BTreeSet<u64>,
+    /// Where the loads of [`Client::Inside`] hand a group over to its next leader. Without it, a group waits for this node.
+    pub shared_dir: Option<PathBuf>,
 }
 
 impl LoadPlan {
-    pub(crate) fn pace(&self) -> Pace {
-        Pace::new(self.load, self.groups + 1 - self.first_group, synod::now_ns())
+    pub(crate) const fn group_count(&self) -> u64 {
+        self.groups + 1 - self.first_group
+    }
+
+    pub(crate) fn is_own(&self, group: u64) -> bool {
+        self.own_groups.contains(&group)
     }
 
     pub(crate) fn payloads(&self) -> std::io::Result<Payloads> {
@@ -97,22 +113,22 @@ pub enum Response {
     Evidence(Vec<Applied>),
 }
 
-/// A load generator's counts and latencies over one sampling period.
+/// A load generator's results since its previous sample.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
-    /// Entries committed.
-    pub commits: u64,
-    /// Entries of unknown outcome.
-    pub unknown: u64,
-    /// Entries rejected.
-    pub refused: u64,
-    /// The latencies of the committed entries.
-    pub latencies: LatencyHistogram,
-    /// Bytes of the committed entries. Only the [`generator`](crate::generator) sets this and the following fields.
+    /// The entries of the main load.
+    pub entries: Ledger,
+    /// The entries of each [`Class`](crate::workload::Class).
+    pub classes: Vec<Ledger>,
+    /// The linearizable reads. Only the [`generator`](crate::generator) sets this and the following fields.
+    pub reads: Ledger,
+    /// Reads that missed an entry that was acknowledged before they began.
+    pub stale_reads: u64,
+    /// Bytes of the entries that were committed in the measured time.
     pub bytes: u64,
     /// The rejected entries that a state machine refused.
     pub refused_by_machine: u64,
-    /// The results of reads and readers.
+    /// The results of the readers of logs.
     pub readers: ReaderResults,
     /// The CPU time of the load generator's busiest thread, in nanoseconds.
     pub busiest_thread_ns: u64,
@@ -120,44 +136,43 @@ pub struct Sample {
     pub scheduled: u64,
     /// The sum of the times by which the load generator noticed those too late, in nanoseconds.
     pub late_ns: u64,
-    /// The results of each [`Class`](crate::workload::Class). The other fields cover only the main load.
-    pub classes: Vec<Self>,
+    /// Whether the generator has work left, which its ledgers may not show yet.
+    pub is_busy: bool,
 }
 
 impl Sample {
     /// Joins the samples of the main load and of the classes.
     pub(crate) fn of_loads(mut loads: impl Iterator<Item = Self>) -> Self {
-        let main = loads.next().unwrap_or_default();
-        Self { classes: loads.collect(), ..main }
+        let mut main = loads.next().unwrap_or_default();
+        for class in loads {
+            main.is_busy |= class.is_busy;
+            main.classes.push(class.entries);
+        }
+        main
     }
 
     /// Adds another load generator's results for the same period.
     pub fn merge(&mut self, other: &Self) {
-        self.commits += other.commits;
-        self.unknown += other.unknown;
-        self.refused += other.refused;
-        self.latencies.merge(&other.latencies);
+        self.entries.merge(&other.entries);
+        self.classes.resize_with(self.classes.len().max(other.classes.len()), Ledger::default);
+        for (class, other) in self.classes.iter_mut().zip(&other.classes) {
+            class.merge(other);
+        }
+        self.reads.merge(&other.reads);
+        self.stale_reads += other.stale_reads;
         self.bytes += other.bytes;
         self.refused_by_machine += other.refused_by_machine;
         self.readers.merge(&other.readers);
         self.busiest_thread_ns = self.busiest_thread_ns.max(other.busiest_thread_ns);
         self.scheduled += other.scheduled;
         self.late_ns = self.late_ns.saturating_add(other.late_ns);
-        self.classes.resize_with(self.classes.len().max(other.classes.len()), Self::default);
-        self.classes.iter_mut().zip(&other.classes).for_each(|(class, other)| class.merge(other));
+        self.is_busy |= other.is_busy;
     }
+}
 
-    /// Adds the results of the next period.
-    pub fn extend(&mut self, next: &Self) {
-        let busiest_thread_ns = self.busiest_thread_ns + next.busiest_thread_ns;
-        self.merge(next);
-        self.busiest_thread_ns = busiest_thread_ns;
-    }
-
-    /// Entries that were rejected, or have an unknown outcome.
-    #[must_use]
-    pub const fn errors(&self) -> u64 {
-        self.unknown + self.refused
+impl From<Ledger> for Sample {
+    fn from(entries: Ledger) -> Self {
+        Self { entries, ..Self::default() }
     }
 }
 
@@ -204,7 +219,10 @@ pub struct Applied {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::account::{Ending, Scope};
 
     #[test]
     fn orders_and_answers_survive_their_line() {
@@ -218,6 +236,8 @@ mod tests {
             client: Client::Tasks,
             workload: Workload { zipf: Some(0.5), ..Workload::default() },
             seed: 1,
+            own_groups: [2, 3].into(),
+            shared_dir: None,
         };
         assert_eq!(plan.groups_of(0).collect::<Vec<_>>(), [2, 4, 6, 8]);
         for request in [Request::Load(plan), Request::Measure, Request::Evidence] {
@@ -225,8 +245,10 @@ mod tests {
             assert!(!line.contains('\n'));
             assert_eq!(serde_json::from_str::<Request>(&line).unwrap(), request);
         }
-        let mut sample = Sample { commits: 3, ..Sample::default() };
-        sample.latencies.record_n(7, 3);
+        let mut sample = Sample::default();
+        let scope = Scope::new(Load::Closed { window: 3 }, 0, Duration::ZERO, Duration::from_secs(1));
+        sample.entries.record(&scope, Ending::Committed, 0, 7, 3);
+        sample.entries.record(&scope, Ending::Failed, 0, 9, 1);
         for response in [Response::Ready, Response::Sample(sample.into()), Response::Failed { text: "a\nb".into() }] {
             let line = serde_json::to_string(&response).unwrap();
             assert!(!line.contains('\n'));

@@ -1,14 +1,16 @@
 //! `synod-bench run`: loads a running cluster in groups of its own, verifies them, drops them, and reports.
 //!
-//! Invariants: only groups that this run created are written to or dropped; the report states only settings that the
-//! nodes reported.
+//! Invariants: only groups that this run created are written to or dropped; no other group's entries are put at risk without
+//! the user's consent; the report states only settings that the nodes reported.
 
 mod groups;
 mod nodes;
 mod verification;
 mod watcher;
+mod windows;
 
 pub use groups::cleanup;
+pub use windows::AtRisk;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,13 +19,15 @@ use std::time::{Duration, Instant};
 use synod::client::{ClientError, Connector, ErrorKind};
 use synod::{ConfigError, GroupId};
 
+use crate::account::Timing;
 use crate::args::{Plan, Remote, Verify};
 use crate::conditions::{Durability, Leaders};
-use crate::files::{FilesError, RunDir, prepare_reports};
+use crate::files::{FilesError, RunDir, prepare_reports, withdraw_report};
 use crate::generator::{Generator, Job, Prepared, Survey};
 use crate::live::Stage;
 use crate::measure::{Measurement, Outcome, Target, unix_seconds};
 use crate::messages::Sample;
+use crate::output;
 use crate::report::{EventKind, Host, Report};
 use crate::verify::Verdict;
 use crate::workload::SamplesError;
@@ -31,6 +35,7 @@ use groups::OwnGroups;
 use nodes::{Nodes, Statistics};
 use verification::Verifier;
 use watcher::Watcher;
+use windows::Windows;
 
 /// The timeout of a query to one node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,6 +67,17 @@ pub enum RemoteError {
         /// The cause.
         source: ClientError,
     },
+    /// The run could cost another group its entries.
+    #[error(
+        "{0}. Nothing was written. Give that group the retention `until_trimmed` (see `synod help group`), use fewer --groups, \
+         or accept the loss with --accept-shorter-windows"
+    )]
+    ShortensWindow(AtRisk),
+    /// A node did not list its groups' logs.
+    #[error(
+        "cannot tell whether the run would cost other groups entries: {0}. To run anyway, add --accept-shorter-windows"
+    )]
+    WindowsUnknown(ClientError),
     /// Some groups got no leader, or lack replicas.
     #[error("group {0} was created, but has no leader or lacks replicas: see `synod status`")]
     NotReady(GroupId),
@@ -99,23 +115,33 @@ fn remedy(error: &ClientError) -> &'static str {
 /// # Errors
 /// When the run could not be carried out, or its groups could not be dropped.
 pub fn run(plan: &Plan, remote: &Remote, command: String) -> Result<Outcome, RemoteError> {
+    withdraw_report(plan)?;
     let nodes = Nodes::connect(&remote.cluster)?;
+    let mut windows = (!remote.accept_shorter_windows).then(|| Windows::new(&nodes));
+    if let Some(windows) = &mut windows {
+        windows.check(plan.conditions.groups.into())?;
+    }
     let _dir = RunDir::open(&plan.dir)?;
     prepare_reports(&plan.outputs)?;
     let report = Report::unmeasured(plan.conditions.clone(), Durability::Unknown, Host::here(), command);
     let mut run = Measurement::new(plan, report);
     nodes.describe(&mut run);
     run.interrupt.catch();
+    let guard = windows.map(|windows| windows.guard(run.interrupt.clone()));
     let mut groups = OwnGroups::choose(&nodes, &remote.cluster)?;
     let verdict = groups.create(&nodes, &mut run).and_then(|survey| match survey {
         Some(survey) => load(&mut run, remote, &nodes, groups.ids(), &survey),
         None => Ok(None),
     });
+    drop(guard);
     let dropped = groups.drop_all(|elapsed| run.idle(Stage::CleanUp, elapsed));
+    if let Err(error) = &dropped {
+        run.fail(error);
+    }
     run.live.finish();
     let outcome = verdict.and_then(|verdict| Ok(run.finish(verdict.as_ref())?));
     if let (Err(error), Err(_)) = (&outcome, &dropped) {
-        eprintln!("synod-bench: {error}");
+        output::error(error);
     }
     dropped.and(outcome)
 }
@@ -143,11 +169,9 @@ fn load(
     let start_verifier = || Verifier::start(&nodes.cluster, &groups, survey, cpus, payload);
     let verifier = (remote.verify == Verify::During).then(start_verifier);
     let watcher = Watcher::start(nodes.cluster.clone());
-    let mut target = Loaded { nodes, generator: prepared.start(), before: None };
+    let mut target = Loaded { nodes, prepared: Some(prepared), generator: None, before: None };
     let Ok(()) = run.run(&mut target);
-    let Loaded { generator, before, .. } = target;
-    generator.stop_proposing();
-    if let Some(before) = before {
+    if let Some(before) = target.before.take() {
         nodes.statistics().report_since(&before, run);
         run.report.conditions.leaders = leaders(&Survey::take(&mut nodes.cluster.client()), &groups);
         let mut events = watcher.stop();
@@ -157,10 +181,11 @@ fn load(
         run.report.elections = Some(elections.count() as u64);
         run.node_events(events);
     }
+    let Ok(()) = run.close(&mut target);
     if run.interrupt.is_set() {
         return Ok(None);
     }
-    let outcomes = generator.stop();
+    let outcomes = target.generator.map(Generator::outcomes).unwrap_or_default();
     Ok(verifier.unwrap_or_else(start_verifier).finish(&outcomes, run))
 }
 
@@ -185,7 +210,9 @@ fn wait_for_start(run: &mut Measurement<'_>, start_at: Option<f64>) -> Result<bo
 /// The cluster while the load runs.
 struct Loaded<'a> {
     nodes: &'a Nodes,
-    generator: Generator,
+    /// The load before its start, and after it.
+    prepared: Option<Prepared>,
+    generator: Option<Generator>,
     /// The nodes' statistics at the start of the measurement.
     before: Option<Statistics>,
 }
@@ -193,13 +220,22 @@ struct Loaded<'a> {
 impl Target for Loaded<'_> {
     type Error = std::convert::Infallible;
 
+    fn start(&mut self, timing: Timing) -> Result<(), Self::Error> {
+        self.generator = self.prepared.take().map(|prepared| prepared.start(&timing));
+        Ok(())
+    }
+
     fn begin(&mut self) -> Result<(), Self::Error> {
         self.before = Some(self.nodes.statistics());
-        self.sample().map(drop)
+        Ok(())
     }
 
     fn sample(&mut self) -> Result<Sample, Self::Error> {
-        Ok(self.generator.sample())
+        Ok(self.generator.as_ref().map(Generator::sample).unwrap_or_default())
+    }
+
+    fn close(&mut self) -> Result<Sample, Self::Error> {
+        Ok(self.generator.as_ref().map(Generator::close).unwrap_or_default())
     }
 }
 

@@ -1,11 +1,13 @@
 //! A replica process: a node whose state machines record the applied entries, and its in-process load generator.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use synod::{Config, Event, Handle, Node, OnEvent, Options};
 
+use crate::account::Timing;
 use crate::args::ChildArgs;
 use crate::child::{log, requests, respond};
 use crate::conditions::{Client, Machine};
@@ -14,7 +16,7 @@ use crate::histogram::LatencyHistogram;
 use crate::load::InsideLoad;
 use crate::measure::unix_seconds;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
-use crate::task_load::{Call, TaskLoad};
+use crate::task_load::{Api, TaskLoad};
 use crate::verify::Acknowledged;
 use crate::watch::Observers;
 
@@ -29,7 +31,8 @@ pub fn run(child: &ChildArgs) {
         Ok(mut replica) => {
             respond(&Response::Ready);
             for request in requests() {
-                respond(&replica.handle_request(request));
+                let response = replica.handle_request(request);
+                respond(&response.unwrap_or_else(|error| Response::Failed { text: error.to_string() }));
             }
         }
         Err(text) => respond(&Response::Failed { text }),
@@ -42,17 +45,41 @@ enum Load {
 }
 
 impl Load {
-    fn sample(&self) -> Sample {
+    fn new(handle: &Handle, plan: LoadPlan) -> io::Result<Self> {
+        let api = match plan.client {
+            Client::Inside | Client::Process => return InsideLoad::new(handle, plan).map(Self::Inside),
+            Client::Tasks => Api::Propose,
+            Client::Bare => Api::Bare,
+            Client::SubmitAtLeader | Client::Submit => Api::Submit,
+        };
+        TaskLoad::new(handle, plan, api).map(Self::Tasks)
+    }
+
+    fn start(&mut self, timing: &Timing) -> io::Result<()> {
         match self {
-            Self::Inside(load) => load.sample(),
-            Self::Tasks(load) => load.sample(),
+            Self::Inside(load) => load.start(timing),
+            Self::Tasks(load) => load.start(timing),
         }
     }
 
-    fn stop(&self) -> Result<Vec<(u64, Acknowledged)>, String> {
+    fn sample(&self) -> Sample {
         match self {
-            Self::Inside(load) => Ok(load.stop()),
-            Self::Tasks(load) => load.stop(),
+            Self::Inside(load) => load.sample().into(),
+            Self::Tasks(load) => load.sample().into(),
+        }
+    }
+
+    fn close(&self) -> Sample {
+        match self {
+            Self::Inside(load) => load.close().into(),
+            Self::Tasks(load) => load.close().into(),
+        }
+    }
+
+    fn outcomes(&self) -> Vec<(u64, Acknowledged)> {
+        match self {
+            Self::Inside(load) => load.outcomes(),
+            Self::Tasks(load) => load.outcomes(),
         }
     }
 }
@@ -64,7 +91,6 @@ struct Replica {
     groups: u64,
     shards: u64,
     observers: Observers,
-    nodes: u64,
     loads: Vec<Load>,
     /// Elections won before the measurement.
     elections: u64,
@@ -74,7 +100,7 @@ struct Replica {
 impl Replica {
     fn start(child: &ChildArgs) -> Result<Self, String> {
         let config = Config::read(&child.file).map_err(|error| error.to_string())?;
-        let (groups, shards, nodes) = (config.groups, config.shards, config.members.len() as u64);
+        let (groups, shards) = (config.groups, config.shards);
         let observers = Observers::new(&config.dir, shards);
         let machines = observers.machines().map_err(|error| error.to_string())?;
         let apply_threads = if child.machine == Machine::Threads { shards } else { 0 };
@@ -105,57 +131,38 @@ impl Replica {
             groups,
             shards: shards as u64,
             observers,
-            nodes,
             loads: Vec::new(),
             elections: 0,
             takeovers,
         })
     }
 
-    fn handle_request(&mut self, request: Request) -> Response {
-        match request {
-            Request::Load(plan) => match self.start_load(&plan) {
-                Ok(load) => {
-                    self.loads.push(load);
-                    Response::Done
+    fn handle_request(&mut self, request: Request) -> io::Result<Response> {
+        Ok(match request {
+            Request::Load(plan) => {
+                self.loads.push(Load::new(&self.handle, plan)?);
+                Response::Done
+            }
+            Request::Start(timing) => {
+                for load in &mut self.loads {
+                    load.start(&timing)?;
                 }
-                Err(text) => Response::Failed { text },
-            },
+                Response::Done
+            }
             Request::Measure => {
                 self.elections = self.elections_won();
                 for shard in 0..self.shards {
                     let _ = self.handle.on_shard(shard, |local| local.reset_phases());
                 }
-                self.sample();
                 Response::Done
             }
-            Request::Sample => Response::Sample(self.sample().into()),
-            Request::StopLoad => match self.loads.iter().map(Load::stop).collect::<Result<Vec<_>, _>>() {
-                Ok(outcomes) => Response::Outcomes(outcomes.concat()),
-                Err(text) => Response::Failed { text },
-            },
+            Request::Sample => Response::Sample(Sample::of_loads(self.loads.iter().map(Load::sample)).into()),
+            Request::Close => Response::Sample(Sample::of_loads(self.loads.iter().map(Load::close)).into()),
+            Request::Outcomes => Response::Outcomes(self.loads.iter().flat_map(Load::outcomes).collect()),
             Request::Phases => Response::Phases(self.phases()),
             Request::Status => Response::Status(self.status()),
             Request::Evidence => Response::Evidence(self.evidence()),
-        }
-    }
-
-    fn start_load(&self, plan: &LoadPlan) -> Result<Load, String> {
-        let tasks =
-            |call| TaskLoad::start(&self.handle, plan, call).map(Load::Tasks).map_err(|error| error.to_string());
-        match plan.client {
-            Client::Tasks => tasks(Call::Propose),
-            Client::SubmitAtLeader => tasks(Call::SubmitAtLeader),
-            Client::Bare => tasks(Call::Bare),
-            Client::Submit => tasks(Call::Submit { nodes: self.nodes }),
-            Client::Inside | Client::Process => {
-                InsideLoad::start(&self.handle, plan).map(Load::Inside).map_err(|error| error.to_string())
-            }
-        }
-    }
-
-    fn sample(&self) -> Sample {
-        Sample::of_loads(self.loads.iter().map(Load::sample))
+        })
     }
 
     fn elections_won(&self) -> u64 {

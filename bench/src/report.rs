@@ -2,15 +2,20 @@
 //!
 //! Invariant: a number that was not measured is `None`: `null` in JSON, `-` in text. Keys never come and go.
 
+mod findings;
 mod hlog;
 mod text;
 
-pub(crate) use text::{event_lines, setting, stalls, verdict_lines};
+pub use findings::{Finding, FindingKind};
+
+pub(crate) use findings::heading;
+pub(crate) use text::{account_line, event_lines, latency_rows, setting, stalls, verdict_lines};
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::account::Account;
 use crate::conditions::{Conditions, Durability};
 use crate::histogram::LatencyHistogram;
 use crate::load_results::LoadResults;
@@ -27,6 +32,12 @@ pub struct Report {
     /// The user's name for the run.
     #[serde(default)]
     pub label: Option<String>,
+    /// Whether the run has no findings.
+    #[serde(default)]
+    pub passed: Option<bool>,
+    /// The reasons why the run did not pass, the gravest first.
+    #[serde(default)]
+    pub findings: Vec<Finding>,
     /// When the measurement began, in seconds since 1970.
     #[serde(default)]
     pub started_unix_seconds: Option<f64>,
@@ -39,14 +50,20 @@ pub struct Report {
     pub machine: Host,
     /// Seconds actually measured.
     pub measured_seconds: Option<f64>,
-    /// Entries committed during the measurement.
+    /// Entries committed within the measured time, whenever they were due.
     pub commits: Option<u64>,
     /// Entries committed per second.
     pub commits_per_second: Option<f64>,
     /// Megabytes (10^6 bytes) of entries committed per second.
     pub megabytes_per_second: Option<f64>,
-    /// Latency of the entries committed during the measurement.
+    /// The latency of the measurement's committed entries, however late they were, and the age of its unfinished ones.
     pub latency_us: LatencyUs,
+    /// The times of all entries of the measurement: `latency_us`, and the waits of the failed and refused entries.
+    #[serde(default)]
+    pub all_due_us: LatencyUs,
+    /// How the entries of the measurement ended; `None` if the load was lost before its end.
+    #[serde(default)]
+    pub account: Option<Account>,
     /// The commit latency, broken down by phase.
     pub phases_us: PhasesUs,
     /// Proposals that were rejected, and so never took effect.
@@ -75,7 +92,7 @@ pub struct Report {
     /// The reports that `merge` combined into this one; empty for the report of a run.
     #[serde(default)]
     pub merged_from: Vec<String>,
-    /// Caveats about the results.
+    /// Caveats about the results, beginning with the texts of `findings`.
     #[serde(default)]
     pub notes: Vec<String>,
     /// The results of readers, and the limits of the load generator, as flat keys.
@@ -91,6 +108,8 @@ impl Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             command,
             label: None,
+            passed: None,
+            findings: Vec::new(),
             started_unix_seconds: None,
             conditions,
             durability,
@@ -100,6 +119,8 @@ impl Report {
             commits_per_second: None,
             megabytes_per_second: None,
             latency_us: LatencyUs::default(),
+            all_due_us: LatencyUs::default(),
+            account: None,
             phases_us: PhasesUs::default(),
             refused: None,
             verification: Verification::default(),
@@ -125,6 +146,14 @@ impl Report {
         let rate = (0.0 < seconds).then(|| commits as f64 / seconds);
         self.commits_per_second = rate.map(round3);
         self.megabytes_per_second = rate.map(|rate| round3(rate * f64::from(self.conditions.payload) / 1e6));
+    }
+
+    /// Sets the histogram and its percentiles. `account` must be set before.
+    pub(crate) fn set_latencies(&mut self, latencies: LatencyHistogram) {
+        let all_due = self.account.as_ref().map(|account| account.with_error_waits(&latencies));
+        self.all_due_us = all_due.as_ref().map(LatencyUs::from).unwrap_or_default();
+        self.latency_us = LatencyUs::from(&latencies);
+        self.histogram = Some(latencies);
     }
 
     /// The seconds that an element of the timeline covers: less than one at the end of a run of fractional length.
@@ -389,7 +418,8 @@ pub struct ReplicaMemory {
     pub rss_peak_bytes: Option<u64>,
 }
 
-/// Throughput and latency in one second of the measurement.
+/// Throughput and latency in one second of the measurement. The latencies and errors of the last second include those of the
+/// entries that ended later.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Second {
     /// Seconds since the measurement began; the first is 0.
@@ -405,6 +435,13 @@ pub struct Second {
     /// This second's latencies, in the text form of [`LatencyHistogram`], which is far smaller than the histogram.
     #[serde(default)]
     pub histogram: Option<String>,
+}
+
+impl Second {
+    pub(crate) fn new(second: u32, commits: u64, errors: u64, latencies: &LatencyHistogram) -> Self {
+        let (p50_us, p99_us) = (latencies.quantile_us(0.5), latencies.quantile_us(0.99));
+        Self { second, commits, p50_us, p99_us, errors, histogram: Some(latencies.encode()) }
+    }
 }
 
 /// The kind of an [`Event`].

@@ -1,225 +1,230 @@
 //! In-process load as a database would generate it: tokio tasks that each await one entry at a time.
 //!
-//! A shard's tasks share one thread and propose under one lock, so each group gets its entries in sequence order.
+//! A shard's tasks share one thread and propose under one lock, so each group gets its entries in sequence order. A group's
+//! tasks stay in their process when its leader changes.
 
-use std::collections::HashMap;
+mod calls;
+
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use synod::{GroupId, Handle, ProposeError, SubmitError};
+use synod::{GroupId, Handle, ProposeError, SubmitError, now_ns};
 use tokio::runtime::Runtime;
 
+use self::calls::{CallId, Calls};
+use crate::account::{Ledger, Timing};
 use crate::bare_channel::BareChannel;
-use crate::load::DRAIN_TIMEOUT;
-use crate::messages::{LoadPlan, Sample};
-use crate::pace::{Chunk, Completion, Pace, Payloads, Stream};
+use crate::conditions::Load;
+use crate::load::wait_for_outcomes;
+use crate::messages::LoadPlan;
+use crate::pace::Schedule;
+use crate::stream::{Completion, Payloads};
 use crate::verify::Acknowledged;
 
-/// How long a task waits after a failure.
+/// How long a task of a closed loop waits after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The API that the tasks call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Call {
-    /// `propose`, for the groups that this node leads.
+pub enum Api {
+    /// `Handle::propose`.
     Propose,
-    /// Like `Propose`, but through a bare channel to a `Producer` on the shard.
+    /// A bare channel to a `Producer` on the shard.
     Bare,
-    /// `submit`, for the groups that this node leads.
-    SubmitAtLeader,
-    /// `submit`, for the groups led by the preceding node (by id, wrapping around).
-    Submit {
-        /// The number of nodes in the cluster.
-        nodes: u64,
-    },
+    /// `Handle::submit`.
+    Submit,
 }
 
 /// A node's load generator, made of tokio tasks.
 pub struct TaskLoad {
+    handle: Handle,
+    plan: LoadPlan,
+    api: Api,
+    /// For each shard, until the load starts.
+    payloads: Vec<Payloads>,
     shards: Vec<(Runtime, Arc<ShardTasks>)>,
 }
 
 /// The state shared by the tasks of one shard.
 struct ShardTasks {
     handle: Handle,
-    /// For [`Call::Bare`].
+    /// For [`Api::Bare`].
     bare: Option<BareChannel>,
-    pace: Pace,
-    state: Mutex<State>,
-}
-
-struct State {
-    streams: Vec<Stream>,
-    payloads: Payloads,
-    sample: Sample,
-    stopping: bool,
+    calls: Mutex<Calls>,
 }
 
 impl TaskLoad {
-    /// Loads the groups that `call` selects, based on the current leaders: with `window` tasks per group, or in an open
-    /// loop with one task per entry.
+    /// Prepares the load of the plan's own groups: `window` tasks per group, or in an open loop one task per entry.
     ///
     /// # Errors
-    /// When a thread cannot be started.
-    pub fn start(handle: &Handle, plan: &LoadPlan, call: Call) -> std::io::Result<Self> {
-        let is_ours = |group: &GroupId| match (handle.leader(*group), call) {
-            (Some(leader), Call::Propose | Call::Bare | Call::SubmitAtLeader) => leader == handle.node(),
-            (Some(leader), Call::Submit { nodes }) => leader % nodes + 1 == handle.node(),
-            (None, _) => false,
-        };
-        let mut shards = Vec::new();
-        for shard in 0..plan.shards {
-            let streams = Vec::from_iter(
-                plan.groups_of(shard)
-                    .filter(is_ours)
-                    .map(|group| Stream::new(group, plan.origin).counted_from(plan.first_group)),
-            );
-            let bare = streams.first().filter(|_| call == Call::Bare);
-            let bare = bare.map(|stream| BareChannel::open(handle, stream.group, plan.groups as usize));
-            let state =
-                Mutex::new(State { streams, payloads: plan.payloads()?, sample: Sample::default(), stopping: false });
-            let (bare, pace) = (bare.transpose().map_err(std::io::Error::other)?, plan.pace());
-            let tasks = Arc::new(ShardTasks { handle: handle.clone(), bare, pace, state });
-            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build()?;
-            tasks.start(&runtime, call)?;
-            shards.push((runtime, tasks));
-        }
-        Ok(Self { shards })
+    /// When the samples are unreadable.
+    pub fn new(handle: &Handle, plan: LoadPlan, api: Api) -> io::Result<Self> {
+        let payloads = (0..plan.shards).map(|_| plan.payloads()).collect::<io::Result<_>>()?;
+        Ok(Self { handle: handle.clone(), plan, api, payloads, shards: Vec::new() })
     }
 
-    fn states(&self) -> impl Iterator<Item = MutexGuard<'_, State>> {
-        self.shards.iter().map(|(_, tasks)| tasks.state())
-    }
-
-    /// The counts and latencies since the last call.
-    #[must_use]
-    pub fn sample(&self) -> Sample {
-        let mut sum = Sample::default();
-        self.states().for_each(|mut state| sum.merge(&std::mem::take(&mut state.sample)));
-        sum
-    }
-
-    /// Stops proposing, waits for entries in flight, and returns all outcomes.
+    /// Starts the tasks.
     ///
     /// # Errors
-    /// When some entries have no outcome after 30 seconds.
-    pub fn stop(&self) -> Result<Vec<(GroupId, Acknowledged)>, String> {
-        let start = Instant::now();
-        self.states().for_each(|mut state| state.stopping = true);
-        while self.states().any(|state| state.streams.iter().any(|stream| stream.outstanding() > 0)) {
-            if start.elapsed() > DRAIN_TIMEOUT {
-                return Err(format!("some entries have no outcome {} s after the load", DRAIN_TIMEOUT.as_secs()));
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        let outcomes = |state: MutexGuard<'_, State>| {
-            Vec::from_iter(state.streams.iter().map(|stream| (stream.group, stream.outcomes().clone())))
-        };
-        Ok(self.states().flat_map(outcomes).collect())
-    }
-}
-
-impl ShardTasks {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
-    }
-
-    fn start(self: &Arc<Self>, runtime: &Runtime, call: Call) -> std::io::Result<()> {
-        let proposed = |error| if error == ProposeError::Unknown { Completion::Unknown } else { Completion::Refused };
-        let submitted = |error| match error {
-            SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_) => Completion::Refused,
-            SubmitError::AnswerLost(_) => Completion::Committed,
-            _ => Completion::Unknown,
-        };
-        match call {
-            Call::Propose => self.spawn(runtime, |tasks, group, entry| tasks.handle.propose(group, entry), proposed),
-            Call::Bare => self.spawn(
-                runtime,
-                |tasks, group, entry| {
-                    tasks.bare.as_ref().expect("a shard with groups has a channel").propose(group, entry)
-                },
-                proposed,
-            ),
-            Call::SubmitAtLeader | Call::Submit { .. } => {
-                self.spawn(runtime, |tasks, group, entry| tasks.handle.submit(group, entry, SUBMIT_TIMEOUT), submitted)
-            }
-        }
-    }
-
-    fn spawn<T: Send, E: 'static, F: Future<Output = Result<T, E>> + Send + 'static>(
-        self: &Arc<Self>,
-        runtime: &Runtime,
-        call: fn(&Self, GroupId, &[u8]) -> F,
-        completion: fn(E) -> Completion,
-    ) -> std::io::Result<()> {
-        let numbers: HashMap<u64, usize> = self.state().streams.iter().map(Stream::number).zip(0..).collect();
-        match self.pace {
-            _ if numbers.is_empty() => {}
-            Pace::Closed { window } => {
-                for idx in (0..numbers.len()).flat_map(|idx| std::iter::repeat_n(idx, window as usize)) {
-                    let tasks = Arc::clone(self);
-                    runtime.spawn(async move {
-                        tasks.repeat(idx, |group, entry| call(&tasks, group, entry), completion).await
-                    });
+    /// When a thread cannot be started, or the node is stopping.
+    pub fn start(&mut self, timing: &Timing) -> io::Result<()> {
+        let (plan, scope) = (&self.plan, timing.scope(self.plan.load));
+        for (shard, payloads) in (0..).zip(self.payloads.drain(..)) {
+            let groups = Vec::from_iter(plan.groups_of(shard).filter(|group| plan.is_own(*group)));
+            let Some(&first) = groups.first() else { continue };
+            let bare = match self.api {
+                Api::Bare => {
+                    Some(BareChannel::open(&self.handle, first, plan.groups as usize).map_err(io::Error::other)?)
                 }
-            }
-            // On a thread, because tokio's timers would be up to a millisecond late.
-            Pace::Open(schedule) => {
-                let (tasks, runtime) = (Arc::clone(self), runtime.handle().clone());
-                std::thread::Builder::new().spawn(move || {
-                    crate::pace::sleep_precisely();
-                    for number in 0.. {
-                        let Some(&idx) = numbers.get(&schedule.stream_of(number)) else { continue };
-                        std::thread::sleep(Duration::from_nanos(
-                            schedule.due_ns(number).saturating_sub(synod::now_ns()),
-                        ));
-                        let Some((chunk, pending)) = tasks.next(idx, None, |group, entry| call(&tasks, group, entry))
-                        else {
-                            return;
-                        };
-                        let tasks = Arc::clone(&tasks);
-                        runtime.spawn(async move {
-                            tasks.complete(idx, chunk, pending.await.map_or_else(completion, |_| Completion::Committed))
-                        });
-                    }
-                })?;
-            }
+                Api::Propose | Api::Submit => None,
+            };
+            let calls = Mutex::new(Calls::new(plan, &groups, payloads, scope));
+            let tasks = Arc::new(ShardTasks { handle: self.handle.clone(), bare, calls });
+            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build()?;
+            match self.api {
+                Api::Propose => tasks.spawn(&runtime, plan.load, ShardTasks::propose),
+                Api::Bare => tasks.spawn(&runtime, plan.load, ShardTasks::propose_bare),
+                Api::Submit => tasks.spawn(&runtime, plan.load, ShardTasks::submit),
+            }?;
+            self.shards.push((runtime, tasks));
         }
         Ok(())
     }
 
-    async fn repeat<T, E, F: Future<Output = Result<T, E>>>(
-        &self,
-        idx: usize,
-        call: impl Fn(GroupId, &[u8]) -> F,
-        completion: impl Fn(E) -> Completion,
-    ) {
-        let mut last = None;
-        while let Some((chunk, pending)) = self.next(idx, last.take(), &call) {
-            match pending.await.map_err(&completion) {
-                Ok(_) => last = Some(chunk),
-                Err(completion) => {
-                    self.complete(idx, chunk, completion);
-                    tokio::time::sleep(RETRY_DELAY).await;
+    fn calls(&self) -> impl Iterator<Item = MutexGuard<'_, Calls>> {
+        self.shards.iter().map(|(_, tasks)| tasks.calls())
+    }
+
+    fn sum(&self, of_shard: fn(&mut Calls) -> Ledger) -> Ledger {
+        let mut sum = Ledger::default();
+        for (_, tasks) in &self.shards {
+            let ledger = of_shard(&mut tasks.calls());
+            sum.merge(&ledger);
+        }
+        sum
+    }
+
+    /// The records since the last call.
+    #[must_use]
+    pub fn sample(&self) -> Ledger {
+        self.sum(Calls::sample)
+    }
+
+    /// Stops proposing, and returns the last records. Entries that have not ended count as unfinished.
+    #[must_use]
+    pub fn close(&self) -> Ledger {
+        self.sum(|calls| calls.close(now_ns()))
+    }
+
+    /// After [`Self::close`]: waits for the entries in flight, and returns all outcomes.
+    #[must_use]
+    pub fn outcomes(&self) -> Vec<(GroupId, Acknowledged)> {
+        wait_for_outcomes(|| self.calls().map(|calls| calls.in_flight()).sum());
+        self.calls().flat_map(|calls| calls.outcomes()).collect()
+    }
+}
+
+fn proposed<T>(outcome: Result<T, ProposeError>) -> Completion {
+    match outcome {
+        Ok(_) => Completion::Committed,
+        Err(ProposeError::Unknown) => Completion::Unknown,
+        Err(_) => Completion::Refused,
+    }
+}
+
+fn submitted<T>(outcome: Result<T, SubmitError>) -> Completion {
+    match outcome {
+        Ok(_) | Err(SubmitError::AnswerLost(_)) => Completion::Committed,
+        Err(SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_)) => Completion::Refused,
+        Err(_) => Completion::Unknown,
+    }
+}
+
+/// Makes a call at once. The future only waits for its outcome.
+type Call<F> = fn(&ShardTasks, GroupId, &[u8]) -> F;
+
+impl ShardTasks {
+    fn calls(&self) -> MutexGuard<'_, Calls> {
+        self.calls.lock().expect("no holder panics")
+    }
+
+    fn propose(&self, group: GroupId, entry: &[u8]) -> impl Future<Output = Completion> + use<> {
+        let outcome = self.handle.propose(group, entry);
+        async { proposed(outcome.await) }
+    }
+
+    fn propose_bare(&self, group: GroupId, entry: &[u8]) -> impl Future<Output = Completion> + use<> {
+        let outcome = self.bare.as_ref().expect("this load has a channel").propose(group, entry);
+        async { proposed(outcome.await) }
+    }
+
+    fn submit(&self, group: GroupId, entry: &[u8]) -> impl Future<Output = Completion> + use<> {
+        let outcome = self.handle.submit(group, entry, SUBMIT_TIMEOUT);
+        async { submitted(outcome.await) }
+    }
+
+    fn spawn<F>(self: &Arc<Self>, runtime: &Runtime, load: Load, call: Call<F>) -> io::Result<()>
+    where
+        F: Future<Output = Completion> + Send + 'static,
+    {
+        if let Load::Closed { window } = load {
+            let ids = self.calls().fill_windows(window, now_ns());
+            for id in ids {
+                runtime.spawn(Arc::clone(self).repeat(id, call));
+            }
+            return Ok(());
+        }
+        let schedule = self.calls().schedule().expect("an open loop has a schedule");
+        let (tasks, runtime) = (Arc::clone(self), runtime.handle().clone());
+        // On a thread, because tokio's timers would be up to a millisecond late.
+        std::thread::Builder::new().spawn(move || tasks.follow(schedule, &runtime, call)).map(drop)
+    }
+
+    /// A task of a closed loop.
+    async fn repeat<F: Future<Output = Completion>>(self: Arc<Self>, id: CallId, call: Call<F>) {
+        let mut has_committed = false;
+        loop {
+            let outcome = {
+                let mut calls = self.calls();
+                // Recorded here, so that a task takes the lock once per entry.
+                if has_committed {
+                    calls.complete(id, Completion::Committed, now_ns());
                 }
+                let Some((group, entry)) = calls.begin(id) else { return };
+                call(&self, group, entry)
+            };
+            let completion = outcome.await;
+            has_committed = completion == Completion::Committed;
+            if !has_committed {
+                self.calls().complete(id, completion, now_ns());
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 
-    /// Records the `committed` entry, and proposes the next one unless the load generator is stopping.
-    fn next<F>(&self, idx: usize, committed: Option<Chunk>, call: impl Fn(GroupId, &[u8]) -> F) -> Option<(Chunk, F)> {
-        let (State { streams, payloads, sample, stopping }, now_ns) = (&mut *self.state(), synod::now_ns());
-        let stream = &mut streams[idx];
-        committed
-            .into_iter()
-            .for_each(|chunk| stream.complete(chunk, Completion::Committed, &self.pace, now_ns, sample));
-        let chunk = (!*stopping).then(|| stream.take(1, &self.pace, now_ns))?;
-        Some((chunk, call(stream.group, payloads.entry(chunk.first))))
-    }
-
-    fn complete(&self, idx: usize, chunk: Chunk, completion: Completion) {
-        let State { streams, sample, .. } = &mut *self.state();
-        streams[idx].complete(chunk, completion, &self.pace, synod::now_ns(), sample);
+    /// Makes the calls of an open loop, and spawns a task to await each.
+    fn follow<F>(self: Arc<Self>, schedule: Schedule, runtime: &tokio::runtime::Handle, call: Call<F>)
+    where
+        F: Future<Output = Completion> + Send + 'static,
+    {
+        crate::pace::sleep_precisely();
+        let own_groups = self.calls().own_groups();
+        for number in 0.. {
+            let Some(due_ns) = schedule.due_ns(number) else { return };
+            let Some(&idx) = own_groups.get(&schedule.group_of(number)) else { continue };
+            std::thread::sleep(Duration::from_nanos(due_ns.saturating_sub(now_ns())));
+            let mut calls = self.calls();
+            let id = calls.add_scheduled(idx, due_ns);
+            let Some((group, entry)) = calls.begin(id) else { return };
+            let outcome = call(&self, group, entry);
+            drop(calls);
+            let tasks = Arc::clone(&self);
+            runtime.spawn(async move {
+                let completion = outcome.await;
+                tasks.calls().complete(id, completion, now_ns());
+            });
+        }
     }
 }

@@ -14,6 +14,7 @@ use synod::{Consistency, GroupId, MembershipChange, MembershipError};
 use crate::args::run_dir;
 use crate::conditions::Load;
 use crate::local::process::{cpu_seconds, proc_bytes};
+use crate::output::{print_line, progress};
 use nodes::{Nodes, POLL};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -121,20 +122,23 @@ fn curve(dir: &Path, groups: u64, seconds: u64, retain_mib: u64) -> Result {
     })?;
     nodes.commit_one_each(groups..=groups)?;
     let load = nodes.load(1..=groups - 1, Load::Closed { window: 4 }, 4096)?;
-    println!("{groups} groups, one idle since its first entry; retain_mib = {retain_mib}\n");
-    println!("second  written MiB  WAL of node 1  node 2  node 3 (MiB on disk, including spare segments)");
+    print_line(format_args!("{groups} groups, one idle since its first entry; retain_mib = {retain_mib}\n"));
+    print_line("second  written MiB  WAL of node 1  node 2  node 3 (MiB on disk, including spare segments)");
     let (mut peak, mut written) = (0, 0);
     for second in 1..=seconds {
         sleep(SECOND);
         let [one, two, three] = [1, 2, 3].map(|node| nodes.wal_mib(node));
         peak = peak.max(one).max(two).max(three);
-        written += load.sample().commits * 4096;
-        println!("{second:>6}  {:>11}  {one:>13}  {two:>6}  {three:>6}", written / MIB);
+        written += load.sample().all_periods().commits * 4096;
+        print_line(format_args!("{second:>6}  {:>11}  {one:>13}  {two:>6}  {three:>6}", written / MIB));
     }
-    drop(load.stop());
+    load.stop();
     let idle = nodes.handle(1).info(groups).ok_or("node 1 has stopped")?;
-    println!("\npeak: {peak} MiB, {:.2} times retain_mib", peak as f64 / retain_mib as f64);
-    println!("idle group: first index {}, checkpoint at index {}", idle.first_index, idle.checkpoint_index);
+    print_line(format_args!("\npeak: {peak} MiB, {:.2} times retain_mib", peak as f64 / retain_mib as f64));
+    print_line(format_args!(
+        "idle group: first index {}, checkpoint at index {}",
+        idle.first_index, idle.checkpoint_index
+    ));
     if peak < 2 * retain_mib { Ok(()) } else { Err("the WAL grew to twice retain_mib".into()) }
 }
 
@@ -148,8 +152,8 @@ fn usage() -> Option<(f64, u64, u64)> {
 }
 
 fn idle(dir: &Path, groups: u64, seconds: u64, learner: bool) -> Result<Figures> {
-    println!("three nodes in one process, over loopback; idle for {seconds} seconds\n");
-    println!("groups  first start, s  restart, s  packets/s  CPU cores  memory, MiB");
+    print_line(format_args!("three nodes in one process, over loopback; idle for {seconds} seconds\n"));
+    print_line("groups  first start, s  restart, s  packets/s  CPU cores  memory, MiB");
     let measure = |groups: u64| -> Result<_> {
         let mut nodes = Nodes::init(dir, groups, 64, |config| config.spare_segments = 1)?;
         let time_until_ready = |nodes: &mut Nodes| -> Result<f64> {
@@ -179,7 +183,10 @@ fn idle(dir: &Path, groups: u64, seconds: u64, learner: bool) -> Result<Figures>
         sleep(Duration::from_secs(seconds));
         let (time, (cpu, memory, packets)) = (start.elapsed().as_secs_f64(), usage().ok_or("cannot read /proc")?);
         let (packets, cpu) = ((packets - packets_before) as f64 / time, (cpu - cpu_before) / time);
-        println!("{groups:>6}  {first:>14.1}  {again:>10.1}  {packets:>9.0}  {cpu:>9.3}  {:>11}", memory / MIB);
+        print_line(format_args!(
+            "{groups:>6}  {first:>14.1}  {again:>10.1}  {packets:>9.0}  {cpu:>9.3}  {:>11}",
+            memory / MIB
+        ));
         Ok((again, cpu, memory as f64))
     };
     let ((.., memory_of_one), (restart, cpu, memory)) = (measure(1)?, measure(groups)?);
@@ -206,7 +213,10 @@ fn restart(dir: &Path, mib: u64) -> Result<Figures> {
     let started = start.elapsed();
     // The log is complete at once, but a read waits for the state machine.
     nodes.handle(2).read_index(1, Consistency::Linearizable, 600 * SECOND).wait()?;
-    println!("WAL of {wal_mib} MiB: started after {started:.2?}, replayed after {:.2?}", start.elapsed());
+    print_line(format_args!(
+        "WAL of {wal_mib} MiB: started after {started:.2?}, replayed after {:.2?}",
+        start.elapsed()
+    ));
     Ok(Figures::from([("started_seconds", started.as_secs_f64())]))
 }
 
@@ -229,7 +239,7 @@ fn catch_up(dir: &Path, mib: u64, by_checkpoint: bool) -> Result<f64> {
     let took = nodes.catch_up(3, 1..=1, POLL)?;
     let source = if by_checkpoint { "a checkpoint" } else { "the log" };
     let rate = mib as f64 / took.as_secs_f64();
-    println!("from {source}: {mib} MiB in {took:.2?}, {rate:.0} MiB/s");
+    print_line(format_args!("from {source}: {mib} MiB in {took:.2?}, {rate:.0} MiB/s"));
     Ok(rate)
 }
 
@@ -278,7 +288,7 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
             || nodes.lag(3, 1..=LOADED).inspect(|lag| lag_max = lag_max.max(*lag)).is_some_and(|lag| lag < 10_000);
         let (catch_up, took) = load.measure(|| nodes::wait("node 3 to catch up", SLOW_POLL, is_close));
         let (took, lag_mib) = (took?, lag_max * u64::from(PAYLOAD) / MIB);
-        drop(load.stop());
+        load.stop();
 
         nodes.catch_up(3, 1..=LAGGING_GROUP, POLL)?;
         stop_follower(&mut nodes)?;
@@ -287,11 +297,11 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
         nodes.catch_up(3, 1..=LOADED, POLL)?;
         let load = warm_up(&nodes)?;
         let (fetch, fetch_took) = load.measure(|| nodes.catch_up(3, LAGGING_GROUP..=LAGGING_GROUP, SLOW_POLL));
-        drop(load.stop());
-        eprintln!(
+        load.stop();
+        progress(format_args!(
             "run {run} of {runs}: catch-up of {lag_mib} MiB took {took:.1?}, fetch of 256 MiB {:.1?}",
             fetch_took?
-        );
+        ));
         results.push([baseline, checkpoints, fetch, away, catch_up]);
     }
     let medians = |case: usize| {
@@ -301,13 +311,17 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
             values[values.len() / 2]
         })
     };
-    println!("{LOADED} groups, {PAYLOAD} B entries, load {load:?}; medians of {runs} runs\n");
-    println!("                          commits/s  relative  p99 us  relative");
+    print_line(format_args!("{LOADED} groups, {PAYLOAD} B entries, load {load:?}; medians of {runs} runs\n"));
+    print_line("                          commits/s  relative  p99 us  relative");
     let names =
         ["alone", "a checkpoint per second", "another group is fetched", "a follower is down", "a follower catches up"];
     for (case, name) in names.iter().enumerate() {
         let ([rate, p99], [base_rate, base_p99]) = (medians(case), medians(0));
-        println!("{name:<24}  {rate:>9.0}  {:>8.2}  {p99:>6.0}  {:>8.2}", rate / base_rate, p99 / base_p99);
+        print_line(format_args!(
+            "{name:<24}  {rate:>9.0}  {:>8.2}  {p99:>6.0}  {:>8.2}",
+            rate / base_rate,
+            p99 / base_p99
+        ));
     }
     Ok(())
 }

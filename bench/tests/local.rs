@@ -1,10 +1,12 @@
 //! End-to-end tests of `synod-bench local` on real processes, disks and sockets. No test asserts on timing.
 
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// Serialises the runs: each has three replicas, and the host may be small.
@@ -23,6 +25,20 @@ fn bench(dir: &Path, line: &str) -> Command {
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// A busy host can cost any run its rate, but never an entry of its account.
+fn check_account(report: &Value, stdout: &str) {
+    let count = |key: &str| report["account"][key].as_u64().unwrap();
+    assert_eq!(
+        count("due"),
+        ["committed", "failed", "refused", "unfinished"].map(count).iter().sum::<u64>(),
+        "{stdout}"
+    );
+    assert!(report["findings"].as_array().unwrap().iter().all(|finding| finding["kind"] != "failed"), "{stdout}");
+    if let Some(rate) = report["rate"].as_f64() {
+        assert!((count("due") as f64 - rate * report["seconds"].as_f64().unwrap()).abs() <= 1.0, "{stdout}");
+    }
 }
 
 /// A run that must succeed: its report, and what it printed.
@@ -44,6 +60,7 @@ fn run(line: &str) -> (Value, Output) {
     assert!(report["acked"].as_u64().unwrap() >= report["commits"].as_u64().unwrap());
     assert!(0 < report["commits"].as_u64().unwrap(), "{stdout}");
     assert!(stdout.contains("verified: "), "{stdout}");
+    check_account(&report, &stdout);
     assert!(stdout.trim_end().ends_with("report.html"), "the report's path comes last: {stdout}");
     assert!(std::fs::read_to_string(dir.join("report.html")).unwrap().starts_with("<!doctype html>"));
     assert!(std::fs::read_to_string(dir.join("report.hgrm")).unwrap().contains("Percentile"));
@@ -233,6 +250,67 @@ fn start_long_run(dir: &Path) -> Child {
     run
 }
 
+fn signal(pids: &[i32], signal: Signal) {
+    for pid in pids {
+        kill_process(Pid::from_raw(*pid).unwrap(), signal).unwrap();
+    }
+}
+
+/// Starts a run, and returns once it has measured for a second.
+fn start_measuring(dir: &Path, line: &str) -> Child {
+    let mut run = bench(dir, &format!("--groups 2 --retain-mib 64 --warmup 0 {line}")).spawn().unwrap();
+    let mut lines = BufReader::new(run.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("measuring")));
+    run
+}
+
+fn read_report(dir: &Path) -> Value {
+    serde_json::from_slice(&std::fs::read(dir.join("report.json")).unwrap()).unwrap()
+}
+
+#[test]
+fn no_entry_is_left_out_when_the_leader_freezes_across_the_end() {
+    let _turn = turn();
+    for client in ["inside", "submit", "process"] {
+        let root = tempfile::tempdir().unwrap();
+        let run = start_measuring(root.path(), &format!("--seconds 2 --rate 500 --client {client}"));
+        let leader = processes(&root.path().join("node-1.toml"), "replica");
+        signal(&leader, Signal::STOP);
+        std::thread::sleep(Duration::from_secs(2));
+        signal(&leader, Signal::CONT);
+        let output = run.wait_with_output().unwrap();
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        check_account(&read_report(root.path()), &text(&output.stdout));
+    }
+}
+
+#[test]
+fn results_survive_a_full_file_a_closed_pipe_and_a_dead_replica() {
+    let _turn = turn();
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path();
+    let output = bench(dir, "--replicas 1 --retain-mib 64 --warmup 0 --seconds 0.2 --hgrm /dev/full").output().unwrap();
+    assert!(output.status.code() == Some(1) && text(&output.stderr).contains("cannot write /dev/full"));
+    assert!(text(&output.stdout).contains("throughput") && !text(&output.stdout).contains("/dev/full"));
+    assert_eq!(read_report(dir)["clean"], true);
+
+    let mut run = start_measuring(dir, "--replicas 1 --rate 100 --seconds 600");
+    drop(run.stdout.take());
+    drop(run.stderr.take());
+    signal(&[run.id() as i32], Signal::INT);
+    assert_eq!(run.wait().unwrap().code(), Some(1), "a panic would give 101");
+    assert!(read_report(dir)["partial"].is_string());
+
+    let run = start_measuring(dir, "--replicas 1 --rate 100 --seconds 600");
+    signal(&processes(dir, "replica"), Signal::KILL);
+    let output = run.wait_with_output().unwrap();
+    assert!(output.status.code() == Some(1) && text(&output.stdout).contains("THE RUN FAILED"));
+    let report = read_report(dir);
+    assert!(
+        report["error"].as_str().unwrap().contains("died") && report["passed"] == false && report["commits"].is_u64()
+    );
+}
+
 #[test]
 fn a_killed_controller_leaves_nothing_behind() {
     let _turn = turn();
@@ -249,8 +327,7 @@ fn a_replica_that_dies_ends_the_run_with_its_log() {
     let root = tempfile::tempdir().unwrap();
     let run = start_long_run(root.path());
     let victim = processes(root.path(), "replica")[0];
-    let victim = rustix::process::Pid::from_raw(victim).unwrap();
-    rustix::process::kill_process(victim, rustix::process::Signal::KILL).unwrap();
+    signal(&[victim], Signal::KILL);
     let output = run.wait_with_output().unwrap();
     let stderr = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");

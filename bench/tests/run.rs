@@ -252,9 +252,38 @@ fn a_node_that_is_down_is_named_and_a_cluster_that_is_down_is_an_error() {
     let text = ends_with(0, cluster.spawn("run --groups 1 --seconds 0.3 --warmup 0 --dir out"));
     assert!(text.contains("neither measured nor verified") && text.contains("on 2 replicas that agree"), "{text}");
     cluster.nodes.clear();
-    let text = ends_with(1, cluster.spawn("run --dir untouched"));
+    let text = ends_with(1, cluster.spawn("run --dir untouched --json out/report.json"));
+    assert_eq!(
+        std::fs::read(cluster.path("out/report.json")).unwrap(),
+        b"",
+        "no earlier report stands in for this run's"
+    );
     assert!(text.contains("no node of the cluster responds") && text.contains("node 3 at 127.0.0.1"), "{text}");
     assert!(!cluster.path("untouched").exists());
+}
+
+#[test]
+fn a_run_that_could_cost_another_group_its_entries_needs_consent() {
+    let cluster = Cluster::start(false, |config| (config.retain_mib, config.keep) = (32, Retention::Window));
+    let mut client = cluster.client();
+    let session = client.open_session(1).unwrap();
+    let mut append =
+        |sequence, bytes| client.append(1, session, sequence, &Entries::one(&vec![7; bytes]).unwrap()).unwrap();
+    append(1, 10);
+    // The group's one small entry is safe, until the group grows.
+    let (child, _) = cluster.spawn_endless("--groups 7");
+    append(2, 900_000);
+    let text = ends_with(1, child);
+    assert!(text.contains("interrupted after") && text.contains("group 1 could lose entries"), "{text}");
+    cluster.expect_groups(&[]);
+
+    let short = "run --dir out --warmup 0 --seconds 0.3 --rate 100";
+    let text = ends_with(1, cluster.spawn(&format!("{short} --groups 7")));
+    assert!(text.contains("window to at most 4.0 MiB") && !text.contains("creating groups"), "{text}");
+    ends_with(0, cluster.spawn(&format!("{short} --groups 1")));
+    ends_with(0, cluster.spawn(&format!("{short} --groups 7 --accept-shorter-windows")));
+    client.set_retention(1, Retention::UntilTrimmed).unwrap();
+    ends_with(0, cluster.spawn(&format!("{short} --groups 7")));
 }
 
 #[test]

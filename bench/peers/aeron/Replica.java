@@ -43,7 +43,9 @@ final class Replica implements ClusteredService {
     private final CountDownLatch leads = new CountDownLatch(1);
     private final AtomicLong applied = new AtomicLong();
     private final IntArrayList latenciesUs = new IntArrayList();
-    private volatile boolean isMeasuring;
+    /** The measured time. Entries that are applied after it still have a latency. */
+    private volatile long beginNs = Long.MAX_VALUE, endNs = Long.MAX_VALUE;
+    private long commits;
     private long digest;
 
     private Replica(int payload, long measureMs) {
@@ -118,14 +120,17 @@ final class Replica implements ClusteredService {
             .aeron(Aeron.connect()).ingressChannel("aeron:ipc").egressChannel("aeron:ipc").messageTimeoutNs(TIMEOUT_NS));
         UnsafeBuffer entry = new UnsafeBuffer(new byte[payload]);
         new Random(1).nextBytes(entry.byteArray());
-        long beginNs = System.nanoTime() + warmupMs * 1_000_000, endNs = beginNs + measureMs * 1_000_000, stamp = 0;
+        beginNs = System.nanoTime() + warmupMs * 1_000_000;
+        endNs = beginNs + measureMs * 1_000_000;
+        boolean isMeasuring = false;
+        long stamp = 0;
         for (long sequence = 0; stamp != LAST; sequence++) {
             while (sequence - applied.get() >= window) {
                 idle.idle();
             }
             stamp = System.nanoTime();
             if (stamp >= endNs) {
-                isMeasuring = false;
+                emit("'Ended'");
                 stamp = LAST;
             } else if (stamp >= beginNs && !isMeasuring) {
                 isMeasuring = true;
@@ -141,13 +146,16 @@ final class Replica implements ClusteredService {
 
     @Override
     public void onSessionMessage(ClientSession session, long time, DirectBuffer buffer, int at, int length, Header header) {
-        long sequence = applied.get(), stamp = buffer.getLong(at + 8);
+        long sequence = applied.get(), stamp = buffer.getLong(at + 8), nowNs = System.nanoTime();
         if (length != payload || buffer.getLong(at) != sequence) {
             throw new IllegalStateException("the cluster committed another entry than number " + sequence);
         } else if (stamp == LAST) {
             finish(sequence);
-        } else if (isMeasuring) {
-            latenciesUs.addInt((int) ((System.nanoTime() - stamp) / 1000));
+        } else if (nowNs >= beginNs) {
+            latenciesUs.addInt((int) ((nowNs - stamp) / 1000));
+            if (nowNs < endNs) {
+                commits++;
+            }
         }
         digest += stamp;
         applied.lazySet(sequence + 1);
@@ -158,7 +166,7 @@ final class Replica implements ClusteredService {
         if (all.length > 0) {
             Arrays.sort(all);
             emit("{'Measured':{'commits':%d,'seconds':%f,'p50_us':%d,'p99_us':%d}}",
-                all.length, measureMs / 1e3, all[all.length / 2], all[(int) (all.length * 0.99)]);
+                commits, measureMs / 1e3, all[all.length / 2], all[(int) (all.length * 0.99)]);
         }
         emit("{'Finished':{'entries':%d,'digest':%s}}", entries, Long.toUnsignedString(digest));
     }

@@ -110,33 +110,51 @@ func start() *dragonboat.NodeHost {
 	return host
 }
 
-// load keeps a group's window full, and returns the latencies of the entries that complete between begin and end.
-func load(host *dragonboat.NodeHost, group uint64, begin, end time.Duration) (latencies []time.Duration) {
+// result has a group's commits between begin and end, and the latencies of all entries that were in flight in that time.
+type result struct {
+	commits   int
+	latencies []time.Duration
+}
+
+// load keeps a group's window full until end, and then waits for the entries in flight.
+func load(host *dragonboat.NodeHost, group uint64, begin, end time.Duration) (measured result) {
 	session, entry := host.GetNoOPSession(group+1), make([]byte, payload)
 	must(rand.Read(entry))
 	requests, sent := make([]*dragonboat.RequestState, window), make([]time.Duration, window)
-	for sequence := uint64(0); ; sequence++ {
-		at := sequence % window
-		if requests[at] != nil {
-			if result := <-requests[at].ResultC(); !result.Completed() {
-				log.Fatalf("a proposal to group %d has failed: %+v", group, result)
-			}
-			requests[at].Release()
+	// await waits for the request at a position of the window, if there is one, and returns the time.
+	await := func(at uint64) time.Duration {
+		if requests[at] == nil {
+			return time.Since(epoch)
 		}
+		if result := <-requests[at].ResultC(); !result.Completed() {
+			log.Fatalf("a proposal to group %d has failed: %+v", group, result)
+		}
+		requests[at].Release()
+		requests[at] = nil
 		now := time.Since(epoch)
-		stamp := uint64(now)
-		if now >= end {
-			stamp = last
-		} else if now >= begin && requests[at] != nil {
-			latencies = append(latencies, now-sent[at])
+		if now >= begin {
+			measured.latencies = append(measured.latencies, now-sent[at])
+			if now < end {
+				measured.commits++
+			}
 		}
+		return now
+	}
+	propose := func(sequence, stamp uint64) *dragonboat.RequestState {
 		binary.LittleEndian.PutUint64(entry, sequence<<16|group)
 		binary.LittleEndian.PutUint64(entry[8:], stamp)
-		requests[at], sent[at] = must(host.Propose(session, entry, time.Minute)), now
-		if stamp == last {
-			return latencies
-		}
+		return must(host.Propose(session, entry, time.Minute))
 	}
+	sequence := uint64(0)
+	for now := await(0); now < end; now = await(sequence % window) {
+		requests[sequence%window], sent[sequence%window] = propose(sequence, uint64(now)), now
+		sequence++
+	}
+	for offset := range window {
+		await((sequence + offset) % window)
+	}
+	propose(sequence, last)
+	return measured
 }
 
 func measure(host *dragonboat.NodeHost) {
@@ -148,22 +166,27 @@ func measure(host *dragonboat.NodeHost) {
 		}
 	}
 	warmup, length := time.Duration(warmupMs)*time.Millisecond, time.Duration(measureMs)*time.Millisecond
-	begin, results := time.Since(epoch)+warmup, make(chan []time.Duration)
+	begin, results := time.Since(epoch)+warmup, make(chan result)
 	for group := range groups {
 		go func() { results <- load(host, group, begin, begin+length) }()
 	}
 	time.Sleep(warmup)
 	fmt.Println(`"Measuring"`)
+	time.Sleep(begin + length - time.Since(epoch))
+	fmt.Println(`"Ended"`)
+	var commits int
 	var all []time.Duration
 	for range groups {
-		all = append(all, <-results...)
+		measured := <-results
+		commits += measured.commits
+		all = append(all, measured.latencies...)
 	}
-	if len(all) == 0 {
+	if commits == 0 {
 		log.Fatal("no entry was committed during the measurement")
 	}
 	slices.Sort(all)
 	fmt.Printf(`{"Measured":{"commits":%d,"seconds":%f,"p50_us":%d,"p99_us":%d}}`+"\n",
-		len(all), length.Seconds(), all[len(all)/2].Microseconds(), all[len(all)*99/100].Microseconds())
+		commits, length.Seconds(), all[len(all)/2].Microseconds(), all[len(all)*99/100].Microseconds())
 }
 
 func main() {

@@ -11,6 +11,7 @@ use self::sides::Side;
 use self::statistics::{Change, Repeats};
 use super::{Error, differences, input};
 use crate::format::{decimal, printable};
+use crate::output::print;
 use crate::report::{Phase, Report};
 
 pub(super) const HELP: &str = "\
@@ -28,8 +29,8 @@ Repeats:
   confidence interval includes zero; with one run on each side, noise cannot
   be told from a change.
 
-The exit status is 1 if --fail-if-worse found a regression, or a run outside the baseline that is partial, committed \
-nothing or failed verification. It is 2 if the reports cannot be read or compared.";
+The exit status is 1 if --fail-if-worse found a regression, or a run on any side that did not pass: one that failed, was not \
+verified, missed its rate, or had errors or unfinished entries. It is 2 if the reports cannot be read or compared.";
 
 /// The flags of `synod-bench compare`.
 #[derive(Debug, clap::Args)]
@@ -154,9 +155,9 @@ pub(super) fn run(args: &Args, command: &str) -> Result<ExitCode, Error> {
     if let Some(limit) = args.fail_if_worse {
         comparison.judge(limit, &args.metrics)?;
     }
-    super::print(&comparison.text());
+    print(comparison.text());
     crate::files::write(&args.html, &comparison.html(command)?)?;
-    super::print(&format!("\n  page  {}\n", args.html.display()));
+    print(format_args!("\n  page  {}\n", args.html.display()));
     Ok(ExitCode::from(u8::from(comparison.gate.is_some_and(|(_, failures)| !failures.is_empty()))))
 }
 
@@ -177,28 +178,22 @@ fn check_workloads(sides: &[Side], vary: &[String]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Why the numbers of a run cannot be trusted.
-fn defect(report: &Report) -> Option<String> {
-    if report.verification.clean == Some(false) {
-        Some("failed verification".into())
-    } else if let Some(reason) = &report.load_results.partial {
-        Some(format!("is partial: {}", printable(reason)))
-    } else {
-        (report.commits.unwrap_or(0) == 0).then(|| "committed nothing".into())
+/// Why the numbers of a side's runs cannot be trusted.
+fn findings(side: &Side) -> Vec<String> {
+    let mut all = Vec::new();
+    for run in &side.runs {
+        all.extend(run.report.judge().iter().map(|finding| format!("{}: {}", run.name(), printable(&finding.text))));
     }
+    all
 }
 
 fn notes(sides: &[Side]) -> Vec<String> {
-    let mut notes = Vec::new();
+    let mut notes: Vec<String> = sides.iter().flat_map(findings).collect();
     let runs = || sides.iter().flat_map(|side| &side.runs);
     let first = &sides[0].runs[0].report;
     for run in runs() {
-        notes.extend(defect(&run.report).map(|defect| format!("{} {defect}", run.name())));
         let limit = run.report.load_results.generator_limit.as_deref();
         notes.extend(limit.map(|limit| format!("{}: {}", run.name(), printable(limit))));
-        if let Some(rejected @ 1..) = run.report.refused {
-            notes.push(format!("{}: {} rejected", run.name(), crate::format::plural(rejected, "proposal")));
-        }
     }
     if runs().any(|run| run.report.machine != first.machine) {
         notes.push("the runs' hosts differ in their CPUs or kernels".into());
@@ -219,14 +214,12 @@ fn notes(sides: &[Side]) -> Vec<String> {
 
 impl Comparison {
     fn judge(&mut self, limit: f64, metrics: &[Metric]) -> Result<(), Error> {
-        let mut failures = Vec::new();
+        // A baseline counts too: against one that stalled, any regression would pass.
+        let mut failures: Vec<String> = self.sides.iter().flat_map(findings).collect();
+        self.notes.retain(|note| !failures.contains(note));
         let baseline = &self.sides[0];
         for side in &self.sides[1..] {
-            let defects = side.runs.iter().filter_map(|run| Some(format!("{} {}", run.name(), defect(&run.report)?)));
-            let defects: Vec<_> = defects.collect();
-            if !defects.is_empty() {
-                self.notes.retain(|note| !defects.contains(note));
-                failures.extend(defects);
+            if !findings(baseline).is_empty() || !findings(side).is_empty() {
                 continue;
             }
             for metric in metrics {

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use super::input::{self, Input, Unreadable};
 use super::{Error, differences};
+use crate::account::Account;
 use crate::args::Outputs;
 use crate::conditions::Load;
 use crate::format::{decimal, plural};
 use crate::histogram::LatencyHistogram;
-use crate::report::{Event, EventKind, LatencyUs, Report, Second, Verification};
+use crate::report::{Event, EventKind, Report, Second, Verification};
 
 pub(super) const HELP: &str = "\
 Example:
@@ -77,8 +78,8 @@ pub(super) fn run(args: &Args, command: &str) -> Result<ExitCode, Error> {
     }
     report.command = command.to_owned();
     report.label = args.label.clone().or(report.label);
-    crate::files::write_reports(&report, &report.histogram.clone().unwrap_or_default(), &outputs)?;
-    super::print(&report.text(&files.map(|(_, path)| path)));
+    report.conclude();
+    crate::files::publish(&report, &outputs)?;
     Ok(ExitCode::from(u8::from(report.verification.clean == Some(false))))
 }
 
@@ -133,6 +134,7 @@ fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
     let longest = highest(|part| part.end - part.start);
     let mut merged = longest.report.clone();
     merged.merged_from = inputs.iter().map(Input::name).collect();
+    merged.findings.clear();
     merged.notes = vec![format!(
         "merged from {}; phases, CPU and memory are those that {} saw",
         plural(parts.len() as u64, "generator"),
@@ -153,14 +155,14 @@ fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
             )));
         }
         add_workload(&mut merged, longest.input, other.input, vary)?;
+        merged.account = Account::sum(merged.account.take(), other.report.account.as_ref());
         merged.load_results.merge(&other.report.load_results);
         merged.label = merged.label.filter(|label| Some(label) == other.report.label.as_ref());
     }
 
     let mut histogram = LatencyHistogram::new();
     parts.iter().for_each(|part| histogram.merge(part.histogram));
-    merged.latency_us = LatencyUs::from(&histogram);
-    merged.histogram = Some(histogram);
+    merged.set_latencies(histogram);
     merged.started_unix_seconds = Some(start);
     merged.measured(sum(&parts, |report| report.commits).unwrap_or(0), Duration::from_secs_f64(end - start));
     // Not from the payload, which can differ between the generators.
@@ -246,8 +248,7 @@ fn timeline(parts: &[Part<'_>], start: f64) -> Result<Vec<Second>, Error> {
                 histogram.merge(&LatencyHistogram::decode(text).map_err(damaged)?);
             }
         }
-        let (p50_us, p99_us) = (histogram.quantile_us(0.5), histogram.quantile_us(0.99));
-        Ok(Second { second, commits, p50_us, p99_us, errors, histogram: Some(histogram.into()) })
+        Ok(Second::new(second, commits, errors, &histogram))
     };
     by_second.into_iter().map(add).collect()
 }

@@ -9,7 +9,6 @@ mod results;
 mod runner;
 
 use std::ffi::OsString;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -24,6 +23,7 @@ use super::{Error, input};
 use crate::args::Cli;
 use crate::files::{self, RunDir};
 use crate::format::{printable, thousands};
+use crate::output::{print, progress};
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -35,11 +35,11 @@ Examples:
       closed loop: one step for each number of groups
 
 Each step is a run of `local`, or with --cluster of `run`, and has its report in DIR/step-NN. The rate doubles until it \
-is no longer sustained. A step counts if it achieved its rate, kept the p99, had no rejections or violations, and was \
-not limited by the generator. After Ctrl-C, the finished steps are reported.
+is no longer sustained. A step counts if its run passed (it was verified, and had its rate and no errors), it kept the p99, \
+and it was not limited by the generator. After Ctrl-C, the finished steps are reported.
 
-The exit status is 1 if a step failed or had a violation, or if no step of a curve counts. It is 2 on a usage error, \
-and 130 after Ctrl-C.";
+The exit status is 1 if a step failed or had a violation, or if no step of a curve counts. It is 2 on a usage error \
+or if a file cannot be written, and 130 after Ctrl-C.";
 
 const FROM_DEFAULT: u64 = 1000;
 const REFINE_DEFAULT: u8 = 2;
@@ -89,13 +89,23 @@ pub(super) fn run(args: Args, command: &str) -> Result<ExitCode, Error> {
         setting: Vec::new(),
     };
     let mut session = Session { words, dir, json, html, runner: Runner::new().map_err(Error::Step)?, results };
-    session.save()?;
-    if let Some(status) = session.run_curves(&combinations, ladder.as_ref())? {
+    session.write_json()?;
+    session.write_html()?;
+    let ended = session.run_curves(&combinations, ladder.as_ref());
+    if let Ok(Some(status)) = ended {
         return Ok(status);
     }
-    let Session { results, json, html, runner, .. } = &session;
-    super::print(&format!("{}\n  results  {}\n           {}\n", results.text(), json.display(), html.display()));
-    Ok(ExitCode::from(runner.interrupted_by.map_or(u8::from(!results.succeeded()), |signal| 128 + signal as u8)))
+    print(session.results.text());
+    let saved = session.save();
+    if saved {
+        print(format_args!("\n  results  {}\n           {}\n", session.json.display(), session.html.display()));
+    }
+    ended?;
+    Ok(ExitCode::from(match session.runner.interrupted_by {
+        _ if !saved => 2,
+        Some(signal) => 128 + signal as u8,
+        None => u8::from(!session.results.succeeded()),
+    }))
 }
 
 /// The rates of each curve; `None` for a closed loop.
@@ -141,11 +151,6 @@ fn step_words(words: &[OsString], settings: &[Setting], rate: Option<u64>) -> Ve
     words.iter().cloned().chain(added).collect()
 }
 
-/// Write errors are ignored: a closed terminal must not lose the results.
-fn progress(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{text}");
-}
-
 impl Session {
     /// Returns an exit status if the first step failed, which then has said why: the others would fail alike.
     fn run_curves(
@@ -168,7 +173,7 @@ impl Session {
                     rate.map_or_else(|| "closed loop".to_owned(), |rate| format!("{} entries/s", thousands(rate)));
                 let curve = format!(" (curve {} of {})", index + 1, combinations.len());
                 let curve = if 1 < combinations.len() { curve.as_str() } else { "" };
-                progress(&format!("step {number}{curve}: {}", [&name[..], &[load]].concat().join(", ")));
+                progress(format_args!("step {number}{curve}: {}", [&name[..], &[load]].concat().join(", ")));
 
                 let dir = self.dir.join(format!("step-{number:02}"));
                 let mut words = step_words(&self.words, settings, rate);
@@ -176,7 +181,7 @@ impl Session {
                 let Some(status) = self.runner.run(&words).map_err(Error::Step)? else {
                     remove_data(&dir);
                     self.results.curves.retain(|curve| !curve.steps.is_empty());
-                    return self.save().map(|()| None);
+                    return Ok(None);
                 };
                 let failure = format!("the run failed ({status}); its message is on stderr");
                 let step = match self.read_step(number, &dir) {
@@ -189,15 +194,15 @@ impl Session {
                     }
                     Err(_) => Step::failed(number, rate, failure),
                 };
-                progress(&format!("step {number}: {}\n", step.summary()));
+                progress(format_args!("step {number}: {}\n", step.summary()));
                 let curve = &mut self.results.curves[index];
                 curve.steps.push(step);
                 curve.best_rate = best(&curve.steps).and_then(|step| step.rate);
-                self.save()?;
+                self.save();
             }
         }
         self.results.complete = true;
-        self.save().map(|()| None)
+        Ok(None)
     }
 
     fn read_step(&mut self, number: usize, dir: &Path) -> Result<Step, Error> {
@@ -217,9 +222,21 @@ impl Session {
         Ok(step)
     }
 
-    fn save(&self) -> Result<(), Error> {
+    /// Returns whether both files were written. A file that cannot be written ends neither the sweep nor the other file.
+    fn save(&self) -> bool {
+        let errors = Vec::from_iter([self.write_json(), self.write_html()].into_iter().filter_map(Result::err));
+        for error in &errors {
+            crate::output::error(error);
+        }
+        errors.is_empty()
+    }
+
+    fn write_json(&self) -> Result<(), Error> {
         let json = serde_json::to_string_pretty(&self.results).expect("the results have string keys only");
-        files::write(&self.json, &(json + "\n"))?;
+        Ok(files::write(&self.json, &(json + "\n"))?)
+    }
+
+    fn write_html(&self) -> Result<(), Error> {
         Ok(files::write(&self.html, &self.results.html()?)?)
     }
 }

@@ -23,6 +23,7 @@ Examples:
 
 The run creates its own groups, and drops them at the end, also after an error or Ctrl-C. It writes to no other group. \
 While they exist, these groups take their share of the nodes' `retain_mib`, which shortens the windows of other groups. \
+If that could cost a group entries, the run refuses to start, or ends early. \
 With TLS, the certificate needs the role `admin`. If the process is killed, `synod-bench cleanup` drops its groups.
 
 The exit status is 1 after a violation or a failed or interrupted run, and 2 on a usage error. \
@@ -55,6 +56,9 @@ pub struct RunArgs {
     /// When to read the entries back from every replica
     #[arg(long, value_enum, default_value_t = Verify::After)]
     verify: Verify,
+    /// Run even if other groups can lose their oldest entries, because the new groups shorten their retention windows
+    #[arg(long)]
+    accept_shorter_windows: bool,
     #[command(flatten)]
     load: LoadArgs,
 }
@@ -70,6 +74,8 @@ pub struct Remote {
     pub start_at: Option<f64>,
     /// When to read the entries back.
     pub verify: Verify,
+    /// Whether other groups may lose entries to the run.
+    pub accept_shorter_windows: bool,
 }
 
 impl RunArgs {
@@ -88,7 +94,8 @@ impl RunArgs {
             return Err(UsageError::StartTime { given, now: now as u64 });
         }
         let threads = self.threads.map(|threads| in_range("threads", threads, 1, 256)).transpose()?;
-        Ok((plan, Remote { cluster: self.cluster, threads, start_at: self.start_at, verify: self.verify }))
+        let Self { cluster, start_at, verify, accept_shorter_windows, .. } = self;
+        Ok((plan, Remote { cluster, threads, start_at, verify, accept_shorter_windows }))
     }
 }
 

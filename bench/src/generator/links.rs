@@ -91,6 +91,10 @@ impl<T> Links<T> {
         }
     }
 
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = &T> {
+        self.links.iter().flat_map(|link| link.in_flight.values())
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.links.iter().all(|link| link.in_flight.is_empty())
     }

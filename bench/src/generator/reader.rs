@@ -3,6 +3,7 @@
 //! Invariant: a cursor has at most one request in flight, and passes each index once: as read, or as trimmed.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use synod::{GroupId, NodeId, now_ns};
 use super::discovery::{Survey, Wanted};
 use super::links::{Ended, Links};
 use super::{CpuMeter, Job, Shared, Threads};
+use crate::load_results::ReaderResults;
 use crate::messages::Sample;
 use crate::runs::RunSet;
 use crate::verify::{Observer, PAYLOAD_BYTES_MIN};
@@ -33,8 +35,8 @@ pub(crate) enum Purpose {
     Tail,
     /// To read as fast as possible after each pause. `began_ns` is the end of the last pause.
     CatchUp { lag_ns: u64, began_ns: u64 },
-    /// To verify the entries. `next_index` publishes the progress.
-    Verify { record: LogRecord, next_index: Arc<AtomicU64> },
+    /// To verify the entries.
+    Verify { record: LogRecord },
 }
 
 /// The entries that were read from one replica.
@@ -52,53 +54,58 @@ pub(crate) struct Cursor {
     pub(crate) node: NodeId,
     pub(crate) purpose: Purpose,
     next_index: u64,
+    /// Publishes `next_index` to other threads.
+    progress: Arc<AtomicU64>,
 }
 
 impl Cursor {
     /// A cursor at the start of the log.
-    pub(crate) const fn new(group: GroupId, node: NodeId, purpose: Purpose) -> Self {
-        Self { group, node, purpose, next_index: 1 }
+    pub(crate) fn new(group: GroupId, node: NodeId, purpose: Purpose) -> Self {
+        Self { group, node, purpose, next_index: 1, progress: Arc::new(AtomicU64::new(1)) }
+    }
+
+    /// The next index that the cursor reads.
+    pub(crate) fn progress(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.progress)
     }
 
     /// Takes a response; returns false if it is an error.
-    fn advance(&mut self, response: Option<ReplyV1>, now_ns: u64, sample: &mut Sample) -> bool {
+    fn advance(&mut self, response: Option<ReplyV1>, now_ns: u64, results: &mut ReaderResults) -> bool {
         match response {
             Some(ReplyV1::Entries { first_index, next_index, ends, bytes })
                 if ends.is_empty() || first_index == self.next_index =>
             {
                 self.next_index += ends.len() as u64;
-                self.on_entries(&ends, &bytes, next_index, now_ns, sample);
+                self.on_entries(&ends, &bytes, next_index, now_ns, results);
             }
             Some(ReplyV1::Trimmed { first_index }) if self.next_index < first_index => {
                 let count = first_index - self.next_index;
                 match &mut self.purpose {
-                    Purpose::Tail => sample.readers.tailers.get_or_insert_default().trimmed += count,
-                    Purpose::CatchUp { .. } => sample.readers.catch_up.get_or_insert_default().trimmed += count,
-                    Purpose::Verify { record, .. } => _ = record.trimmed.insert(self.next_index, first_index - 1),
+                    Purpose::Tail => results.tailers.get_or_insert_default().trimmed += count,
+                    Purpose::CatchUp { .. } => results.catch_up.get_or_insert_default().trimmed += count,
+                    Purpose::Verify { record } => _ = record.trimmed.insert(self.next_index, first_index - 1),
                 }
                 self.next_index = first_index;
             }
             _ => return false,
         }
-        if let Purpose::Verify { next_index, .. } = &self.purpose {
-            next_index.store(self.next_index, Ordering::Relaxed);
-        }
+        self.progress.store(self.next_index, Ordering::Relaxed);
         true
     }
 
-    fn on_entries(&mut self, ends: &[u32], bytes: &[u8], log_end: u64, now_ns: u64, sample: &mut Sample) {
+    fn on_entries(&mut self, ends: &[u32], bytes: &[u8], log_end: u64, now_ns: u64, results: &mut ReaderResults) {
         let starts = std::iter::once(&0).chain(ends);
         let entries =
             starts.zip(ends).map(|(start, end)| bytes.get(*start as usize..*end as usize).unwrap_or_default());
         match &mut self.purpose {
             Purpose::Tail => {
-                let tailers = sample.readers.tailers.get_or_insert_default();
+                let tailers = results.tailers.get_or_insert_default();
                 for time in entries.filter_map(|entry| entry.get(PAYLOAD_BYTES_MIN..)?.first_chunk()) {
                     tailers.latencies.record_n(now_ns.saturating_sub(u64::from_le_bytes(*time)), 1);
                 }
             }
             Purpose::CatchUp { lag_ns, began_ns } => {
-                let catch_up = sample.readers.catch_up.get_or_insert_default();
+                let catch_up = results.catch_up.get_or_insert_default();
                 catch_up.entries += ends.len() as u64;
                 catch_up.bytes += bytes.len() as u64;
                 if log_end <= self.next_index {
@@ -106,15 +113,26 @@ impl Cursor {
                     *began_ns = now_ns + *lag_ns;
                 }
             }
-            Purpose::Verify { record, .. } => record.observer.apply_batch(entries),
+            Purpose::Verify { record } => record.observer.apply_batch(entries),
         }
     }
 
-    fn count_failure(&self, sample: &mut Sample) {
+    fn count_failure(&self, results: &mut ReaderResults) {
         match self.purpose {
-            Purpose::Tail => sample.readers.tailers.get_or_insert_default().failed += 1,
-            Purpose::CatchUp { .. } => sample.readers.catch_up.get_or_insert_default().failed += 1,
+            Purpose::Tail => results.tailers.get_or_insert_default().failed += 1,
+            Purpose::CatchUp { .. } => results.catch_up.get_or_insert_default().failed += 1,
             Purpose::Verify { .. } => {}
+        }
+    }
+
+    /// Records a catch-up that is still in progress when the reader stops.
+    fn record_unfinished(&self, now_ns: u64, results: &mut ReaderResults) {
+        if let Purpose::CatchUp { began_ns, .. } = self.purpose
+            && began_ns < now_ns
+        {
+            let catch_up = results.catch_up.get_or_insert_default();
+            catch_up.unfinished += 1;
+            catch_up.unfinished_ns_max = catch_up.unfinished_ns_max.max(now_ns - began_ns);
         }
     }
 
@@ -151,16 +169,22 @@ pub(crate) struct Readers(Threads<Cursor>);
 
 impl Readers {
     /// Tailing readers get up to `threads` threads of their own, so that bulk reads do not delay them.
-    /// `payload` is the mean size of an entry.
-    pub(crate) fn start(cluster: &Connector, cursors: Vec<Cursor>, threads: usize, payload: u32) -> Self {
+    /// `payload` is the mean size of an entry. Readers that catch up stop at the end of the `measured` time.
+    pub(crate) fn start(
+        cluster: &Connector,
+        cursors: Vec<Cursor>,
+        threads: usize,
+        payload: u32,
+        measured: Range<u64>,
+    ) -> Self {
         let mut shares: Vec<Vec<Cursor>> = (0..2 * threads).map(|_| Vec::new()).collect();
         for (number, cursor) in cursors.into_iter().enumerate() {
             shares[2 * (number % threads) + usize::from(matches!(cursor.purpose, Purpose::Tail))].push(cursor);
         }
         let mut running = Threads(Vec::new());
         for cursors in shares.into_iter().filter(|cursors| !cursors.is_empty()) {
-            let cluster = cluster.clone();
-            running.spawn("reader", move |shared| read(&cluster, cursors, payload, shared));
+            let (cluster, measured) = (cluster.clone(), measured.clone());
+            running.spawn("reader", move |shared| read(&cluster, cursors, payload, measured, shared));
         }
         Self(running)
     }
@@ -168,6 +192,11 @@ impl Readers {
     /// Moves the readers' results since the last call into `sum`.
     pub(crate) fn add_samples(&self, sum: &mut Sample) {
         self.0.add_samples(sum);
+    }
+
+    /// Stops the readers, and waits for their last results.
+    pub(crate) fn close(&self) {
+        self.0.close();
     }
 
     pub(crate) fn stop(self) -> Vec<Cursor> {
@@ -212,7 +241,13 @@ impl Pacing {
     }
 }
 
-fn read(cluster: &Connector, mut cursors: Vec<Cursor>, payload: u32, shared: &Shared) -> Vec<Cursor> {
+fn read(
+    cluster: &Connector,
+    mut cursors: Vec<Cursor>,
+    payload: u32,
+    measured: Range<u64>,
+    shared: &Shared,
+) -> Vec<Cursor> {
     let start_ns = now_ns();
     for cursor in &mut cursors {
         if let Purpose::CatchUp { lag_ns, began_ns } = &mut cursor.purpose {
@@ -228,17 +263,26 @@ fn read(cluster: &Connector, mut cursors: Vec<Cursor>, payload: u32, shared: &Sh
     // The cursors that pause, lack a route or are at the end of their log, and when they are tried again.
     let (mut resting, mut retry_ns) = (Vec::new(), 0);
     let (mut ended, mut cpu) = (Vec::new(), CpuMeter::default());
-    while !shared.is_stopping() {
+    let end_ns = if let Purpose::CatchUp { .. } = cursors[0].purpose { measured.end } else { u64::MAX };
+    let mut of_warm_up = ReaderResults::default();
+    loop {
         let now = now_ns();
         let mut sample = shared.sample();
+        let results = if now < measured.start { &mut of_warm_up } else { &mut sample.readers };
+        if shared.is_stopping() || end_ns <= now {
+            for cursor in &cursors {
+                cursor.record_unfinished(now, results);
+            }
+            return cursors;
+        }
         for Ended { request: (position, sent_ns), from, response } in ended.drain(..) {
             let cursor: &mut Cursor = &mut cursors[position];
             let index_before = cursor.next_index;
             if let Purpose::CatchUp { .. } = cursor.purpose {
-                sample.readers.catch_up.get_or_insert_default().reading_ns += now - sent_ns;
+                results.catch_up.get_or_insert_default().reading_ns += now - sent_ns;
             }
-            if !cursor.advance(response, now, &mut sample) {
-                cursor.count_failure(&mut sample);
+            if !cursor.advance(response, now, results) {
+                cursor.count_failure(results);
                 links.reroute(position, from);
             }
             if 0 < pacing.wait_ms || index_before < cursor.next_index {
@@ -248,7 +292,7 @@ fn read(cluster: &Connector, mut cursors: Vec<Cursor>, payload: u32, shared: &Sh
             }
             permits += 1;
         }
-        cpu.record(now, &mut sample);
+        cpu.record(now, measured.contains(&now), &mut sample);
         drop(sample);
         if retry_ns <= now {
             ready.extend(resting.drain(..));
@@ -269,5 +313,4 @@ fn read(cluster: &Connector, mut cursors: Vec<Cursor>, payload: u32, shared: &Sh
         }
         links.exchange(if resting.is_empty() { Duration::MAX } else { pacing.rest }, &mut ended);
     }
-    cursors
 }

@@ -1,5 +1,6 @@
 //! The replica processes of a run, and the optional client process.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, TlsCon
 
 use super::delay::DelayProxy;
 use super::process::{Process, ProcessError};
+use crate::account::Timing;
 use crate::conditions::{Client, Conditions, Disk, Leaders, SyncMode};
 use crate::files::RunDir;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
@@ -20,7 +22,7 @@ use crate::workload::{Class, Workload};
 
 /// How long a child process may take to start, including WAL recovery.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for a child process's response. Stopping the load can take 30 seconds.
+/// The timeout for a child process's response. The wait for a load's outcomes can take 20 seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -147,11 +149,7 @@ impl Cluster {
         mut alive: impl FnMut(Duration),
     ) -> Result<(), ClusterError> {
         let start = Instant::now();
-        while leaders(&self.status()?).len() < groups as usize {
-            self.check_timeout(start, ELECTION_TIMEOUT, "not all groups have a leader")?;
-            std::thread::sleep(POLL);
-            alive(start.elapsed());
-        }
+        self.wait_for_leaders(groups, &mut alive)?;
         let (mut files, mut since) = (self.segment_files(), Instant::now());
         // Does not count each shard's active WAL segment.
         let wanted = self.segments * self.replicas.len() * usize::from(self.shards);
@@ -165,6 +163,27 @@ impl Cluster {
             alive(start.elapsed());
         }
         Ok(())
+    }
+
+    /// Waits until every group has a leader, and returns each group's.
+    fn wait_for_leaders(
+        &mut self,
+        groups: u32,
+        mut alive: impl FnMut(Duration),
+    ) -> Result<BTreeMap<u64, u64>, ClusterError> {
+        let start = Instant::now();
+        loop {
+            let mut leaders = BTreeMap::new();
+            for (node, groups) in self.status()? {
+                leaders.extend(groups.iter().filter(|status| status.leads).map(|status| (status.group, node)));
+            }
+            if groups as usize <= leaders.len() {
+                return Ok(leaders);
+            }
+            self.check_timeout(start, ELECTION_TIMEOUT, "not all groups have a leader")?;
+            std::thread::sleep(POLL);
+            alive(start.elapsed());
+        }
     }
 
     /// Places each group on `copies` nodes, and waits until the moves are done and the preferred leaders lead.
@@ -244,9 +263,15 @@ impl Cluster {
         }
     }
 
-    /// Starts the load.
-    pub(super) fn load(&mut self, conditions: &Conditions, seed: u64) -> Result<(), ClusterError> {
-        for (at, process) in self.loads().into_iter().enumerate() {
+    /// Gives each load its plan.
+    pub(super) fn prepare_load(&mut self, conditions: &Conditions, seed: u64) -> Result<(), ClusterError> {
+        // The controller assigns the groups, because replicas that ask for themselves could both take one, or none.
+        let leaders = self.wait_for_leaders(conditions.all_groups(), |_| ())?;
+        let nodes = u64::from(conditions.replicas);
+        let owner = |leader: u64| if conditions.client == Client::Submit { leader % nodes + 1 } else { leader };
+        let dir = self.dir.clone();
+        for (node, process) in (1_u32..).zip(self.loads()) {
+            let own = leaders.iter().filter(|(_, leader)| owner(**leader) == u64::from(node));
             let mut plan = LoadPlan {
                 first_group: 1,
                 client: conditions.client,
@@ -254,9 +279,11 @@ impl Cluster {
                 shards: conditions.shards.into(),
                 payload: conditions.payload,
                 load: conditions.load,
-                origin: at as u32 + 1,
+                origin: node,
                 workload: conditions.workload.clone(),
                 seed,
+                own_groups: own.map(|(group, _)| *group).collect(),
+                shared_dir: Some(dir.clone()),
             };
             call(process, &Request::Load(plan.clone()), done)?;
             for &Class { groups, payload, load } in &conditions.classes {
@@ -268,18 +295,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts the measurement.
-    pub(super) fn measure(&mut self) -> Result<(), ClusterError> {
-        // The load generator starts measuring last, so that it measures only the requested time.
-        let replicas = self.replicas.iter_mut().map(|replica| &mut replica.process);
-        let mut all: Vec<_> = replicas.chain(self.client.as_mut()).collect();
-        call_all(&mut all, &Request::Measure, done)?;
-        Ok(())
+    pub(super) fn start_load(&mut self, timing: Timing) -> Result<(), ClusterError> {
+        call_all(&mut self.loads(), &Request::Start(timing), done).map(drop)
     }
 
-    /// The combined counts and latencies of all load generators since the last call.
-    pub(super) fn sample(&mut self) -> Result<Sample, ClusterError> {
-        let samples = call_all(&mut self.loads(), &Request::Sample, |response| match response {
+    /// Resets the replicas' statistics.
+    pub(super) fn measure(&mut self) -> Result<(), ClusterError> {
+        let mut replicas: Vec<_> = self.replicas.iter_mut().map(|replica| &mut replica.process).collect();
+        call_all(&mut replicas, &Request::Measure, done).map(drop)
+    }
+
+    /// The combined results of all loads since the last call, for [`Request::Sample`] or [`Request::Close`].
+    pub(super) fn sample(&mut self, request: &Request) -> Result<Sample, ClusterError> {
+        let samples = call_all(&mut self.loads(), request, |response| match response {
             Response::Sample(sample) => Some(sample),
             _ => None,
         })?;
@@ -288,9 +316,9 @@ impl Cluster {
         Ok(sum)
     }
 
-    /// Stops the load and collects its outcomes, by group.
-    pub(super) fn stop_load(&mut self) -> Result<Vec<(u64, Acknowledged)>, ClusterError> {
-        let all = call_all(&mut self.loads(), &Request::StopLoad, |response| match response {
+    /// The outcomes of the closed loads, by group.
+    pub(super) fn outcomes(&mut self) -> Result<Vec<(u64, Acknowledged)>, ClusterError> {
+        let all = call_all(&mut self.loads(), &Request::Outcomes, |response| match response {
             Response::Outcomes(outcomes) => Some(outcomes),
             _ => None,
         })?;
@@ -347,7 +375,7 @@ impl Cluster {
         while start.elapsed() < CATCH_UP_TIMEOUT {
             let status = self.status()?;
             let seen = status.iter().flat_map(|(_, groups)| groups).all(|group| group.applied == group.observed);
-            let mut first = std::collections::BTreeMap::new();
+            let mut first = BTreeMap::new();
             let agrees = |status: &GroupStatus| {
                 *first.entry(status.group).or_insert((status.slot, status.applied)) == (status.slot, status.applied)
             };
@@ -400,11 +428,6 @@ impl Cluster {
         replica.process = start_replica(&self.dir, &replica.config, &self.arguments)?;
         Ok(())
     }
-}
-
-/// The groups that have a leader, ascending.
-fn leaders(status: &[(u64, Vec<GroupStatus>)]) -> std::collections::BTreeSet<u64> {
-    status.iter().flat_map(|(_, groups)| groups).filter(|group| group.leads).map(|group| group.group).collect()
 }
 
 fn start_replica(dir: &Path, config: &Config, arguments: &[String]) -> Result<Process, ClusterError> {

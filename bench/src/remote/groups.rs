@@ -23,6 +23,7 @@ use crate::format::{plural, thousands};
 use crate::generator::Survey;
 use crate::live::Stage;
 use crate::measure::Measurement;
+use crate::output;
 
 /// Far above any counted id, and with all runs below 2^53, so that readers of JSON keep the ids exact.
 const FIRST_ID: GroupId = 9_000_000_000_000_000;
@@ -36,7 +37,8 @@ const POLL: Duration = Duration::from_millis(20);
 /// `cleanup` drops only groups that got no entry for this long.
 const QUIET_TIME: Duration = Duration::from_millis(1500);
 
-fn run_of(group: GroupId) -> Option<u64> {
+/// The run to which a group's id belongs, if any.
+pub(super) fn run_of(group: GroupId) -> Option<u64> {
     Some(group.checked_sub(FIRST_ID)? / IDS_PER_RUN).filter(|run| RUNS.contains(run))
 }
 
@@ -159,7 +161,7 @@ impl OwnGroups {
 impl Drop for OwnGroups {
     fn drop(&mut self) {
         if let Err(error) = self.drop_all(|_| ()) {
-            eprintln!("synod-bench: {error}");
+            output::error(error);
         }
     }
 }
@@ -191,11 +193,14 @@ pub fn cleanup(args: &CleanupArgs) -> Result<(), RemoteError> {
     };
     let Some(run) = args.run else {
         if runs.is_empty() {
-            println!("the cluster has no groups of synod-bench");
+            output::print_line("the cluster has no groups of synod-bench");
         }
         for (run, groups) in &runs {
             let (count, entries) = (plural(groups.len() as u64, "group"), thousands(entries(groups)));
-            println!("run {run}: {count}, {entries} entries; to drop them: {}", cleanup_command(&args.cluster, *run));
+            output::print_line(format_args!(
+                "run {run}: {count}, {entries} entries; to drop them: {}",
+                cleanup_command(&args.cluster, *run)
+            ));
         }
         return Ok(());
     };
@@ -207,6 +212,6 @@ pub fn cleanup(args: &CleanupArgs) -> Result<(), RemoteError> {
     }
     let count = plural(groups.len() as u64, "group");
     OwnGroups::new(&nodes, &args.cluster, run, groups).drop_all(|_| ())?;
-    println!("dropped {count} of run {run}");
+    output::print_line(format_args!("dropped {count} of run {run}"));
     Ok(())
 }

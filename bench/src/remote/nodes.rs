@@ -8,12 +8,10 @@ use std::path::Path;
 use synod::client::log_requests::ShardStatistics;
 use synod::client::protocol::{ReplyV1, Request, SHARDS};
 use synod::client::{Client, ClientError, Connector};
-use synod::config::Retention;
 use synod::{ClusterConfig, IoDriver, Member, NodeId};
 
 use super::{QUERY_TIMEOUT, RemoteError};
 use crate::conditions::{Disk, Durability, Io, SyncMode};
-use crate::format::plural;
 use crate::histogram::LatencyHistogram;
 use crate::measure::Measurement;
 use crate::report::PhasesUs;
@@ -61,6 +59,11 @@ impl Nodes {
         Ok(Self { has_tls: config.tls.is_some(), cluster: Connector::new(config)?, shards, down })
     }
 
+    /// Each responding node, and its number of shards.
+    pub(super) fn shard_counts(&self) -> impl Iterator<Item = (NodeId, u32)> {
+        self.shards.iter().map(|(node, shards)| (*node, *shards))
+    }
+
     /// Puts the nodes' settings into the report, and says which are unknown.
     pub(super) fn describe(&self, run: &mut Measurement<'_>) {
         let (mut client, statistics) = (self.cluster.client(), self.statistics());
@@ -94,15 +97,6 @@ impl Nodes {
         statistics.explain_gaps(run);
         if let Some(warning) = self.cluster.warning() {
             run.live.note(&warning);
-        }
-        let logs =
-            self.shards.keys().next().and_then(|node| client.logs(*node, QUERY_TIMEOUT).ok()).unwrap_or_default();
-        let windows =
-            logs.iter().filter(|log| log.keep == Some(Retention::Window) && 1 < log.next_index).count() as u64;
-        if 0 < windows {
-            let groups = plural(windows, "other group");
-            run.live
-                .note(&format!("the new groups share `retain_mib` with {groups}, whose windows shrink during the run"));
         }
     }
 

@@ -40,15 +40,10 @@ impl Verifier {
         payload: u32,
     ) -> Self {
         let replicas = groups.iter().flat_map(|group| survey.replicas(*group).iter().map(|(node, _)| (*group, *node)));
-        let progress: BTreeMap<_, _> = replicas.map(|replica| (replica, Arc::new(AtomicU64::new(1)))).collect();
-        let cursor = |(&(group, node), next_index): (&Replica, &Arc<_>)| {
-            Cursor::new(
-                group,
-                node,
-                Purpose::Verify { record: LogRecord::default(), next_index: Arc::clone(next_index) },
-            )
-        };
-        let readers = Readers::start(cluster, progress.iter().map(cursor).collect(), threads, payload);
+        let cursor = |(group, node)| Cursor::new(group, node, Purpose::Verify { record: LogRecord::default() });
+        let cursors: Vec<_> = replicas.map(cursor).collect();
+        let progress = cursors.iter().map(|cursor| ((cursor.group, cursor.node), cursor.progress())).collect();
+        let readers = Readers::start(cluster, cursors, threads, payload, 0..u64::MAX);
         Self { cluster: cluster.clone(), readers, progress }
     }
 
@@ -56,7 +51,8 @@ impl Verifier {
     /// `None` after an interrupt.
     fn wait(&self, run: &mut Measurement<'_>) -> Option<BTreeMap<Replica, GroupInfoV1>> {
         let (mut client, start) = (self.cluster.client(), Instant::now());
-        let (mut most, mut advanced) = (0, start);
+        // A cluster that has not responded since the measured time has already had the load's wait.
+        let (mut most, mut advanced) = (0, run.end().unwrap_or(start));
         loop {
             let (survey, mut done, mut sum) = (Survey::take(&mut client), BTreeMap::new(), 0);
             for (&(group, node), next_index) in &self.progress {
@@ -88,7 +84,7 @@ impl Verifier {
         let mut skipped: BTreeMap<NodeId, u64> = BTreeMap::new();
         for Cursor { group, node, purpose, .. } in self.readers.stop() {
             match (purpose, status.get(&(group, node))) {
-                (Purpose::Verify { record, .. }, Some(info)) => {
+                (Purpose::Verify { record }, Some(info)) => {
                     records.entry(group).or_default().push((node, record, info))
                 }
                 _ => *skipped.entry(node).or_default() += 1,

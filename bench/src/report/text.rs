@@ -3,16 +3,17 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::{Phase, Report};
+use super::{LatencyUs, Phase, Report, heading};
 use crate::conditions::{Client, Durability, Leaders, Load, Machine, SyncMode};
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, plural, printable, seconds, thousands};
 use crate::stalls::Stalls;
 
-const COLUMN: usize = 10;
+const COLUMN_MIN: usize = 10;
 const EVENTS_LISTED_MAX: usize = 8;
 
 pub(super) fn render(report: &Report, files: &[&Path]) -> String {
-    let mut out = String::new();
+    let mut out = title(report);
+    out += &findings(report);
     for section in [conditions(report), throughput(report), latency(report), phases(report), cost(report)] {
         out += &section;
         out.push('\n');
@@ -96,9 +97,23 @@ fn durability_and_host(report: &Report) -> String {
     format!("durability: {durability}; disk {disk}{model}{tls}; {whose}CPUs {cpus}, Linux {kernel}; io {io}")
 }
 
-fn conditions(report: &Report) -> String {
+fn title(report: &Report) -> String {
     let label = report.label.as_deref().map_or_else(String::new, |label| format!(": {}", printable(label)));
-    let mut out = format!("synod-bench {}{label}\n", report.version);
+    format!("synod-bench {}{label}\n", printable(&report.version))
+}
+
+fn findings(report: &Report) -> String {
+    let findings = report.judge();
+    let Some(heading) = heading(&findings) else { return String::new() };
+    let mut out = format!("\n  {heading}\n");
+    for finding in &findings {
+        line(&mut out, format_args!("    {}", printable(&finding.text)));
+    }
+    out + "\n"
+}
+
+fn conditions(report: &Report) -> String {
+    let mut out = String::new();
     for sentence in setting(report) {
         line(&mut out, format_args!("  {sentence}"));
     }
@@ -108,43 +123,63 @@ fn conditions(report: &Report) -> String {
 fn throughput(report: &Report) -> String {
     let time = report.measured_seconds.map_or_else(|| ABSENT.to_owned(), |time| format!("{} s", decimal(time, 1)));
     format!(
-        "  throughput  {:>14} commits/s  {:>10} MB/s     {} in {time}\n",
+        "  throughput  {:>14} commits/s  {:>10} MB/s     {} in {time}\n  entries     {}\n",
         decimal(report.commits_per_second, 0),
         decimal(report.megabytes_per_second, 1),
         count(report.commits),
+        account_line(report),
     )
 }
 
+/// How the entries of the measurement ended.
+pub(crate) fn account_line(report: &Report) -> String {
+    let Some(account) = &report.account else { return ABSENT.to_owned() };
+    let [due, committed, failed, refused, unfinished] =
+        [account.due, account.committed, account.failed, account.refused, account.unfinished].map(thousands);
+    format!("{due} due: {committed} committed, {failed} failed, {refused} refused, {unfinished} unfinished")
+}
+
+/// The percentiles as cells. If entries failed or were refused: also those of their waits, and those of all entries.
+pub(crate) fn latency_rows(report: &Report) -> Vec<[String; 7]> {
+    let is_saturated = report.histogram.as_ref().is_some_and(|latencies| 0 < latencies.saturated());
+    let mut rows = vec![latency_cells(&report.latency_us, is_saturated)];
+    if let Some(account) = report.account.as_ref().filter(|account| 0 < account.errors()) {
+        let are_waits_saturated = 0 < account.error_waits.saturated();
+        rows.push(latency_cells(&account.error_wait_us, are_waits_saturated));
+        rows.push(latency_cells(&report.all_due_us, is_saturated || are_waits_saturated));
+    }
+    rows
+}
+
+/// If latencies were beyond the histogram's range, the highest values and the mean are only lower bounds.
+fn latency_cells(us: &LatencyUs, is_saturated: bool) -> [String; 7] {
+    let cell = |value, is_bound: bool| format!("{}{}", if is_bound { ">" } else { "" }, micros(value));
+    let [p50, p90, p99, p999, p9999, max] =
+        [us.p50, us.p90, us.p99, us.p999, us.p9999, us.max].map(|value| cell(value, is_saturated && value == us.max));
+    [p50, p90, p99, p999, p9999, max, cell(us.mean, is_saturated)]
+}
+
 fn latency(report: &Report) -> String {
-    let l = &report.latency_us;
-    let columns = [
-        ("p50", l.p50),
-        ("p90", l.p90),
-        ("p99", l.p99),
-        ("p99.9", l.p999),
-        ("p99.99", l.p9999),
-        ("max", l.max),
-        ("mean", l.mean),
-    ];
-    let mut out = row("  latency us", columns.iter().map(|(name, _)| (*name).to_owned()));
-    out += &row("", columns.iter().map(|(_, us)| micros(*us)));
-    out
+    let head = ["p50", "p90", "p99", "p99.9", "p99.99", "max", "mean"].map(str::to_owned);
+    let labels = ["  latency us", "", "  errors", "  all due"].map(str::to_owned);
+    table(labels.into_iter().zip([head].into_iter().chain(latency_rows(report))).collect())
 }
 
 fn phases(report: &Report) -> String {
     let head = ["p50", "p99", "mean", "of total"].map(str::to_owned);
-    let mut out = format!("  {:<48}{}", "where the time goes, us", row("", head).trim_start_matches("            "));
+    let mut rows = vec![(format!("  {:<48}", "where the time goes, us"), head)];
     for phase in Phase::ALL {
         let us = report.phases_us[phase];
         let indent = 2 * phase.depth();
         let share = report.phases_us.share_percent(phase);
         let share = share.map_or_else(|| ABSENT.to_owned(), |share| format!("{share:.0}%"));
-        let cells = [micros(us.p50), micros(us.p99), micros(us.mean), share];
         let name = format!("{:indent$}{}", "", phase.name());
-        let label = format!("  {name:<16}{:<32}", phase.meaning());
-        out += &format!("{label}{}", row("", cells).trim_start_matches("            "));
+        rows.push((
+            format!("  {name:<16}{}", phase.meaning()),
+            [micros(us.p50), micros(us.p99), micros(us.mean), share],
+        ));
     }
-    out
+    table(rows)
 }
 
 fn cost(report: &Report) -> String {
@@ -163,7 +198,7 @@ fn cost(report: &Report) -> String {
     for (time, text) in event_lines(report, EVENTS_LISTED_MAX) {
         line(&mut out, format_args!("  {time:<9} {}", printable(&text)));
     }
-    for note in &report.notes {
+    for note in report.other_notes() {
         line(&mut out, format_args!("  note      {}", printable(note)));
     }
     out
@@ -252,13 +287,15 @@ pub(crate) fn verdict_lines(report: &Report) -> Vec<String> {
     }
 }
 
-/// A label and right-aligned cells.
-fn row(label: &str, cells: impl IntoIterator<Item = String>) -> String {
-    let mut out = format!("{label:<12}");
-    for cell in cells {
-        write!(out, "{cell:>COLUMN$}").expect("a String takes any text");
+/// Rows of a label and right-aligned cells. The columns are as wide as the longest cell needs.
+fn table<const N: usize>(rows: Vec<(String, [String; N])>) -> String {
+    let label_width = rows.iter().map(|(label, _)| label.len()).max().unwrap_or(0);
+    let width = rows.iter().flat_map(|(_, cells)| cells).map(|cell| cell.len() + 2).fold(COLUMN_MIN, usize::max);
+    let mut out = String::new();
+    for (label, cells) in rows {
+        let cells: String = cells.iter().map(|cell| format!("{cell:>width$}")).collect();
+        line(&mut out, format_args!("{label:<label_width$}{cells}"));
     }
-    out.push('\n');
     out
 }
 

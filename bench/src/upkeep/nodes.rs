@@ -13,6 +13,7 @@ use synod::{
 };
 
 use super::{MIB, Result};
+use crate::account::Timing;
 use crate::conditions::{Client, Load};
 use crate::files::RunDir;
 use crate::load::InsideLoad;
@@ -21,6 +22,8 @@ use crate::messages::LoadPlan;
 use crate::workload::Workload;
 
 pub(super) const POLL: Duration = Duration::from_millis(2);
+/// The length of a load that runs until it is stopped.
+const UNTIL_STOPPED: Duration = Duration::from_secs(365 * 86_400);
 const PAGE_BYTES: usize = 4096;
 
 /// A fixed-size in-memory state machine. Each entry overwrites up to 64 bytes; checkpoints are copy-on-write.
@@ -182,18 +185,22 @@ impl Nodes {
             client: Client::Inside,
             workload: Workload::default(),
             seed: 0,
+            own_groups: (first_group..=groups).collect(),
+            shared_dir: None,
         };
-        Ok(InsideLoad::start(&self.handle(1), &plan)?)
+        let mut load = InsideLoad::new(&self.handle(1), plan)?;
+        load.start(&Timing { uptime: synod::uptime(), warmup: Duration::ZERO, measured: UNTIL_STOPPED })?;
+        Ok(load)
     }
 
     /// Commits at least `mib` MiB to a group, in entries of `payload` bytes.
     pub(super) fn fill(&self, group: GroupId, mib: u64, payload: u32) -> Result {
         let (load, mut bytes) = (self.load(group..=group, Load::Closed { window: 64 }, payload)?, 0);
         wait("the log to fill", POLL, || {
-            bytes += load.sample().commits * u64::from(payload);
+            bytes += load.sample().all_periods().commits * u64::from(payload);
             bytes >= mib * MIB
         })?;
-        drop(load.stop());
+        load.stop();
         Ok(())
     }
 

@@ -65,8 +65,27 @@ impl Timetable {
 
     /// When the next operation is due.
     pub(crate) fn due_ns(&self) -> u64 {
-        let even_ns = self.gaps * self.gap_ns;
+        self.time_ns(self.gaps)
+    }
+
+    fn time_ns(&self, gaps: f64) -> u64 {
+        let even_ns = gaps * self.gap_ns;
         self.start_ns.saturating_add(self.burst.map_or(even_ns, |burst| with_bursts(even_ns, burst)) as u64)
+    }
+
+    /// Passes all operations that are due before `time_ns`, and returns their number. It takes logarithmic time, because
+    /// it does not draw random gaps but takes their mean.
+    pub(crate) fn advance_to(&mut self, time_ns: u64) -> u64 {
+        let mut passed = 0;
+        while self.due_ns() < time_ns {
+            let mut step = 1_u64;
+            while self.time_ns(self.gaps + (2 * step - 1) as f64) < time_ns {
+                step *= 2;
+            }
+            self.gaps += step as f64;
+            passed += step;
+        }
+        passed
     }
 
     pub(crate) fn advance(&mut self) {

@@ -52,11 +52,16 @@ fn a_defective_run_never_passes() {
     for (changes, status, cause) in [
         (json!({ "clean": false }), 1, "failed verification"),
         (json!({ "partial": "interrupted" }), 1, "is partial: interrupted"),
+        (json!({ "clean": null }), 1, "was not verified"),
+        (json!({ "error": "node 2 died" }), 1, "ended with an error: node 2 died"),
         (json!({ "commits": 0 }), 1, "committed nothing"),
+        (json!({ "commits": 2000 }), 1, "% of the rate"),
+        (json!({ "refused": 5 }), 1, "5 errors"),
         (json!({ "latency_us": {} }), 2, "cannot check p50: new.json did not measure it"),
     ] {
         write_report(dir, "new.json", changes);
         assert_has(&bench(dir, "compare released.json new.json --fail-if-worse 50", status), cause);
+        assert_has(&bench(dir, "compare new.json released.json --fail-if-worse 50", status), cause);
     }
 }
 

@@ -110,10 +110,8 @@ fn supervise(flags: &Flags, replicas: &mut Replicas, lines: &Receiver<(usize, Op
                 }
             }
             Event::Measuring => cpu_seconds = replicas.cpu_seconds()?,
-            Event::Measured(measured) => {
-                cpu_seconds = replicas.cpu_seconds()? - cpu_seconds;
-                measurement = Some(measured);
-            }
+            Event::Ended => cpu_seconds = replicas.cpu_seconds()? - cpu_seconds,
+            Event::Measured(measured) => measurement = Some(measured),
             Event::Finished(applied) => logs[index] = Some(applied),
         }
     }

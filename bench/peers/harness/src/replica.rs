@@ -23,7 +23,9 @@ pub(crate) enum Event {
     Listening { port: u16 },
     /// The leader's warm-up is over.
     Measuring,
-    /// The leader's measurement is over.
+    /// The measured time is over.
+    Ended,
+    /// The leader has applied all entries of the measured time.
     Measured(Measurement),
     /// The last entry of every group is applied.
     Finished(Applied),

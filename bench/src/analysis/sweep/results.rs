@@ -5,11 +5,8 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use crate::conditions::Conditions;
-use crate::format::{decimal, micros, plural};
-use crate::report::{LatencyUs, Report};
-
-/// The share of the rate that a step must achieve.
-const ACHIEVED_MIN: f64 = 0.97;
+use crate::format::micros;
+use crate::report::{FindingKind, LatencyUs, Report};
 
 #[derive(Debug, Serialize)]
 pub(super) struct Sweep {
@@ -108,26 +105,16 @@ impl Step {
 /// All reasons why a run does not count, the gravest first.
 fn objections(report: &Report, p99_limit_us: Option<f64>) -> Vec<(Verdict, String)> {
     let mut found = Vec::new();
-    match report.verification.clean {
-        Some(true) => {}
-        Some(false) => found.push((Verdict::Violation, "verification found violations".to_owned())),
-        None => found.push((Verdict::Failed, "not verified".to_owned())),
+    for finding in report.judge() {
+        let verdict = match finding.kind {
+            FindingKind::Violation => Verdict::Violation,
+            FindingKind::Failed | FindingKind::Other => Verdict::Failed,
+            FindingKind::RateMissed | FindingKind::Unfinished => Verdict::RateNotAchieved,
+            FindingKind::Errors => Verdict::Rejections,
+        };
+        found.push((verdict, finding.text));
     }
-    let load = &report.load_results;
-    found.extend(load.partial.iter().map(|reason| (Verdict::Failed, format!("partial: {reason}"))));
-    let commits = report.commits.unwrap_or(0) as f64;
-    let due = report.conditions.rate().unwrap_or(0) as f64 * report.measured_seconds.unwrap_or(0.0);
-    // Random arrivals scatter by the square root of their number.
-    if commits == 0.0 {
-        found.push((Verdict::RateNotAchieved, "nothing was committed".to_owned()));
-    } else if commits < ACHIEVED_MIN * due - 3.0 * due.sqrt() {
-        found.push((Verdict::RateNotAchieved, format!("achieved {}% of the rate", decimal(100.0 * commits / due, 0))));
-    }
-    let errors = report.timeline.iter().map(|second| second.errors).sum::<u64>().max(report.refused.unwrap_or(0));
-    if 0 < errors {
-        found.push((Verdict::Rejections, format!("{} rejected or of unknown outcome", plural(errors, "proposal"))));
-    }
-    found.extend(load.generator_limit.iter().map(|why| (Verdict::GeneratorLimit, why.clone())));
+    found.extend(report.load_results.generator_limit.iter().map(|why| (Verdict::GeneratorLimit, why.clone())));
     if let Some((_, limit)) = report.latency_us.p99.zip(p99_limit_us).filter(|(p99, limit)| limit < p99) {
         found.push((Verdict::P99Missed, format!("p99 above {} us", micros(limit))));
     }
@@ -158,15 +145,15 @@ mod tests {
         for ((verdict, reason), expected, part) in [
             (judge(|run| run.latency_us.p99 = Some(1001.0)), Verdict::P99Missed, "p99 above 1,000 us"),
             (judge(|run| run.commits = Some(90_000)), Verdict::RateNotAchieved, "achieved 90%"),
-            (judge(|run| run.refused = Some(1)), Verdict::Rejections, "1 proposal rejected"),
-            (judge(|run| run.timeline[2].errors = 2), Verdict::Rejections, "2 proposals"),
+            (judge(|run| run.refused = Some(1)), Verdict::Rejections, "1 error among"),
+            (judge(|run| run.timeline[2].errors = 2), Verdict::Rejections, "2 errors"),
             (judge(|run| run.load_results.generator_limit = Some("CPU".into())), Verdict::GeneratorLimit, "CPU"),
             (judge(|run| run.load_results.partial = Some("signal".into())), Verdict::Failed, "partial: signal"),
             (judge(|run| run.verification.clean = None), Verdict::Failed, "not verified"),
             (
                 judge(|run| (run.verification.clean, run.refused) = (Some(false), Some(1))),
                 Verdict::Violation,
-                "; 1 pro",
+                "; 1 error",
             ),
         ] {
             assert!(verdict == expected && reason.contains(part), "{verdict:?}: {reason}");

@@ -59,8 +59,8 @@ pub(super) fn latency_axis(latencies_us: impl Iterator<Item = f64>) -> Axis {
     if most < least {
         return Axis { range: 0.0..1.0, labels: vec![0.0, 1.0] };
     }
-    // 1, 2 and 5 of each decade from nanoseconds to a quarter of an hour.
-    let round: Vec<f64> = (-3..9).flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power))).collect();
+    // 1, 2 and 5 of each decade from nanoseconds to more than an hour.
+    let round: Vec<f64> = (-3..10).flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power))).collect();
     let low = round.partition_point(|us| *us <= least).saturating_sub(1);
     let high = round.partition_point(|us| *us < most).max(low + 1).min(round.len() - 1);
     let places = &round[low..=high];

@@ -1,0 +1,162 @@
+//! The entries that a shard's tasks are waiting for, and their account. Has no clock and makes no calls itself.
+
+use std::collections::HashMap;
+
+use synod::GroupId;
+
+use crate::account::{Ending, Ledger, Scope};
+use crate::messages::LoadPlan;
+use crate::pace::Schedule;
+use crate::stream::{Completion, Payloads, Stream};
+use crate::verify::{Acknowledged, Stamp};
+
+/// Identifies an entry that is due. In a closed loop, the entry's successor has the same id.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CallId(usize);
+
+/// An entry that is due, and has not ended.
+#[derive(Debug, Clone, Copy)]
+struct Pending {
+    /// The position in [`Calls::groups`].
+    idx: usize,
+    due_ns: u64,
+    /// `None` until the entry is in flight.
+    stamp: Option<Stamp>,
+}
+
+struct Group {
+    stream: Stream,
+    /// The distance from the load's first group.
+    offset: u64,
+    /// Open loop: how many entries were taken from the schedule.
+    scheduled: u64,
+}
+
+pub(super) struct Calls {
+    scope: Scope,
+    schedule: Option<Schedule>,
+    groups: Vec<Group>,
+    /// By [`CallId`]. Not in the tasks, because the account is closed while they still wait.
+    pending: Vec<Option<Pending>>,
+    free_ids: Vec<CallId>,
+    payloads: Payloads,
+    ledger: Ledger,
+    is_closed: bool,
+}
+
+impl Calls {
+    pub(super) fn new(plan: &LoadPlan, groups: &[GroupId], payloads: Payloads, scope: Scope) -> Self {
+        let group = |&id| Group { stream: Stream::new(id, plan.origin), offset: id - plan.first_group, scheduled: 0 };
+        let groups = Vec::from_iter(groups.iter().map(group));
+        let schedule = Schedule::new(plan.load, scope, plan.group_count());
+        let mut ledger = Ledger::default();
+        if let Some(schedule) = schedule {
+            for group in &groups {
+                schedule.of_group(group.offset).add_due(&mut ledger);
+            }
+        }
+        Self { scope, schedule, groups, pending: Vec::new(), free_ids: Vec::new(), payloads, ledger, is_closed: false }
+    }
+
+    pub(super) const fn schedule(&self) -> Option<Schedule> {
+        self.schedule
+    }
+
+    /// Each group's index here, by its distance from the load's first group.
+    pub(super) fn own_groups(&self) -> HashMap<u64, usize> {
+        self.groups.iter().map(|group| group.offset).zip(0..).collect()
+    }
+
+    /// Makes the first entries of a closed loop due.
+    pub(super) fn fill_windows(&mut self, window: u32, now_ns: u64) -> Vec<CallId> {
+        let due_ns = now_ns.min(self.scope.start_ns);
+        let mut ids = Vec::new();
+        for idx in 0..self.groups.len() {
+            self.ledger.add_due(&self.scope, due_ns, window.into());
+            ids.extend((0..window).map(|_| self.add(idx, due_ns)));
+        }
+        ids
+    }
+
+    /// Takes a group's next entry from the schedule.
+    pub(super) fn add_scheduled(&mut self, idx: usize, due_ns: u64) -> CallId {
+        self.groups[idx].scheduled += 1;
+        self.add(idx, due_ns)
+    }
+
+    fn add(&mut self, idx: usize, due_ns: u64) -> CallId {
+        let id = self.free_ids.pop().unwrap_or_else(|| {
+            self.pending.push(None);
+            CallId(self.pending.len() - 1)
+        });
+        self.pending[id.0] = Some(Pending { idx, due_ns, stamp: None });
+        id
+    }
+
+    /// Puts an entry in flight, and returns its group and its payload. `None` once the load is over.
+    #[inline]
+    pub(super) fn begin(&mut self, id: CallId) -> Option<(GroupId, &[u8])> {
+        if self.is_closed {
+            return None;
+        }
+        let pending = self.pending[id.0].as_mut()?;
+        let stream = &mut self.groups[pending.idx].stream;
+        let stamp = stream.issue(1);
+        pending.stamp = Some(stamp);
+        Some((stream.group, self.payloads.entry(stamp)))
+    }
+
+    /// Ends an entry. In a closed loop, its successor is due at once.
+    #[inline]
+    pub(super) fn complete(&mut self, id: CallId, completion: Completion, now_ns: u64) {
+        let Some(Pending { idx, due_ns, stamp: Some(stamp) }) = self.pending[id.0].take() else {
+            unreachable!("only an entry in flight completes");
+        };
+        self.groups[idx].stream.complete(stamp, 1, completion);
+        self.ledger.record(&self.scope, completion.ending(), due_ns, now_ns, 1);
+        if self.schedule.is_some() {
+            self.free_ids.push(id);
+        } else if now_ns < self.scope.end_ns {
+            self.ledger.add_due(&self.scope, now_ns, 1);
+            self.pending[id.0] = Some(Pending { idx, due_ns: now_ns, stamp: None });
+        }
+    }
+
+    /// The records since the last call.
+    pub(super) fn sample(&mut self) -> Ledger {
+        std::mem::take(&mut self.ledger)
+    }
+
+    /// Lets no further entry begin, and returns the last records.
+    pub(super) fn close(&mut self, now_ns: u64) -> Ledger {
+        self.is_closed = true;
+        for pending in self.pending.iter().flatten() {
+            self.ledger.record(&self.scope, Ending::Unfinished, pending.due_ns, now_ns, 1);
+        }
+        if let Some(schedule) = self.schedule {
+            for group in &self.groups {
+                schedule.of_group(group.offset).record_rest(group.scheduled, now_ns, &mut self.ledger);
+            }
+        }
+        self.sample()
+    }
+
+    pub(super) fn in_flight(&self) -> u64 {
+        self.groups.iter().map(|group| group.stream.in_flight()).sum()
+    }
+
+    /// The outcomes of all proposals. Those of the entries in flight are unknown.
+    pub(super) fn outcomes(&self) -> Vec<(GroupId, Acknowledged)> {
+        let mut all =
+            Vec::from_iter(self.groups.iter().map(|Group { stream, .. }| (stream.group, stream.outcomes().clone())));
+        for pending in self.pending.iter().flatten() {
+            if let Some(Stamp { producer, sequence }) = pending.stamp {
+                all[pending.idx].1.unknown(producer, sequence, 1);
+            }
+        }
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests;
