@@ -23,7 +23,7 @@ use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::log::{Bounds, LogError};
-use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation};
+use crate::codec::wire::log_calls::{BackupCall, EntryName, LogCall, LogOutcome, Operation};
 use crate::random::random_u128;
 use crate::state::backup::BackupCommand;
 use crate::state::control::LogCommand;
@@ -175,15 +175,20 @@ impl Log {
     /// first 256 characters of its error. Takes at most about a second. `None` if the leader has changed or does not
     /// respond, or its shard has rejected thousands of entries since.
     pub async fn refusal_reason(&self, entry: &[u8]) -> Option<String> {
+        // The inner `None` is the response of a leader that does not know this kind of name.
         let reason_in = |outcome: &LogOutcome| match outcome {
-            LogOutcome::Data(text) => Some(String::from_utf8_lossy(text).into_owned()),
-            outcome => matches!(outcome, LogOutcome::State(_)).then(String::new),
+            LogOutcome::Data(text) => Some(Some(String::from_utf8_lossy(text).into_owned())),
+            LogOutcome::State(_) => Some(None),
+            _ => None,
         };
-        let operation = Operation::refusal_reason(crc32c::crc32c(entry));
-        self.retry(operation, &Arc::default(), Deadline::after(GRACE), reason_in)
-            .await
-            .ok()
-            .filter(|text| !text.is_empty())
+        let deadline = Deadline::after(GRACE);
+        for name in [EntryName::digest, EntryName::crc] {
+            let operation = Operation::refusal_reason(name(entry));
+            if let Some(reason) = self.retry(operation, &Arc::default(), deadline, reason_in).await.ok()? {
+                return (!reason.is_empty()).then_some(reason);
+            }
+        }
+        None
     }
 
     fn deadline(&self) -> Deadline {

@@ -138,4 +138,13 @@ async fn the_reason_of_a_refusal_reaches_every_caller() {
     let client = AsyncClient::new(file).unwrap();
     assert!(client.submit(1, &[3]).await.unwrap_err().to_string().ends_with("item 3 has no price"));
     assert_eq!(client.open_log(1).refusal_reason(&[5]).await, None);
+
+    // Records that end in their own CRC32C all have the same CRC32C.
+    let records = [[6, 0xb9, 0xb4, 0xdc, 0x74], [7, 0xba, 0x37, 0xb7, 0x86]];
+    for record in &records {
+        refused!(ErrorKind::Refused; client.submit(1, record).await);
+    }
+    for record in &records {
+        assert_eq!(client.open_log(1).refusal_reason(record).await, Some(format!("item {} has no price", record[0])));
+    }
 }

@@ -122,9 +122,7 @@ impl Link for ClientLink {
 
 fn response_bytes(operation: Operation) -> usize {
     match operation {
-        Operation::Backup(BackupCall::State { since })
-            if since < u64::MAX && operation.refused_checksum().is_none() =>
-        {
+        Operation::Backup(BackupCall::State { since }) if since < u64::MAX && operation.refused_entry().is_none() => {
             REQUEST_CLIENTS_MAX * REQUEST_BYTES as usize
         }
         Operation::Backup(BackupCall::Download { .. }) => PULL_BYTES_MAX as usize,

@@ -53,9 +53,9 @@ impl Shard {
     fn serve_log_call(&mut self, idx: GroupIdx, request: CallRequest) {
         let (deadline_ns, CallRequest { call, entries, permit, caller, .. }) = (request.deadline_ns(), request);
         let (group, operation, count) = (&self.groups[idx], call.operation, entries.len());
-        let reason = |checksum| self.writes.reasons().find(group.ids.uid, checksum).unwrap_or_default().into();
+        let reason = |entry| self.writes.reasons().find(group.ids.uid, entry).unwrap_or_default().into();
         let known = operation
-            .refused_checksum()
+            .refused_entry()
             .map(reason)
             .map(LogOutcome::Data)
             .or_else(|| decided(&group.apply, operation, count))

@@ -5,27 +5,40 @@ use std::collections::VecDeque;
 
 use crate::api::batch::Entries;
 use crate::api::outcome::{Overload, Rejection};
+use crate::codec::wire::log_calls::EntryName;
 use crate::marks::{Mark, mark};
 use crate::shard::group::Group;
 
 const REASONS_MAX: usize = 4096;
 const REASON_CHARS_MAX: usize = 256;
 
-/// A shard's last refusals, each with its group's uid and the entry's CRC. The released errors have no room for a reason,
-/// so callers ask for it afterwards.
+/// A shard's last refusals. The released errors have no room for a reason, so callers ask for it afterwards.
 #[derive(Default)]
-pub(crate) struct Reasons(VecDeque<(u128, u32, String)>);
+pub(crate) struct Reasons(VecDeque<Refusal>);
+
+struct Refusal {
+    /// The group's uid.
+    uid: u128,
+    digest: EntryName,
+    crc: EntryName,
+    reason: String,
+}
 
 impl Reasons {
-    pub(crate) fn find(&self, uid: u128, checksum: u32) -> Option<&str> {
-        self.0.iter().rfind(|of| (of.0, of.1) == (uid, checksum)).map(|of| &*of.2)
+    /// The reason of an entry's last refusal. `None` also if the name fits several entries.
+    pub(crate) fn find(&self, uid: u128, entry: EntryName) -> Option<&str> {
+        let is_named = |refusal: &&Refusal| refusal.uid == uid && (refusal.digest == entry || refusal.crc == entry);
+        let mut named = self.0.iter().rev().filter(is_named);
+        let last = named.next()?;
+        named.all(|earlier| earlier.digest == last.digest).then_some(&last.reason)
     }
 
     fn add(&mut self, uid: u128, entry: &[u8], reason: &str) {
         if self.0.len() == REASONS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back((uid, crc32c::crc32c(entry), reason.chars().take(REASON_CHARS_MAX).collect()));
+        let reason = reason.chars().take(REASON_CHARS_MAX).collect();
+        self.0.push_back(Refusal { uid, digest: EntryName::digest(entry), crc: EntryName::crc(entry), reason });
     }
 }
 
@@ -96,5 +109,25 @@ impl Group {
             .filter(|(_, entry)| self.rewrite_entry(entry, reasons).is_err())
             .map(|(i, _)| i)
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_crc_that_fits_several_entries_finds_no_reason() {
+        let [ann, bob] = [b"ann", b"bob"].map(|text| [&text[..], &crc32c::crc32c(text).to_le_bytes()].concat());
+        assert_eq!(EntryName::crc(&ann), EntryName::crc(&bob));
+        let mut reasons = Reasons::default();
+        reasons.add(1, &ann, "earlier");
+        reasons.add(1, &ann, "ann has left");
+        assert_eq!(reasons.find(1, EntryName::crc(&ann)), Some("ann has left"));
+        assert_eq!(reasons.find(1, EntryName::digest(&bob)), None);
+        reasons.add(1, &bob, "bob has left");
+        assert_eq!(reasons.find(1, EntryName::crc(&ann)), None);
+        assert_eq!(reasons.find(1, EntryName::digest(&ann)), Some("ann has left"));
+        assert_eq!(reasons.find(2, EntryName::digest(&ann)), None);
     }
 }
