@@ -4,14 +4,14 @@ use std::ffi::c_char;
 use std::mem::MaybeUninit;
 use std::time::Duration;
 
-use synod::Handle;
 use synod::admin::{MembershipChange, catalog_group};
 use synod::client::Client;
 use synod::config::{Member, Retention, hosts};
 use synod::error::{ProposeError, RegisterError, Rejection};
+use synod::{Handle, ReadError};
 
 use self::synod_change::*;
-use crate::boundary::{choose, create, enter, may_block, required, text, timeout, without_sigpipe};
+use crate::boundary::{choose, create, enter, may_block, required, text, timeout, within, without_sigpipe};
 use crate::error::synod_code::SYNOD_ERROR_UNAVAILABLE;
 use crate::error::{Fallible, invalid, synod_error};
 use crate::handle::{Target, synod_handle};
@@ -169,7 +169,11 @@ pub extern "C" fn synod_members(
     timeout_ms: u32,
     out: Option<&mut MaybeUninit<*mut synod_result>>,
 ) -> *mut synod_error {
-    let at_node = |node: &Handle, _| Ok(node.membership(group).ok_or(Rejection::UnknownGroup)?);
+    let at_node = |node: &Handle, timeout| {
+        let node = node.clone();
+        let members = within(timeout, move || node.membership(group))?.ok_or(ReadError::TimedOut)?;
+        Ok(members.ok_or(Rejection::UnknownGroup)?)
+    };
     create(out, || {
         let members = run(handle, timeout_ms, at_node, |client, _| Ok(client.membership(group)?))?;
         Ok(Value::Members(members.into()).into_raw())

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::mem::MaybeUninit;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 use std::{ptr, slice, thread};
 
@@ -107,6 +107,20 @@ pub(crate) fn may_block() -> Fallible<()> {
 pub(crate) fn without_sigpipe<T: Send>(work: impl FnOnce() -> Fallible<T> + Send) -> Fallible<T> {
     may_block()?;
     on_new_thread(work)
+}
+
+/// Runs a blocking call that has no timeout of its own. After `timeout`, returns `None` and lets the call end on its thread.
+pub(crate) fn within<T: Send + 'static>(
+    timeout: Duration,
+    call: impl FnOnce() -> T + Send + 'static,
+) -> Fallible<Option<T>> {
+    let (sender, result) = mpsc::channel();
+    let thread = threads::spawn("synod-admin", move || drop(sender.send(call()))).map_err(io_error)?;
+    let result = result.recv_timeout(timeout);
+    if !matches!(result, Err(mpsc::RecvTimeoutError::Timeout)) {
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+    }
+    Ok(result.ok())
 }
 
 fn on_new_thread<T: Send>(work: impl FnOnce() -> Fallible<T> + Send) -> Fallible<T> {
