@@ -147,7 +147,8 @@ pub struct Options {
     /// meanwhile, so allow one per group that may block at the same time. With 0, state machines run on their shards,
     /// which is faster if they never block.
     pub apply_threads: usize,
-    /// Called when a shard fails or the data directory disappears.
+    /// Called when a shard fails or the data directory disappears, after the node's shards have stopped. It waits at most 3 s
+    /// for a shard that is blocked. Drop the [`Node`] afterwards, on another thread.
     pub on_fatal: Option<OnFatal>,
     /// Called for group events, such as leader and membership changes.
     pub events: Option<OnEvent>,
@@ -477,7 +478,7 @@ impl Node {
         for (shard, mailbox) in mailboxes.into_iter().enumerate() {
             let (tx, rx) = mpsc::channel();
             let (shared, options, dialers) = (Arc::clone(&self.shared), options.clone(), Arc::clone(&self.dialers));
-            let on_fatal = options.on_fatal.clone();
+            let (on_fatal, senders) = (options.on_fatal.clone(), self.senders.clone());
             let large = large.clone();
             let events = self.event_logger.listener(options.events.clone());
             let setup = Setup {
@@ -505,7 +506,9 @@ impl Node {
                 ready: tx,
             };
             let (name, cpu) = (format!("synod-shard-{shard}"), cpus.get(shard).copied());
-            let run = move |setup| run_shard(shard, || runtime::run(io, with_glommio, cpu, setup), on_fatal.as_ref());
+            let run = move |setup| {
+                run_shard(shard, || runtime::run(io, with_glommio, cpu, setup), &senders, on_fatal.as_ref())
+            };
             self.shards.push(thread_start::start(&name, setup, thread_start::STARTUP_TIMEOUT, run));
             ready.push(rx);
         }
@@ -902,13 +905,22 @@ struct PeerHandshake<'a> {
 }
 
 /// Runs a shard on this thread until it stops.
-fn run_shard(shard: usize, run: impl FnOnce() -> Result<(), String>, on_fatal: Option<&OnFatal>) {
+fn run_shard(
+    shard: usize,
+    run: impl FnOnce() -> Result<(), String>,
+    senders: &[MailSender],
+    on_fatal: Option<&OnFatal>,
+) {
     let ended = |reason: String| format!("shard {shard} cannot go on: {reason}");
     let fatal = match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => return,
         Ok(Err(reason)) => Fatal::Reason(ended(reason)),
         Err(panic) => Fatal::Bug(ended(format!("a bug: {}", panic_text(&*panic)))),
     };
+    // Without a handler, the process ends at once. With one, the other shards would go on committing.
+    if on_fatal.is_some() {
+        fatal::stop_shards(senders);
+    }
     fatal::end(fatal, on_fatal);
 }
 

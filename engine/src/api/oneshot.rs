@@ -1,11 +1,15 @@
 //! A one-shot channel from a thread to a task, in a single allocation.
 
+use std::any::Any;
+use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
 struct Shared<T> {
     /// Until `is_final`, holds the fallback for a dropped sender.
     value: Option<T>,
+    /// Takes the place of the value.
+    panic: Option<Box<dyn Any + Send>>,
     is_final: bool,
     waker: Option<Waker>,
 }
@@ -17,7 +21,7 @@ pub(crate) struct Receiver<T>(Arc<Mutex<Shared<T>>>);
 
 /// Creates a channel. The receiver gets the fallback value `lost` if the sender is dropped without sending.
 pub(crate) fn oneshot<T>(lost: T) -> (Completer<T>, Receiver<T>) {
-    let shared = Arc::new(Mutex::new(Shared { value: Some(lost), is_final: false, waker: None }));
+    let shared = Arc::new(Mutex::new(Shared { value: Some(lost), panic: None, is_final: false, waker: None }));
     (Completer(Some(Arc::clone(&shared))), Receiver(shared))
 }
 
@@ -28,6 +32,13 @@ fn lock<T>(shared: &Mutex<Shared<T>>) -> MutexGuard<'_, Shared<T>> {
 impl<T> Completer<T> {
     pub(crate) fn complete(mut self, value: T) {
         self.finish(Some(value)).into_iter().for_each(Waker::wake);
+    }
+
+    /// Continues a caught panic in the receiver's task.
+    pub(crate) fn pass_panic(self, panic: Box<dyn Any + Send>) {
+        if let Some(shared) = &self.0 {
+            lock(shared).panic = Some(panic);
+        }
     }
 
     /// Drops the `Arc` before the wake-up, so that the receiver's thread, which allocated the memory, also frees it.
@@ -52,6 +63,10 @@ impl<T> Receiver<T> {
     pub(crate) fn poll(&self, waker: &Waker) -> Poll<T> {
         let mut locked = lock(&self.0);
         if locked.is_final {
+            if let Some(panic) = locked.panic.take() {
+                drop(locked);
+                resume_unwind(panic);
+            }
             return Poll::Ready(locked.value.take().expect("a future is not polled after its end"));
         }
         locked.waker = Some(waker.clone());

@@ -5,16 +5,14 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::fatal::{self, Fatal};
 use super::{OnFatal, spawn};
-use crate::node::mailbox::{Mail, MailSender};
+use crate::node::mailbox::MailSender;
 use crate::platform::vm_restore;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the shards get to stop before the process exits.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 const RESTORED: &str = "this host was restored from a snapshot, or cloned, while the node ran, so the node may have forgotten votes. \
      Start it again: its peers know how far it has voted. Never run both a clone and its original";
@@ -63,11 +61,7 @@ fn watch(watched: &[WatchedPath], senders: &[MailSender], on_fatal: Option<&OnFa
         } else {
             continue;
         };
-        senders.iter().for_each(|sender| sender.send_wait(Mail::Stop));
-        let end = Instant::now() + STOP_TIMEOUT;
-        while !senders.iter().all(MailSender::is_closed) && Instant::now() < end {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        fatal::stop_shards(senders);
         return fatal::end(Fatal::Reason(reason), on_fatal);
     }
 }

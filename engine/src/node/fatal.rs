@@ -2,14 +2,17 @@
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::OnFatal;
+use super::mailbox::{Mail, MailSender};
 
 /// The exit status after a fatal error.
 const EXIT_STATUS: i32 = 1;
 /// How long the exit waits for the reason to be written.
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the shards get to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a node cannot continue.
 pub(super) enum Fatal {
@@ -17,6 +20,17 @@ pub(super) enum Fatal {
     Reason(String),
     /// A bug in Synod: a core dump may help to find it.
     Bug(String),
+}
+
+/// Stops all shards, and waits for them. One whose thread is blocked stops when that thread returns.
+pub(super) fn stop_shards(senders: &[MailSender]) {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    for sender in senders {
+        sender.send_until(Mail::Stop, Some(deadline));
+    }
+    while !senders.iter().all(MailSender::is_closed) && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 /// Calls the embedder's handler, or exits the process: a partly failed node must never keep running.

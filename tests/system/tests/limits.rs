@@ -288,6 +288,44 @@ fn a_state_machine_that_fails_stops_its_node_and_says_why() {
     assert!(said.contains("it has had enough"), "{said}");
 }
 
+#[test]
+fn a_failed_shard_stops_the_others_before_the_handler_is_called() {
+    let mut cluster = Cluster::prepare(1, |config| (config.groups, config.shards) = (2, 2));
+    let (sender, reasons) = std::sync::mpsc::channel();
+    let options = Options {
+        machines: Some(Arc::new(|group| Ok((group == 1).then(|| Box::new(Fails(2)) as Box<dyn StateMachine>)))),
+        on_fatal: Some(Arc::new(move |text| drop(sender.send(text.to_owned())))),
+        ..Options::default()
+    };
+    let node = Node::start(cluster.configs.remove(0), options).expect("it starts");
+    let handle = node.handle();
+    assert_ne!(handle.shard_of(1), handle.shard_of(2));
+    handle.submit(2, b"before", PATIENCE).wait().unwrap();
+    assert!(handle.submit(1, b"fatal", PATIENCE).wait().is_err());
+    assert!(reasons.recv_timeout(PATIENCE).unwrap().contains("it has had enough"));
+    assert_eq!(handle.submit(2, b"after", PATIENCE).wait(), Err(SubmitError::Rejected(Rejection::Stopping)));
+    drop(node);
+    assert_eq!(reasons.try_iter().count(), 0);
+}
+
+#[test]
+fn a_query_that_panics_fails_only_its_caller() {
+    for apply_threads in [0, 1] {
+        let mut cluster = Cluster::prepare(1, |_| {});
+        let machines: synod::MachineFactory = Arc::new(|_| Ok(Some(Box::new(Fails(0)))));
+        cluster.start_with(1, Options { machines: Some(machines), apply_threads, ..Options::default() });
+        let handle = cluster.node(1);
+        handle.submit(1, b"first", PATIENCE).wait().unwrap();
+        // Unlike `panic!`, this passes the hook by which the tests notice panics in a node's threads.
+        let panics = |_: &Fails| -> u32 { std::panic::resume_unwind(Box::new("no such row")) };
+        let query = handle.query(1, synod::Consistency::Linearizable, PATIENCE, panics);
+        let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| query.wait())).unwrap_err();
+        assert_eq!(panic.downcast_ref::<&str>(), Some(&"no such row"));
+        handle.submit(1, b"second", PATIENCE).wait().unwrap();
+        assert_eq!(handle.query(1, synod::Consistency::Linearizable, PATIENCE, |count: &Fails| count.0).wait(), Ok(2));
+    }
+}
+
 /// It panics while its checkpoint is written.
 struct Panics;
 

@@ -1,18 +1,19 @@
 //! Reading the log and querying state machines.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::pending::expiry_ns;
-use super::{Handle, Pending, answered, nanoseconds, read_error};
+use super::{Handle, Pending, answered, callback, nanoseconds, read_error};
 use crate::api::binding::Binding;
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::machine::StateMachine;
+use crate::api::oneshot::Completer;
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
 use crate::shard::clients::ClientLiveness;
-use crate::shard::clients::replies::Callback;
 use crate::shard::group::apply_job::AtReadIndex;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::ShardRequest;
@@ -64,7 +65,7 @@ impl Handle {
         consistency: Consistency,
         timeout: Duration,
     ) -> Pending<Result<ReadPoint, ReadError>> {
-        self.read_point(group, consistency, timeout, IndexReadReply::Callback)
+        self.read_point(group, consistency, timeout, |completer| IndexReadReply::Callback(callback(completer)))
     }
 
     /// Runs a closure on this node's state machine of the group, once all entries that `consistency` requires are
@@ -73,6 +74,9 @@ impl Handle {
     ///
     /// `timeout` includes the wait for an apply thread and the closure itself. A closure that has not started when the
     /// query times out never runs.
+    ///
+    /// # Panics
+    /// A panic of the closure continues in the caller that awaits the result. The node keeps running.
     pub fn query<M: StateMachine, T: Send + 'static>(
         &self,
         group: GroupId,
@@ -88,8 +92,12 @@ impl Handle {
             let machine = answer?.1.and_then(|machine| (machine as &dyn std::any::Any).downcast_ref::<M>());
             machine.map(query).ok_or(ReadError::NoMachine)
         };
-        self.read_point(group, consistency, timeout, |reply| {
-            IndexReadReply::Query(Box::new(|answer| reply(read(answer))))
+        self.read_point(group, consistency, timeout, |completer| {
+            // The closure only borrows the state machine, so its panic cannot leave an entry half applied.
+            IndexReadReply::Query(Box::new(|answer| match catch_unwind(AssertUnwindSafe(|| read(answer))) {
+                Ok(result) => completer.complete(result),
+                Err(panic) => completer.pass_panic(panic),
+            }))
         })
     }
 
@@ -98,14 +106,11 @@ impl Handle {
         group: GroupId,
         consistency: Consistency,
         timeout: Duration,
-        reply_by: impl FnOnce(Callback<Result<T, ReadError>>) -> IndexReadReply,
+        reply_by: impl FnOnce(Completer<Result<T, ReadError>>) -> IndexReadReply,
     ) -> Pending<Result<T, ReadError>> {
         let (wait_ns, client) = (nanoseconds(timeout), ClientLiveness::default());
-        let asked = self.request(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::ReadPoint {
-            consistency,
-            wait_ns,
-            client,
-            reply: reply_by(reply),
+        let asked = self.request_direct(Target::Group(group), Err(ReadError::Stopping), |completer| {
+            ShardRequest::ReadPoint { consistency, wait_ns, client, reply: reply_by(completer) }
         });
         asked
             .unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
