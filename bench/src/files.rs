@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::args::{Outputs, Plan};
+use crate::args::Outputs;
 use crate::conditions::{Durability, SyncMode};
 use crate::report::{Host, Report};
 use crate::{hgrm, html, output};
@@ -138,22 +138,30 @@ fn is_in_memory(path: &Path) -> Result<bool, FilesError> {
     synod_wal::disk::is_in_memory(path).map_err(failed("examine the file system of", path))
 }
 
-/// Empties the JSON file of an earlier run, so that `compare` cannot take that report for the result of a run that fails. The
-/// earlier report stays in a file beside it until the new one is written.
+/// Leaves an empty `json` file, so that `compare` cannot take an earlier report for the result of a command that fails. If there
+/// is room, the earlier report stays in a file beside it until the new one is written. `dir` is the command's run directory.
 ///
 /// # Errors
-/// When the file cannot be emptied.
-pub fn withdraw_report(plan: &Plan) -> Result<(), FilesError> {
-    let json = &plan.outputs.json;
-    let has_content = fs::metadata(json).is_ok_and(|file| file.is_file() && 0 < file.len());
-    // The run will refuse such a directory, and say that it has touched nothing.
-    let is_in_foreign_dir = json.starts_with(&plan.dir) && !is_marked(&plan.dir.join(MARKER))?;
-    if !has_content || is_in_foreign_dir {
+/// When an earlier report cannot be emptied.
+pub fn withdraw_report(json: &Path, dir: Option<&Path>) -> Result<(), FilesError> {
+    // Only `RunDir::open` may change a directory that is not yet a run directory.
+    if dir.is_some_and(|dir| json.starts_with(dir) && !is_marked(&dir.join(MARKER)).unwrap_or(false)) {
         return Ok(());
     }
-    let kept = withdrawn(json);
-    fs::copy(json, &kept).map_err(failed("keep the earlier report in", &kept))?;
-    write(json, "")
+    match fs::metadata(json) {
+        Ok(file) if file.is_file() && 0 < file.len() => {
+            let _ = fs::copy(json, withdrawn(json));
+            write(json, "")
+        }
+        Ok(_) => Ok(()),
+        // The failure to write a new file is reported when the command prepares its reports.
+        Err(_) => write(json, "").or(Ok(())),
+    }
+}
+
+/// Removes the copy that [`withdraw_report`] has kept, once `json` has the new report.
+pub(crate) fn forget_withdrawn(json: &Path) {
+    let _ = fs::remove_file(withdrawn(json));
 }
 
 fn withdrawn(json: &Path) -> PathBuf {
@@ -207,7 +215,7 @@ fn write_reports<'a>(report: &Report, outputs: &'a Outputs) -> (Vec<&'a Path>, V
         }
     }
     if written.contains(&outputs.json.as_path()) {
-        let _ = fs::remove_file(withdrawn(&outputs.json));
+        forget_withdrawn(&outputs.json);
     }
     (written, errors)
 }
@@ -381,16 +389,15 @@ mod tests {
         let root = temporary();
         let at = |name: &str| root.path().join(name);
         let outputs = Outputs { json: at("r.json"), hgrm: at("r.hgrm"), hlog: at("r.hlog"), html: at("r.html") };
-        let plan = Plan { conditions: crate::conditions::sample(), seed: 0, label: None, dir: at("run"), outputs };
         let read = |name| fs::read_to_string(at(name)).unwrap();
         fs::write(at("r.json"), "earlier").unwrap();
-        withdraw_report(&Plan { dir: root.path().to_owned(), ..plan.clone() }).unwrap();
+        withdraw_report(&outputs.json, Some(root.path())).unwrap();
         assert_eq!(read("r.json"), "earlier", "a foreign directory is left alone");
         for _failed_run in 0..2 {
-            withdraw_report(&plan).unwrap();
+            withdraw_report(&outputs.json, Some(&at("run"))).unwrap();
             assert_eq!([read("r.json"), read("r.json.before-run")], ["", "earlier"]);
         }
-        write_reports(&crate::report::sample::full(), &plan.outputs);
+        write_reports(&crate::report::sample::full(), &outputs);
         assert!(!at("r.json.before-run").exists());
     }
 

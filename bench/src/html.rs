@@ -44,7 +44,7 @@ pub fn render(report: &Report, latencies: &LatencyHistogram) -> Result<String, H
         &load.generator_limit.iter().chain(&load.caveats).chain(report.other_notes()).cloned().collect::<Vec<_>>(),
     );
     let latency_rows = latency_rows(report);
-    body += &cards(report, &latency_rows[0]);
+    body += &cards(report, &latency_rows);
     body += &error_waits(&latency_rows);
     body += &plots(report, latencies)?;
     body += "<div class=\"tables\">\n<div>\n";
@@ -73,7 +73,7 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
         1 => (
             String::new(),
             "Entries committed in each second.".to_owned(),
-            "Of the entries that ended in each second".to_owned(),
+            "Of the entries committed in each second".to_owned(),
         ),
         seconds => (
             series_legend(&["mean", "worst second"]),
@@ -86,7 +86,7 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
     out += &figure("Throughput over time", &(throughput + lines), &legend, plot::throughput(report)?);
     out += &figure(
         "Latency over time",
-        &format!("{latency}; the last second includes those that ended later. Logarithmic.{lines}"),
+        &format!("{latency}; the last second includes the later and the unfinished entries. Logarithmic.{lines}"),
         &series_legend(&["p50", "p99"]),
         plot::latency(report)?,
     );
@@ -147,16 +147,17 @@ fn facts(title: &str, rows: &[(impl AsRef<str>, String)]) -> String {
     format!("<section class=\"facts\">\n<h2>{title}</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
 }
 
-fn cards(report: &Report, latencies: &[String; 7]) -> String {
-    let [p50, _, p99, _, p9999, max, _] = latencies.each_ref().map(|cell| escape(cell));
+fn cards(report: &Report, latency_rows: &[[String; 7]]) -> String {
+    let [p50, _, p99, _, p9999, max, _] = latency_rows[0].each_ref().map(|cell| escape(cell));
+    let label = |name: &str| if latency_rows.len() == 1 { name.to_owned() } else { format!("{name}, without errors") };
     let mut out = "<section class=\"cards\">\n".to_owned();
     for (value, unit, what) in [
-        (decimal(report.commits_per_second, 0), "/s", "commits"),
-        (decimal(report.megabytes_per_second, 1), "MB/s", "of entries"),
-        (p50, "\u{b5}s", "p50"),
-        (p99, "\u{b5}s", "p99"),
-        (p9999, "\u{b5}s", "p99.99"),
-        (max, "\u{b5}s", "max"),
+        (decimal(report.commits_per_second, 0), "/s", "commits".to_owned()),
+        (decimal(report.megabytes_per_second, 1), "MB/s", "of entries".to_owned()),
+        (p50, "\u{b5}s", label("p50")),
+        (p99, "\u{b5}s", label("p99")),
+        (p9999, "\u{b5}s", label("p99.99")),
+        (max, "\u{b5}s", label("max")),
     ] {
         out += &format!("<div><b>{value}</b> <span>{unit}</span><small>{what}</small></div>\n");
     }

@@ -18,7 +18,7 @@ use synod::{ConfigError, IoDriver};
 use crate::account::Timing;
 use crate::args::Plan;
 use crate::conditions::{Conditions, Io};
-use crate::files::{FilesError, RunDir, prepare_reports, withdraw_report};
+use crate::files::{FilesError, RunDir, prepare_reports};
 use crate::live::Stage;
 use crate::measure::{Measurement, NodeEvent, Outcome, Target};
 use crate::messages::{Request, Sample};
@@ -49,7 +49,6 @@ pub enum LocalError {
 /// # Errors
 /// When the run could not be carried out.
 pub fn run(plan: &Plan, command: String) -> Result<Outcome, LocalError> {
-    withdraw_report(plan)?;
     let conditions = &Conditions { io: resolve_io(&plan.conditions)?, ..plan.conditions.clone() };
     let dir = RunDir::open(&plan.dir)?;
     prepare_reports(&plan.outputs)?;

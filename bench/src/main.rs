@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use synod_bench::args::{Cli, Command, quote};
+use synod_bench::args::{Cli, Command, LocalArgs, RunArgs, quote};
 use synod_bench::measure::Outcome;
 use synod_bench::{analysis, generator, local, output, remote, replica, upkeep};
 
@@ -11,7 +11,13 @@ use synod_bench::{analysis, generator, local, output, remote, replica, upkeep};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    match Cli::parse().command {
+    let command = Cli::parse().command;
+    if let Command::Local(LocalArgs { load, .. }) | Command::Run(RunArgs { load, .. }) = &command
+        && let Err(error) = load.withdraw_report()
+    {
+        return exit_code(Err(error));
+    }
+    match command {
         Command::Local(args) => {
             let plan = args.plan().unwrap_or_else(|error| error.into_clap("local").exit());
             return exit_code(local::run(&plan, command_line()));

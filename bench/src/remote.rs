@@ -22,7 +22,7 @@ use synod::{ConfigError, GroupId};
 use crate::account::Timing;
 use crate::args::{Plan, Remote, Verify};
 use crate::conditions::{Durability, Leaders};
-use crate::files::{FilesError, RunDir, prepare_reports, withdraw_report};
+use crate::files::{FilesError, RunDir, prepare_reports};
 use crate::generator::{Generator, Job, Prepared, Survey};
 use crate::live::Stage;
 use crate::measure::{Measurement, Outcome, Target, unix_seconds};
@@ -69,10 +69,16 @@ pub enum RemoteError {
     },
     /// The run could cost another group its entries.
     #[error(
-        "{0}. Nothing was written. Give that group the retention `until_trimmed` (see `synod help group`), use fewer --groups, \
+        "{0}. No group was created. Give that group the retention `until_trimmed` (see `synod help group`), use fewer --groups, \
          or accept the loss with --accept-shorter-windows"
     )]
     ShortensWindow(AtRisk),
+    /// A group's only replicas are on nodes that are down.
+    #[error(
+        "cannot tell whether the run would cost group {0} entries: its nodes are down, and could return during the run. Start \
+         them, or add --accept-shorter-windows"
+    )]
+    WindowUnseen(GroupId),
     /// A node did not list its groups' logs.
     #[error(
         "cannot tell whether the run would cost other groups entries: {0}. To run anyway, add --accept-shorter-windows"
@@ -115,14 +121,13 @@ fn remedy(error: &ClientError) -> &'static str {
 /// # Errors
 /// When the run could not be carried out, or its groups could not be dropped.
 pub fn run(plan: &Plan, remote: &Remote, command: String) -> Result<Outcome, RemoteError> {
-    withdraw_report(plan)?;
     let nodes = Nodes::connect(&remote.cluster)?;
-    let mut windows = (!remote.accept_shorter_windows).then(|| Windows::new(&nodes));
-    if let Some(windows) = &mut windows {
-        windows.check(plan.conditions.groups.into())?;
-    }
     let _dir = RunDir::open(&plan.dir)?;
     prepare_reports(&plan.outputs)?;
+    let mut windows = (!remote.accept_shorter_windows).then(|| Windows::new(&nodes));
+    if let Some(windows) = &mut windows {
+        windows.check(&nodes, plan.conditions.groups.into())?;
+    }
     let report = Report::unmeasured(plan.conditions.clone(), Durability::Unknown, Host::here(), command);
     let mut run = Measurement::new(plan, report);
     nodes.describe(&mut run);
@@ -162,18 +167,18 @@ fn load(
     let threads = remote.threads.unwrap_or_else(|| cpus.min(conditions.shards.into())).min(groups.len());
     let (payload, load, workload) = (conditions.payload, conditions.load, conditions.workload.clone());
     let job = Job { groups: groups.clone(), threads, payload, load, workload, seed: run.plan.seed };
-    let prepared = Prepared::new(&nodes.cluster, job)?;
+    let prepared = Prepared::new(&nodes.all, job)?;
     if !wait_for_start(run, remote.start_at)? {
         return Ok(None);
     }
-    let start_verifier = || Verifier::start(&nodes.cluster, &groups, survey, cpus, payload);
+    let start_verifier = || Verifier::start(&nodes.all, &groups, survey, cpus, payload);
     let verifier = (remote.verify == Verify::During).then(start_verifier);
     let watcher = Watcher::start(nodes.cluster.clone());
     let mut target = Loaded { nodes, prepared: Some(prepared), generator: None, before: None };
     let Ok(()) = run.run(&mut target);
     if let Some(before) = target.before.take() {
         nodes.statistics().report_since(&before, run);
-        run.report.conditions.leaders = leaders(&Survey::take(&mut nodes.cluster.client()), &groups);
+        run.report.conditions.leaders = leaders(&Survey::take(&mut nodes.all.client()), &groups);
         let mut events = watcher.stop();
         events.retain(|event| event.kind != EventKind::Election || groups.binary_search(&event.group).is_ok());
         let start = run.report.started_unix_seconds.unwrap_or(0.0);

@@ -92,6 +92,9 @@ pub struct Report {
     /// The reports that `merge` combined into this one; empty for the report of a run.
     #[serde(default)]
     pub merged_from: Vec<String>,
+    /// The findings of those reports that their sums could hide. They are part of `findings`.
+    #[serde(default)]
+    pub generators_findings: Vec<Finding>,
     /// Caveats about the results, beginning with the texts of `findings`.
     #[serde(default)]
     pub notes: Vec<String>,
@@ -133,6 +136,7 @@ impl Report {
             events: Vec::new(),
             histogram: None,
             merged_from: Vec::new(),
+            generators_findings: Vec::new(),
             notes: Vec::new(),
             load_results: LoadResults::default(),
         }

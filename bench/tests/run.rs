@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use synod::client::{Client, Connector};
 use synod::config::Retention;
+use synod::placement::Replicas;
 use synod::tls::{Access, DevAuthority, Principal};
 use synod::{
     Checkpoint, ClusterConfig, CommittedBatch, Config, Entries, MachineError, MachineFactory, Member, Node, Options,
@@ -248,8 +249,12 @@ fn entries_that_were_trimmed_unread_are_not_called_verified() {
 fn a_node_that_is_down_is_named_and_a_cluster_that_is_down_is_an_error() {
     let mut cluster = Cluster::start(false, |_| ());
     ends_with(0, cluster.spawn("run --groups 1 --seconds 0.1 --warmup 0 --dir out --verify during"));
+    cluster.client().create_group_on(9, 0, &Replicas::Nodes(vec![3])).unwrap();
     cluster.nodes.pop();
-    let text = ends_with(0, cluster.spawn("run --groups 1 --seconds 0.3 --warmup 0 --dir out"));
+    let text = ends_with(1, cluster.spawn("run --groups 1 --dir out"));
+    assert!(text.contains("would cost group 9 entries: its nodes are down"), "{text}");
+    let text =
+        ends_with(0, cluster.spawn("run --groups 1 --seconds 0.3 --warmup 0 --dir out --accept-shorter-windows"));
     assert!(text.contains("neither measured nor verified") && text.contains("on 2 replicas that agree"), "{text}");
     cluster.nodes.clear();
     let text = ends_with(1, cluster.spawn("run --dir untouched --json out/report.json"));
@@ -260,6 +265,18 @@ fn a_node_that_is_down_is_named_and_a_cluster_that_is_down_is_an_error() {
     );
     assert!(text.contains("no node of the cluster responds") && text.contains("node 3 at 127.0.0.1"), "{text}");
     assert!(!cluster.path("untouched").exists());
+}
+
+#[test]
+fn a_node_that_returns_during_the_run_may_lead_its_groups() {
+    let mut cluster = Cluster::start(false, |config| config.preferred_leader = Some(1));
+    drop(cluster.nodes.remove(0));
+    let mut child = cluster.spawn("run --groups 2 --rate 100 --seconds 6 --warmup 0 --dir out");
+    let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("measuring")));
+    cluster.nodes.push(Node::start(cluster.config.clone(), Options::default()).unwrap());
+    let text = ends_with(0, child);
+    assert_eq!(cluster.report("out").account.unwrap().unfinished, 0, "{text}");
 }
 
 #[test]
@@ -283,6 +300,9 @@ fn a_run_that_could_cost_another_group_its_entries_needs_consent() {
     ends_with(0, cluster.spawn(&format!("{short} --groups 1")));
     ends_with(0, cluster.spawn(&format!("{short} --groups 7 --accept-shorter-windows")));
     client.set_retention(1, Retention::UntilTrimmed).unwrap();
+    synod_sim::wait_until("all nodes have the policy", || {
+        (1..=3).all(|node| client.logs(node, TIMEOUT).unwrap()[0].keep == Some(Retention::UntilTrimmed))
+    });
     ends_with(0, cluster.spawn(&format!("{short} --groups 7")));
 }
 

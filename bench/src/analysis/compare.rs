@@ -192,8 +192,9 @@ fn notes(sides: &[Side]) -> Vec<String> {
     let runs = || sides.iter().flat_map(|side| &side.runs);
     let first = &sides[0].runs[0].report;
     for run in runs() {
-        let limit = run.report.load_results.generator_limit.as_deref();
-        notes.extend(limit.map(|limit| format!("{}: {}", run.name(), printable(limit))));
+        let load = &run.report.load_results;
+        let caveats = load.generator_limit.iter().chain(&load.caveats);
+        notes.extend(caveats.map(|caveat| format!("{}: {}", run.name(), printable(caveat))));
     }
     if runs().any(|run| run.report.machine != first.machine) {
         notes.push("the runs' hosts differ in their CPUs or kernels".into());

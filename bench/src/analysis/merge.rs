@@ -15,7 +15,7 @@ use crate::args::Outputs;
 use crate::conditions::Load;
 use crate::format::{decimal, plural};
 use crate::histogram::LatencyHistogram;
-use crate::report::{Event, EventKind, Report, Second, Verification};
+use crate::report::{Event, EventKind, Finding, FindingKind, Report, Second, Verification};
 
 pub(super) const HELP: &str = "\
 Example:
@@ -60,6 +60,10 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args, command: &str) -> Result<ExitCode, Error> {
+    // Any other file could be one of the inputs, which is an error below.
+    if input::read(&args.json).is_ok_and(|earlier| !earlier.merged_from.is_empty()) {
+        crate::files::withdraw_report(&args.json, None)?;
+    }
     let mut inputs = Vec::new();
     for path in &args.reports {
         inputs.extend(input::read_all(path)?);
@@ -135,6 +139,7 @@ fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
     let mut merged = longest.report.clone();
     merged.merged_from = inputs.iter().map(Input::name).collect();
     merged.findings.clear();
+    merged.generators_findings = parts.iter().flat_map(missed_rate).collect();
     merged.notes = vec![format!(
         "merged from {}; phases, CPU and memory are those that {} saw",
         plural(parts.len() as u64, "generator"),
@@ -176,6 +181,12 @@ fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
     merged.timeline = timeline(&parts, start)?;
     merged.events = events(&parts, start);
     Ok(merged)
+}
+
+/// A generator's missed rate, which the other generators' commits could hide in the sums.
+fn missed_rate(part: &Part<'_>) -> Vec<Finding> {
+    let missed = part.report.judge().into_iter().filter(|finding| finding.kind == FindingKind::RateMissed);
+    missed.map(|finding| Finding { text: format!("{}: {}", part.input.name(), finding.text), ..finding }).collect()
 }
 
 /// Adds the groups and the rate of `other`, and notes any other parameter in which it differs from `base`.

@@ -79,6 +79,7 @@ pub(super) fn run(args: Args, command: &str) -> Result<ExitCode, Error> {
     if json == html {
         return Err(Error::Usage(format!("--json and --html both name {}: give each its own file", json.display())));
     }
+    files::withdraw_report(&json, Some(&dir))?;
     let _lock = RunDir::open(&dir)?;
     let results = Sweep {
         version: env!("CARGO_PKG_VERSION"),
@@ -98,6 +99,7 @@ pub(super) fn run(args: Args, command: &str) -> Result<ExitCode, Error> {
     print(session.results.text());
     let saved = session.save();
     if saved {
+        files::forget_withdrawn(&session.json);
         print(format_args!("\n  results  {}\n           {}\n", session.json.display(), session.html.display()));
     }
     ended?;

@@ -11,6 +11,7 @@ use toml::{Table, Value};
 
 use super::{Outputs, PAYLOAD_BYTES_MAX, Plan, UsageError, WINDOW_DEFAULT, in_range, run_dir};
 use crate::conditions::{Conditions, Load};
+use crate::files::{self, FilesError};
 use crate::verify::PAYLOAD_BYTES_MIN;
 use crate::workload::{Arrivals, Burst, Bytes, CatchUp, EntrySource, Seconds, Share, Sizes, Workload};
 
@@ -108,6 +109,14 @@ pub struct LoadArgs {
 }
 
 impl LoadArgs {
+    /// See [`files::withdraw_report`]. It comes before the plan, which fails if a workload's file is missing.
+    ///
+    /// # Errors
+    /// When an earlier report cannot be emptied.
+    pub fn withdraw_report(&self) -> Result<(), FilesError> {
+        files::withdraw_report(&self.json.clone().unwrap_or_else(|| self.dir.join("report.json")), Some(&self.dir))
+    }
+
     /// A plan whose conditions say nothing about the cluster yet.
     pub(super) fn plan(self) -> Result<Plan, UsageError> {
         let settings = match &self.workload {

@@ -59,8 +59,9 @@ pub struct RunArgs {
     /// Run even if other groups can lose their oldest entries, because the new groups shorten their retention windows
     #[arg(long)]
     accept_shorter_windows: bool,
+    /// The workload and the report files.
     #[command(flatten)]
-    load: LoadArgs,
+    pub load: LoadArgs,
 }
 
 /// The validated settings of `run` beside its [`Plan`].

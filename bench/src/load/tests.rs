@@ -123,7 +123,7 @@ fn a_new_leader_continues_the_schedule_where_the_old_one_left_it() {
     assert_eq!((account.due, account.failed, account.committed), (4000, 501, 3499));
     assert_near(account.error_wait_us.max, 500);
     assert_near(report.latency_us.max, 1500);
-    assert_eq!(kinds(&report), [FindingKind::Errors]);
+    assert_eq!(kinds(&report), [FindingKind::RateMissed, FindingKind::Errors]);
 
     let report = change_leader(CLOSED, 2000..4000, 2500);
     assert_eq!(report.account.unwrap().failed, 3 * GROUPS);

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -16,12 +16,16 @@ pub(crate) struct Interrupt {
 }
 
 impl Interrupt {
-    /// From now on the first SIGINT or SIGTERM only interrupts the run; a second one ends the process.
+    /// From now on the first SIGINT or SIGTERM only interrupts the run; a second one ends the process. SIGHUP only
+    /// ever interrupts, because a lost terminal sends it more than once.
     pub(crate) fn catch(&self) {
         for signal in [SIGINT, SIGTERM] {
             signal_hook::flag::register_conditional_default(signal, Arc::clone(&self.is_signalled))
                 .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&self.is_signalled)))
                 .expect("these signals can be caught");
+        }
+        if is_hangup_fatal() {
+            signal_hook::flag::register(SIGHUP, Arc::clone(&self.is_signalled)).expect("this signal can be caught");
         }
     }
 
@@ -46,4 +50,11 @@ impl Interrupt {
         }
         !self.is_set()
     }
+}
+
+/// Whether SIGHUP is known to end the process. Under `nohup` it is ignored, and must stay so.
+fn is_hangup_fatal() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    ignored.is_some_and(|mask| mask & 1 << (SIGHUP - 1) == 0)
 }

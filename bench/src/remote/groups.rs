@@ -105,10 +105,10 @@ impl OwnGroups {
         let created = self.for_each(&ids, create, |elapsed| run.idle(Stage::Start, elapsed));
         created.map_err(|source| RemoteError::Request { doing: "create the groups".to_owned(), source })?;
 
-        let (mut client, deadline) = (nodes.cluster.client(), Instant::now() + READY_TIMEOUT);
+        let (mut client, deadline) = (nodes.all.client(), Instant::now() + READY_TIMEOUT);
         while !interrupt.is_set() {
             let survey = Survey::take(&mut client);
-            match ids.iter().find(|group| !is_ready(&mut client, &survey, **group)) {
+            match ids.iter().find(|group| !is_ready(&mut client, nodes, &survey, **group)) {
                 None => return Ok(Some(survey)),
                 Some(group) if deadline < Instant::now() => return Err(RemoteError::NotReady(*group)),
                 Some(_) => std::thread::sleep(POLL),
@@ -167,14 +167,14 @@ impl Drop for OwnGroups {
 }
 
 /// Whether a group has a leader, and a voting replica on each responding node that should store its entries.
-fn is_ready(client: &mut Client, survey: &Survey, group: GroupId) -> bool {
+fn is_ready(client: &mut Client, nodes: &Nodes, survey: &Survey, group: GroupId) -> bool {
     let Some((leader, _)) = survey.leader(group) else { return false };
     let request = Request::Membership { group };
     let Ok(ReplyV1::Membership { voters, witnesses, .. }) = client.call(*leader, &request, QUERY_TIMEOUT) else {
         return false;
     };
-    let nodes = client.cluster().members.iter().map(|member| member.node);
-    let mut expected = nodes.filter(|node| voters.contains(node) && !witnesses.contains(node));
+    let responding = nodes.cluster.members.iter().map(|member| member.node);
+    let mut expected = responding.filter(|node| voters.contains(node) && !witnesses.contains(node));
     expected.all(|node| survey.replicas(group).iter().any(|(host, info)| *host == node && info.votes))
 }
 

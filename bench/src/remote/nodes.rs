@@ -20,6 +20,8 @@ use crate::report::PhasesUs;
 pub(super) struct Nodes {
     /// Has only the nodes that responded at the start, including those that the cluster file does not list.
     pub(super) cluster: Connector,
+    /// Also has the nodes that were down. One that returns can become a leader of the run's groups.
+    pub(super) all: Connector,
     /// Each responding node's shard count.
     shards: BTreeMap<NodeId, u32>,
     down: Vec<ClientError>,
@@ -54,9 +56,14 @@ impl Nodes {
         };
         // The file's count may be out of date, and limits the shards that a client can connect to.
         config.cluster.shards = *most_shards as usize;
-        members.retain(|member| shards.contains_key(&member.node));
         config.cluster.members = members;
-        Ok(Self { has_tls: config.tls.is_some(), cluster: Connector::new(config)?, shards, down })
+        let all = Connector::new(config.clone())?;
+        config.cluster.members.retain(|member| shards.contains_key(&member.node));
+        Ok(Self { has_tls: config.tls.is_some(), cluster: Connector::new(config)?, all, shards, down })
+    }
+
+    pub(super) fn are_all_up(&self) -> bool {
+        self.down.is_empty()
     }
 
     /// Each responding node, and its number of shards.

@@ -17,6 +17,7 @@ use super::groups::run_of;
 use super::nodes::Nodes;
 use super::{QUERY_TIMEOUT, RemoteError};
 use crate::format::mebibytes;
+use crate::generator::Survey;
 use crate::measure::Interrupt;
 
 /// A group is at risk if it uses more than this part of its shortened window. The margin is for the entries that it writes
@@ -42,10 +43,11 @@ impl fmt::Display for AtRisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { group, node, bytes, window_bytes } = *self;
         write!(f, "group {group} could lose entries: it has {} on node {node}, ", mebibytes(bytes))?;
-        match window_bytes {
-            Some(window) => write!(f, "and the run shortens its retention window to at most {}", mebibytes(window)),
-            None => write!(f, "and the run shortens its retention window"),
+        write!(f, "and the run shortens its retention window")?;
+        if let Some(window) = window_bytes {
+            write!(f, " to at most {}", mebibytes(window))?;
         }
+        write!(f, " (a group is safe while it uses 1/{WINDOW_PART} of that)")
     }
 }
 
@@ -77,13 +79,30 @@ impl Windows {
     }
 
     /// Refuses a run whose new groups would put another group at risk.
-    pub(super) fn check(&mut self, new_groups: u64) -> Result<(), RemoteError> {
+    pub(super) fn check(&mut self, nodes: &Nodes, new_groups: u64) -> Result<(), RemoteError> {
+        if !nodes.are_all_up()
+            && let Some(group) = self.unseen_group().map_err(RemoteError::WindowsUnknown)?
+        {
+            return Err(RemoteError::WindowUnseen(group));
+        }
         for node in self.nodes.clone() {
             if let Some(risk) = self.search(node, new_groups).map_err(RemoteError::WindowsUnknown)? {
                 return Err(RemoteError::ShortensWindow(risk));
             }
         }
         Ok(())
+    }
+
+    /// A group whose entries no responding node has.
+    fn unseen_group(&mut self) -> Result<Option<GroupId>, ClientError> {
+        let layout = match self.client.layout(self.nodes[0].node, QUERY_TIMEOUT) {
+            // Without placement, every node has every group.
+            Err(error) if error.is_older_release() => return Ok(None),
+            layout => layout?,
+        };
+        let survey = Survey::take(&mut self.client);
+        let mut groups = layout.groups.iter().map(|placed| placed.group);
+        Ok(groups.find(|group| run_of(*group).is_none() && survey.replicas(*group).is_empty()))
     }
 
     /// Interrupts the run as soon as a group is at risk, as when that group grows. Ends when the sender is dropped.

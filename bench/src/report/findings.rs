@@ -51,7 +51,7 @@ impl Report {
     /// The findings, the gravest first. A run without any has passed.
     #[must_use]
     pub fn judge(&self) -> Vec<Finding> {
-        let mut found = Findings::default();
+        let mut found = Findings(self.generators_findings.clone());
         found.check_run(self);
         found.check_entries(self);
         let readers = &self.load_results.readers;
@@ -68,6 +68,13 @@ impl Report {
                 found
                     .add(FindingKind::Unfinished, format!("{deliveries} deliveries to tailing readers are unfinished"));
             }
+            if 0 < tailers.trimmed {
+                let deliveries = thousands(tailers.trimmed);
+                let text = format!(
+                    "{deliveries} deliveries to tailing readers never happened: the entries were trimmed first"
+                );
+                found.add(FindingKind::Unfinished, text);
+            }
             found.check_range(&tailers.latencies, "deliveries to tailing readers");
         }
         for results in &self.load_results.class_results {
@@ -76,7 +83,9 @@ impl Report {
                 found.check_errors(results.errors, &noun);
                 continue;
             };
-            if let Load::Open { .. } = results.class.load {
+            if commits == 0 {
+                found.add(FindingKind::RateMissed, format!("no {noun} were committed in the measured time"));
+            } else if let Load::Open { .. } = results.class.load {
                 found.check_rate(commits, account.due, &noun);
             }
             found.check_account(account, &noun);
@@ -99,7 +108,11 @@ impl Report {
     }
 }
 
-#[derive(Default)]
+fn is_missed(achieved: u64, wanted: u64) -> bool {
+    // However few entries are wanted, the last one may be in flight at the end.
+    achieved.saturating_add(1) < wanted && (achieved as f64) < ACHIEVED_MIN * wanted as f64
+}
+
 struct Findings(Vec<Finding>);
 
 impl Findings {
@@ -127,10 +140,20 @@ impl Findings {
         if commits == 0 {
             self.add(FindingKind::RateMissed, "the run committed nothing in the measured time");
         } else if let Some(rate) = report.conditions.rate() {
-            // A report of an earlier release has no account. Its random arrivals scatter by the root of their number.
-            let expected = rate as f64 * report.measured_seconds.unwrap_or(0.0);
-            let due = report.account.as_ref().map_or((expected - 3.0 * expected.sqrt()) as u64, |account| account.due);
+            let at_rate = rate as f64 * report.measured_seconds.unwrap_or(0.0);
+            // Random arrivals scatter by the square root of their number.
+            let expected = (at_rate - 3.0 * at_rate.sqrt()) as u64;
+            // A report of an earlier release has no account.
+            let due = report.account.as_ref().map_or(expected, |account| account.due);
             self.check_rate(commits, due, "entries");
+            // The time of a merged report is longer than that of each generator.
+            if report.merged_from.is_empty() && is_missed(due, expected) {
+                let (due, at_rate) = (thousands(due), decimal(at_rate, 0));
+                let text = format!(
+                    "only {due} of the rate's {at_rate} entries were due: measure whole periods of --burst-every"
+                );
+                self.add(FindingKind::RateMissed, text);
+            }
         }
         if let Some(latencies) = &report.histogram {
             self.check_range(latencies, "entries");
@@ -149,8 +172,7 @@ impl Findings {
     }
 
     fn check_rate(&mut self, commits: u64, due: u64, noun: &str) {
-        // However few entries are due, the last one may be in flight at the end.
-        if commits.saturating_add(1) < due && (commits as f64) < ACHIEVED_MIN * due as f64 {
+        if is_missed(commits, due) {
             let percent = (100.0 * commits as f64 / due as f64).floor();
             let (commits, due) = (thousands(commits), thousands(due));
             let text = format!("achieved {percent}% of the rate: {commits} commits in the time for {due} {noun}");

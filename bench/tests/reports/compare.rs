@@ -66,6 +66,24 @@ fn a_defective_run_never_passes() {
 }
 
 #[test]
+fn a_command_that_fails_leaves_no_report_that_passes() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path();
+    std::fs::write(dir.join("released.json"), RELEASED).unwrap();
+    for (line, status) in [
+        ("local --workload missing.toml", 2),
+        ("run --cluster missing.toml", 1),
+        ("merge released.json missing.json", 2),
+        ("sweep --dir .", 2),
+    ] {
+        write_report(dir, "new.json", json!({ "merged_from": ["a", "b"] }));
+        bench(dir, &format!("{line} --json {}", dir.join("new.json").display()), status);
+        assert_has(&bench(dir, "compare released.json new.json --fail-if-worse 50", 2), "its run failed");
+        assert!(crate::read_json(&dir.join("new.json.before-run")).is_some(), "{line}");
+    }
+}
+
+#[test]
 fn different_workloads_are_compared_only_on_purpose() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();

@@ -37,6 +37,16 @@ fn the_generators_are_added_and_the_nodes_count_once() {
 }
 
 #[test]
+fn a_generator_that_missed_its_rate_is_not_hidden_by_the_others() {
+    let mut inputs = [generator("a", 0.0, 100), generator("b", 0.0, 900)];
+    inputs[1].report.conditions.load = Load::Open { rate: 10 };
+    inputs[1].report.commits = Some(50);
+    let findings = merge(&inputs, &[]).unwrap().judge();
+    let missed: Vec<_> = findings.iter().filter(|finding| finding.kind == FindingKind::RateMissed).collect();
+    assert!(matches!(missed[..], [only] if only.text.starts_with("b: achieved")), "{findings:?}");
+}
+
+#[test]
 fn a_late_generator_is_shifted_and_named() {
     let merged = merge(&[generator("a", 2.0, 100), generator("b", 0.0, 900)], &[]).unwrap();
     let commits: Vec<_> = merged.timeline.iter().map(|second| second.commits / 1000).collect();

@@ -37,6 +37,9 @@ fn a_calm_run_passes_without_a_word() {
 fn the_rate_is_missed_below_97_percent_of_the_due_entries() {
     assert_eq!(kinds(&run(120, Ending::Committed, 5000)), []);
     assert_eq!(kinds(&run(121, Ending::Committed, 5000)), [RateMissed]);
+    let mut between_bursts = calm();
+    between_bursts.conditions.load = Load::Open { rate: 2000 };
+    assert_eq!(kinds(&between_bursts), [RateMissed]);
 }
 
 #[test]
@@ -75,8 +78,8 @@ fn reads_readers_and_classes_are_judged_too() {
     report.load_results.readers.reads = Some(Reads { account: stalled.account.clone(), ..Reads::default() });
     assert_eq!(kinds(&report), [Unfinished]);
     let mut report = calm();
-    report.load_results.readers.tailers = Some(Tailers { unfinished: 1, ..Tailers::default() });
-    assert_eq!(kinds(&report), [Unfinished]);
+    report.load_results.readers.tailers = Some(Tailers { unfinished: 1, trimmed: 1, ..Tailers::default() });
+    assert_eq!(kinds(&report), [Unfinished; 2]);
     let mut report = calm();
     report.load_results.class_results.push(ClassResults {
         class: "rate=1000".parse().unwrap(),
