@@ -148,9 +148,14 @@ pub struct Config {
     /// The leader expires a session that has been idle for this many seconds, or at most twice as long.
     #[serde(default = "defaults::session_idle_seconds")]
     pub session_idle_seconds: u64,
-    /// A group remembers a client's last [request id](crate::RequestId) for this many seconds, and at most twice as long.
+    /// A group remembers a client's last [request id](crate::RequestId) for this many seconds, and usually up to an
+    /// eighth longer.
     #[serde(default = "defaults::request_id_seconds", skip_serializing_if = "defaults::is_request_id_seconds")]
     pub request_id_seconds: u64,
+    /// Memory per shard, in MiB, for remembered request ids, at 96 bytes for each client or idempotency key. At the
+    /// limit, only new ones are rejected as overloaded.
+    #[serde(default = "defaults::request_id_mib", skip_serializing_if = "defaults::is_request_id_mib")]
+    pub request_id_mib: usize,
     /// The maximum difference between two nodes' clock rates, in percent. Only lease reads depend on it.
     #[serde(default = "defaults::clock_drift_percent")]
     pub clock_drift_percent: u64,
@@ -264,6 +269,7 @@ impl Config {
             sessions_max: defaults::sessions_max(),
             session_idle_seconds: defaults::session_idle_seconds(),
             request_id_seconds: defaults::request_id_seconds(),
+            request_id_mib: defaults::request_id_mib(),
             clock_drift_percent: defaults::clock_drift_percent(),
             checkpoint_entries: defaults::checkpoint_entries(),
             checkpoint_mib: defaults::checkpoint_mib(),

@@ -199,6 +199,12 @@ synod_core::marks!(
         SubmissionWatched,
         /// A leader detects a duplicate request id.
         RequestRepeated,
+        /// Several requests share a slot.
+        RequestsShareSlot,
+        /// A page of remembered requests is written to the WAL.
+        RequestPageWritten,
+        /// A replica gets a page of remembered requests from a peer.
+        RequestPageFetched,
         /// A peer needs an on-demand checkpoint.
         CheckpointDemanded,
     }

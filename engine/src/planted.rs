@@ -252,6 +252,14 @@ RoutesOutliveReplicas,
     ForwardedEntriesRepeat,
     /// A request whose id has taken effect is treated as new.
     RequestIdsAreIgnored,
+    /// A leader admits a request whose earlier attempt is still in flight.
+    RequestsInFlightAreOverlooked,
+    /// A leader that has skipped slots admits requests before it has fetched their ids.
+    LeadersOverlookMissingRequests,
+    /// The WAL keeps remembered requests only as long as their slots.
+    RequestsAreTrimmedWithTheLog,
+    /// A submitter gives up its session when its last call in flight times out.
+    TimeoutsAbandonSessions,
     /// After a restart, a group's first request id waits for a replica that is down but was known to support it.
     PeerReleasesAreForgotten,
     /// A state machine that is ahead of its log takes no on-demand checkpoint.

@@ -186,6 +186,7 @@ impl Shard {
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             self.reads.audit_machine(idx, &self.cx, &self.groups, &mut self.peers);
+            self.writes.forwarding.upkeep.schedule(&self.groups[idx]);
         }
     }
 
@@ -230,6 +231,7 @@ impl Shard {
             self.deliver_completions();
         }
         self.finish_log_calls();
+        self.clients.send_ready_responses(&mut self.cx);
 
         // Not in `flush`, where a vote or an Accept would wait for it.
         self.storage.evict_cache(&self.cx, &mut self.groups);
@@ -245,6 +247,7 @@ impl Shard {
 
         // Close batches into slots, and submit WAL frames. Their Accepts are queued for the followers.
         self.storage.write_summaries(&self.groups);
+        self.storage.write_pages(&mut self.groups);
         if self.storage.is_compaction_urgent() {
             self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
         }
@@ -311,7 +314,8 @@ impl Shard {
         self.expire_sessions();
 
         // Background work: checkpoints, compaction, and moving groups.
-        let Self { cx, groups, peers, storage, applier, catch_up, catalog, .. } = self;
+        let Self { cx, groups, peers, storage, applier, catch_up, writes, catalog, .. } = self;
+        writes.forwarding.upkeep.tick(cx, groups, peers);
         catch_up.take_checkpoints(cx, groups, peers, storage, applier);
         storage.step_compaction(catalog.is_migrating(), cx, groups);
         storage.step_scrub(cx, groups);
@@ -435,7 +439,7 @@ impl Shard {
             Action::Elected { ballot } => {
                 let group = &mut groups[idx];
                 tracing::debug!(group = group.ids.id, %ballot, "elected leader");
-                writes.expiry.on_leadership(idx, group.apply.slot, cx.now_ns);
+                writes.expiry.on_leadership(idx, &group.apply, cx.now_ns);
                 leadership.on_elected(idx, cx);
                 self.inherit_claim(idx);
             }

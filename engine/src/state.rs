@@ -15,6 +15,7 @@ pub(crate) mod kind;
 pub(crate) mod large;
 pub(crate) mod payload;
 pub(crate) mod placements;
+pub(crate) mod ranges;
 pub(crate) mod requests;
 pub(crate) mod sessions;
 pub(crate) mod span;

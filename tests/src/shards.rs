@@ -114,6 +114,8 @@ pub struct Node {
     pub drift_ppm: u64,
     /// The replica id of its WAL; initially the node id.
     pub replica: u128,
+    /// From its next start on, it acts as an earlier release.
+    pub is_old: bool,
     /// Its process is paused.
     pub paused: bool,
     /// The fatal error that it exited with.
@@ -164,6 +166,7 @@ impl Node {
             ahead_ns: 0,
             drift_ppm: 0,
             replica: u128::from(node),
+            is_old: false,
             paused: false,
             ended: None,
             may_end: false,
@@ -355,6 +358,9 @@ impl Shards {
         let (mut shard, _) = SimShard::recover(&node.config, place, &mut node.disk, &node.files, machines)?;
         if setup.crowded {
             shard.crowd();
+        }
+        if node.is_old {
+            shard.act_as_earlier_release();
         }
         if setup.apply_threads {
             shard.use_apply_threads(synod::limits::APPLY_QUEUE_BYTES_MAX);

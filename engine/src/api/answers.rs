@@ -5,13 +5,17 @@
 
 mod kept;
 
-use std::ops::Range;
+use std::borrow::Cow;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use smallvec::SmallVec;
 use synod_core::Queue;
 
 use self::kept::AnswerCache;
 use crate::api::outcome::Committed;
+
+/// The results of one request's entries. Most requests have one entry.
+pub(crate) type RequestResponses = SmallVec<[Option<Vec<u8>>; 1]>;
 
 /// One group's state machine results, by log index. Locked because a batch may be applied on several threads.
 #[derive(Debug, Default)]
@@ -64,9 +68,12 @@ impl Answers {
         // Run the state machine's code without holding the lock.
         let answer = answer();
         let wanted = &mut *self.lock();
-        wanted.kept.give(index, &answer);
-        if let Some(at) = find(&mut wanted.awaited, index) {
-            wanted.awaited[at].answer = Some(answer);
+        match find(&mut wanted.awaited, index) {
+            Some(at) => {
+                wanted.kept.give(index, Cow::Borrowed(&answer));
+                wanted.awaited[at].answer = Some(answer);
+            }
+            None => wanted.kept.give(index, Cow::Owned(answer)),
         }
     }
 
@@ -76,25 +83,31 @@ impl Answers {
     }
 
     /// Like [`Answers::take`], for a range of entries.
-    pub(crate) fn take_all(&self, committed: Committed) -> Vec<Option<Vec<u8>>> {
+    pub(crate) fn take_all<C: FromIterator<Option<Vec<u8>>>>(&self, committed: Committed) -> C {
         let indexes = committed.first_index..committed.first_index + u64::from(committed.count);
         let all = &mut self.lock().awaited;
         indexes.map(|index| take(all, index)).collect()
     }
 
-    /// Starts caching the state machine's results for a request that is about to be applied.
-    pub(crate) fn keep(&self, first_index: u64, count: usize) {
-        self.lock().kept.expect(first_index, count);
+    /// Starts caching the state machine's results for requests that are about to be applied: first index and entries.
+    pub(crate) fn keep(&self, requests: impl Iterator<Item = (u64, usize)>) {
+        let kept = &mut self.lock().kept;
+        requests.for_each(|(first_index, count)| kept.expect(first_index, count));
     }
 
     /// The cached state machine results of the applied request that starts at `first_index`.
-    pub(crate) fn cached(&self, first_index: u64) -> Option<Vec<Option<Vec<u8>>>> {
-        self.lock().kept.get(first_index).map(<[_]>::to_vec)
+    pub(crate) fn cached(&self, first_index: u64) -> Option<RequestResponses> {
+        self.lock().kept.get(first_index).cloned()
     }
 
-    /// Evicts the requests that start in this range, which can no longer be retried.
-    pub(crate) fn release(&self, first_indexes: Range<u64>) {
-        self.lock().kept.release(first_indexes);
+    /// Evicts the request that starts at this index, which can no longer be retried.
+    pub(crate) fn release(&self, first_index: u64) {
+        self.lock().kept.release(first_index);
+    }
+
+    /// Likewise, for all requests that start before an index.
+    pub(crate) fn release_before(&self, index: u64) {
+        self.lock().kept.release_before(index);
     }
 
     /// Ignores poisoning: each update is a single step, so a panic leaves the answers consistent.

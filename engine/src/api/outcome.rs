@@ -74,7 +74,8 @@ pub enum Overload {
     /// The WAL has reached `wal_mib_max`, and an unreachable replica, a reader's pin or a missing checkpoint blocks
     /// trimming. Also returned for a new session when all groups' sessions take a fifth of `wal_mib_max`.
     Log,
-    /// The WAL index has reached twice `index_mib`.
+    /// The WAL index has reached twice `index_mib`. Or, for the [request id](crate::RequestId) of a new client, the
+    /// shard's remembered ids have reached `request_id_mib`.
     Index,
     /// The disk is full on this node, or on so many voters that the rest are not a quorum.
     Disk,
@@ -138,7 +139,9 @@ impl std::fmt::Display for Overload {
                 "the log has reached wal_mib_max: trim unneeded entries, bring back unreachable replicas, release \
                  readers' pins, take checkpoints, close sessions, or raise the limit"
             }
-            Self::Index => "the log's index has reached twice index_mib",
+            Self::Index => {
+                "the log's index has reached twice index_mib, or the remembered request ids have reached request_id_mib"
+            }
             Self::Disk => "the disk is full, here or at too many voters",
             Self::Wait => "the proposal was queued for longer than queue_ms_max",
             Self::Session => "the session has too many batches in flight",

@@ -14,6 +14,15 @@ pub struct RequestId {
     pub sequence: u32,
 }
 
+impl RequestId {
+    /// The upper half of the client ids that an `AsyncClient` makes for the retries of its plain submissions.
+    pub(crate) const OWN_CLIENT_PREFIX: u64 = 0x5379_6e6f_6443_6c69;
+
+    pub(crate) fn is_clients_own(self) -> bool {
+        (self.client >> 64) as u64 == Self::OWN_CLIENT_PREFIX
+    }
+}
+
 /// Any node takes submissions, so the cause is never that this one does not lead.
 fn reason(rejection: &Rejection) -> &dyn std::fmt::Display {
     match rejection {

@@ -6,6 +6,7 @@ pub(crate) mod pipeline;
 pub(crate) mod restore;
 pub(crate) mod writer;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::log::{Bounds, LogError};
-use crate::codec::wire::log_calls::{BackupCall, EntryName, LogCall, LogOutcome, Operation};
+use crate::codec::wire::log_calls::{BackupCall, EntryName, LISTED_REQUESTS_MAX, LogCall, LogOutcome, Operation};
 use crate::random::random_u128;
 use crate::state::backup::BackupCommand;
 use crate::state::control::LogCommand;
@@ -203,7 +204,25 @@ impl Log {
         Self { binding: Binding::to(uid), ..self }
     }
 
-    pub(super) async fn state(&self, since: u64) -> Result<GroupState, LogError> {
+    /// The group's state, with all requests since an index.
+    pub(super) async fn state(&self, mut since: u64) -> Result<GroupState, LogError> {
+        let first = self.state_with_some_requests(since).await?;
+        let (mut state, mut requests) = (first.clone(), Vec::new());
+        while let Some(last) = state.requests.get(LISTED_REQUESTS_MAX - 1) {
+            since = last.index + 1;
+            requests.append(&mut state.requests);
+            state = self.state_with_some_requests(since).await?;
+        }
+        requests.append(&mut state.requests);
+        // Between two responses, a request may have expired, or its client may have made the next.
+        let mut clients = HashSet::new();
+        requests.reverse();
+        requests.retain(|request| request.index >= state.first_request_index && clients.insert(request.client));
+        requests.reverse();
+        Ok(GroupState { requests, formats: first.formats, ..state })
+    }
+
+    async fn state_with_some_requests(&self, since: u64) -> Result<GroupState, LogError> {
         let state_in =
             |outcome: &LogOutcome| if let LogOutcome::State(state) = outcome { Some(state.clone()) } else { None };
         let state = self.backup_call(BackupCall::State { since }, &[], state_in).await?;

@@ -8,6 +8,7 @@ use crate::api::limits::SUMMARY_BYTES;
 use crate::codec::wire::{RECORD_VERSION, ValueFields, kind, plain_header, value_header};
 use crate::state::apply::ApplyState;
 use crate::state::payload::Payload;
+use crate::state::requests::pages::Page;
 
 /// The header for a record of the Paxos core. The body, if any, is the value's batch.
 #[inline(always)]
@@ -120,6 +121,18 @@ pub(crate) fn base_of(header: &RecordHeader, body: &[u8]) -> Option<(ApplyState,
 pub(crate) fn kept_header(value: &RecordHeader, first_index: u64) -> RecordHeader {
     let [slot, ballot, origin, _, chosen, client, sequence] = value.numbers;
     RecordHeader { kind: kind::KEPT, numbers: [slot, ballot, origin, first_index, chosen, client, sequence], ..*value }
+}
+
+/// A page of the group's remembered requests, which outlives the slots that had them.
+pub(crate) fn page_record(uid: u128, page: &Page) -> (RecordHeader, Vec<u8>) {
+    let body = page.encode_requests();
+    let plain = plain_header(kind::REQUESTS, uid, [0, 0, page.indexes.start, page.indexes.end, 0, 0, 0]);
+    (RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[&body]), ..plain }, body)
+}
+
+/// Decodes a [`page_record`].
+pub(crate) fn page_of(header: &RecordHeader, body: &[u8]) -> Option<Page> {
+    Page::decode(header.numbers[2]..header.numbers[3], body)
 }
 
 /// Marks a group's arrival in this WAL by migration `number`. It invalidates the group's earlier records.

@@ -53,7 +53,7 @@ pub(crate) const REPAIR_REQUEST_BYTES: u32 = 1;
 /// The version of all record layouts.
 pub(crate) const RECORD_VERSION: u16 = 8;
 
-/// Record kinds. Kinds 1 to 9 are WAL records, of which `ACCEPT` and `LEARNED` are also sent on the wire.
+/// Record kinds. Kinds 1 to 10 are WAL records, of which `ACCEPT` and `LEARNED` are also sent on the wire.
 pub(crate) mod kind {
     pub(crate) const ACCEPT: u8 = 1;
     pub(crate) const PROMISE: u8 = 2;
@@ -64,6 +64,7 @@ pub(crate) mod kind {
     pub(crate) const READABLE: u8 = 7;
     pub(crate) const BASE: u8 = 8;
     pub(crate) const KEPT: u8 = 9;
+    pub(crate) const REQUESTS: u8 = 10;
     pub(crate) const PREPARE: u8 = 16;
     pub(crate) const PROMISED: u8 = 17;
     pub(crate) const REPORT: u8 = 18;

@@ -45,6 +45,12 @@ pub(super) fn request_id_seconds() -> u64 {
 pub(super) fn is_request_id_seconds(seconds: &u64) -> bool {
     *seconds == request_id_seconds()
 }
+pub(super) fn request_id_mib() -> usize {
+    256
+}
+pub(super) fn is_request_id_mib(mib: &usize) -> bool {
+    *mib == request_id_mib()
+}
 pub(super) fn queue_ms_max() -> u64 {
     2000
 }

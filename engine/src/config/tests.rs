@@ -34,6 +34,7 @@ fn what_cannot_work_is_refused_by_name() {
     check(|c| c.wal_mib_max = 1024, "wal_mib_max");
     check(|c| c.sessions_max = 1025, "sessions_max");
     check(|c| c.session_idle_seconds = 0, "session_idle_seconds");
+    check(|c| c.request_id_mib = 0, "request_id_mib");
     check(|c| c.request_id_seconds = 0, "request_id_seconds");
     check(|c| c.preferred_leader = Some(8), "preferred_leader");
     check(|c| c.witnesses = vec![9], "witnesses");

@@ -79,6 +79,7 @@ impl Config {
             "`wal_dirs` or `checkpoint_dir` has an empty path",
         )?;
         check((4..=1024).contains(&self.segment_mib), "`segment_mib` must be between 4 and 1024")?;
+        check((1..=1 << 20).contains(&self.request_id_mib), "`request_id_mib` must be between 1 and 1048576")?;
         check(self.index_mib >= 1 && self.index_mib <= 1 << 20, "`index_mib` must be between 1 and 1048576")?;
         check(self.retain_mib >= self.segment_mib, "`retain_mib` must be at least `segment_mib`")?;
         check(

@@ -40,7 +40,7 @@ use crate::data_dir::pins::Pins;
 use crate::monitoring::reports::{Report, Reports};
 use crate::node::calls::Calls;
 use crate::node::descriptors::DescriptorReserve;
-use crate::node::mailbox::{CallKind, Mail, MailSender};
+use crate::node::mailbox::{CallKind, Mail, MailSender, ShortCall};
 use crate::node::shard_stream::{Serve, ShardStream};
 use crate::shard::clients::replies::Callback;
 use crate::shard::request::ShardRequest;
@@ -142,12 +142,12 @@ impl Handle {
     }
 
     /// Proposes or submits a short entry together with other callers' entries.
-    fn call_batched<T, E: From<Rejection>>(&self, group: GroupId, entry: &[u8], time_ns: u64) -> Pending<Result<T, E>>
+    fn call_batched<T, E: From<Rejection>>(&self, call: ShortCall<'_>) -> Pending<Result<T, E>>
     where
         Result<T, E>: CallKind,
     {
-        let sender = self.sender(group);
-        match sender.call(group, entry, time_ns) {
+        let sender = self.sender(call.group);
+        match sender.call(call) {
             Ok(response) => Pending::shared(response).served_by(sender.shard()),
             Err(rejection) => answered(Err(rejection.into())),
         }

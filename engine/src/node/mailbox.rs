@@ -22,7 +22,7 @@ use synod_transport::Socket;
 use synod_wal::disk::Signal;
 
 use crate::api::limits::{MAIL_BYTES_UNCOUNTED, MAILBOX_BYTES_MAX, MAILBOX_MAX};
-use crate::api::outcome::{GroupId, Overload, Rejection};
+use crate::api::outcome::{Overload, Rejection};
 use crate::api::responses::Response as CallResponse;
 use crate::api::shard_map::Target;
 use crate::checkpoint::StoreDone;
@@ -34,8 +34,8 @@ use crate::shard::catalog::migration::MigrationMessage;
 use crate::shard::clients::sending::SendCharge;
 use crate::shard::driver::{JobDone, ProposalsWake};
 use crate::shard::writes::batches::WriteRequest;
-pub(crate) use call_batches::CallKind;
 use call_batches::{CallBatch, CallBatches};
+pub(crate) use call_batches::{CallKind, ShortCall};
 
 use crate::shard::peers::peer::PeerHello;
 use crate::shard::request::ShardRequest;
@@ -256,19 +256,13 @@ impl MailSender {
         sent
     }
 
-    /// Proposes or submits an entry of at most [`MAIL_BYTES_UNCOUNTED`]. `time_ns` is a proposal's time, or a
-    /// submission's deadline.
+    /// Proposes or submits an entry of at most [`MAIL_BYTES_UNCOUNTED`].
     ///
     /// # Errors
     /// Those of [`MailSender::refusal`].
-    pub(crate) fn call<T: CallKind>(
-        &self,
-        group: GroupId,
-        entry: &[u8],
-        time_ns: u64,
-    ) -> Result<CallResponse<T>, Rejection> {
-        debug_assert!(entry.len() <= MAIL_BYTES_UNCOUNTED);
-        let response = self.shared.calls.add(group, entry, time_ns, || self.mail.try_send(Posted::Calls).is_ok());
+    pub(crate) fn call<T: CallKind>(&self, call: ShortCall<'_>) -> Result<CallResponse<T>, Rejection> {
+        debug_assert!(call.entry.len() <= MAIL_BYTES_UNCOUNTED);
+        let response = self.shared.calls.add(call, || self.mail.try_send(Posted::Calls).is_ok());
         self.notify(if T::IS_SUBMIT { ASLEEP_BATCHING } else { ASLEEP });
         response.ok_or_else(|| self.refusal())
     }
@@ -483,7 +477,9 @@ mod tests {
     #[test]
     fn calls_share_requests_but_keep_their_order_and_their_own_outcomes() {
         let (sender, mailbox) = mailbox().unwrap();
-        let call = |group, entry: &[u8], time_ns| sender.call::<Outcome>(group, entry, time_ns).unwrap();
+        let call = |group, entry: &[u8], time_ns| {
+            sender.call::<Outcome>(ShortCall { group, entry, time_ns, id: None }).unwrap()
+        };
         let mut calls = vec![call(1, b"a", 5), call(1, b"", 5), call(1, b"bc", 6), call(2, b"d", 6)];
         sender.deliver(Mail::Wake).unwrap();
         calls.extend([call(2, b"e", 7), call(2, b"late", 1 << 30)]);

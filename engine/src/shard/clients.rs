@@ -5,6 +5,7 @@
 //! - An upload never exceeds its declared size, and nothing is proposed before the upload is complete.
 //! - A stalled client is closed only while the budget that it occupies is exhausted.
 
+mod ready_responses;
 mod receiving;
 pub(crate) mod replies;
 pub(crate) mod sending;
@@ -32,8 +33,9 @@ use crate::protocol::roles::denial;
 use crate::protocol::streams::StreamRead;
 use crate::protocol::v1::{ArchivedReplyV1, ReplyV1};
 use crate::state::large::LargePermit;
+use ready_responses::{ReadyResponse, ReadyResponses};
 use receiving::ReceiveBudget;
-use replies::ReplyTo;
+use replies::{Callback, ReplyTo};
 use sending::{Backlog, SendBudget, SendCharge};
 use streams::{StreamPosition, Streams};
 use submissions::BULK_BYTES_MAX;
@@ -59,6 +61,7 @@ pub(crate) struct Clients {
     streaming: BTreeSet<u64>,
     receiving: ReceiveBudget,
     sending: Arc<SendBudget>,
+    ready_responses: Arc<ReadyResponses>,
     check_due_ns: u64,
     /// When the last rejected upload was told to retry.
     upload_retry_ns: u64,
@@ -107,6 +110,7 @@ impl Clients {
             streaming: BTreeSet::new(),
             receiving: ReceiveBudget::new(budget_bytes),
             sending: SendBudget::new(budget_bytes),
+            ready_responses: Arc::default(),
             check_due_ns: 0,
             upload_retry_ns: 0,
         }
@@ -258,6 +262,26 @@ impl Clients {
                 if let Some(short) = self.queue_responses(connection, request, response) {
                     self.send_reply(connection, request, &short.encode(), cx);
                 }
+            }
+        }
+    }
+
+    /// A callback that responds to a request of one of this shard's connections.
+    pub(crate) fn response_callback(&self, connection: u64, request: u64) -> Callback<Response> {
+        self.ready_responses.callback(connection, request)
+    }
+
+    #[inline]
+    pub(crate) fn has_ready_responses(&self) -> bool {
+        self.ready_responses.has_any()
+    }
+
+    /// Queues the responses that such callbacks have given.
+    #[inline]
+    pub(crate) fn send_ready_responses(&mut self, cx: &mut Context) {
+        if self.has_ready_responses() {
+            for ReadyResponse { connection, request, response } in self.ready_responses.take() {
+                self.respond(connection, request, response, cx);
             }
         }
     }

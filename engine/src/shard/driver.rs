@@ -188,6 +188,7 @@ impl Shard {
         if self.applier.reassembly().has_more_work()
             || self.writes.wants_turn(now_ns)
             || self.clients.has_stream_read()
+            || self.clients.has_ready_responses()
             || self.reads.may_resume()
         {
             return Wake { at_ns: 0, proposals: ProposalsWake::AtOnce };

@@ -7,6 +7,7 @@ pub(crate) mod apply_job;
 pub(crate) mod apply_queue;
 pub(crate) mod checkpoints;
 pub(crate) mod delivery;
+mod requests;
 pub(crate) mod routes;
 pub(crate) mod stored;
 
@@ -26,6 +27,7 @@ use crate::state::indexes::Indexes;
 use crate::state::kind::{BatchKind, is_session};
 use crate::state::payload::Payload;
 use crate::state::placements::{Assignment, Stage};
+use crate::state::requests::table::RequestTable;
 use checkpoints::GroupCheckpoints;
 use delivery::GroupDelivery;
 use routes::VoterRoutes;
@@ -133,6 +135,8 @@ pub(crate) struct Group {
 
     // Rarely used.
     pub(crate) retention: GroupRetention,
+    /// The remembered requests that shared a slot.
+    pub(crate) requests: RequestTable,
     /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
     pub(crate) migration: u64,
     /// The replica's [incarnation](crate::state::placements) on this node.
@@ -194,6 +198,7 @@ impl Group {
             indexes,
             checkpoints,
             retention: GroupRetention::new(reclaimed_to),
+            requests: RequestTable::default(),
             migration: 0,
             incarnation: 0,
             placed: None,

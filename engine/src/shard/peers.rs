@@ -63,6 +63,8 @@ pub(crate) struct Peers {
     seen: Arc<PeerWatermarks>,
     /// The release that each node last ran.
     releases: BTreeMap<NodeId, Release>,
+    /// The release that this shard announces. Only the simulator lowers it.
+    own_release: Release,
     /// For the driver: nodes to start (`true`) or stop dialing.
     needed_changes: Vec<(NodeId, bool)>,
     shard_map: ShardMap,
@@ -81,6 +83,7 @@ impl Peers {
             registry: NodeRegistry::new(cx.node, nodes),
             seen,
             releases: BTreeMap::new(),
+            own_release: Release::CURRENT,
             needed_changes: Vec::new(),
             shard_map: cx.shard_map,
             shard: cx.shard,

@@ -27,6 +27,7 @@ pub(crate) mod read_ahead;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod repair;
+mod request_pages;
 pub(crate) mod retention;
 mod scattered;
 mod scrub;
@@ -55,6 +56,7 @@ use disk_reads::DiskReads;
 use formats::FormatGuard;
 use frames::WalFrames;
 use repair::Repairs;
+use request_pages::PageQueue;
 use retention::RetentionState;
 use scattered::ScatteredRecords;
 use scrub::Scrub;
@@ -76,6 +78,7 @@ pub(crate) struct Storage {
     retention: RetentionState,
     space: SpaceUsage,
     summaries: SummaryQueue,
+    pages: PageQueue,
     closing: Closing,
     compaction: Compaction,
     scattered: ScatteredRecords,
@@ -105,6 +108,7 @@ impl Storage {
             disk_ops: Vec::new(),
             disk_reads: DiskReads::default(),
             repairs: Repairs::default(),
+            pages: PageQueue::default(),
             scrub: Scrub::default(),
             cached: VecDeque::new(),
             full_cache_until_ns: 0,
@@ -130,6 +134,7 @@ impl Storage {
     pub(crate) fn forget_records(&mut self, idx: GroupIdx, uid: u128) {
         self.compaction.remove_group(idx);
         self.repairs.remove_group(idx);
+        self.pages.remove_group(idx);
         self.cached.iter_mut().for_each(|frame| frame.retain(|(other, _)| *other != idx));
         self.frames.remove_group(idx);
         self.index.remove(uid);

@@ -15,6 +15,7 @@ pub(crate) mod forwarding;
 pub(crate) mod large;
 pub(crate) mod outcomes;
 pub(crate) mod proposals;
+mod request_expiry;
 pub(crate) mod rewrite;
 pub(crate) mod scheduler;
 pub(crate) mod sessions;

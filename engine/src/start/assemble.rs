@@ -255,7 +255,7 @@ pub(crate) fn assemble(
         let (written, counted, copied) = (recovered.written(), recovered.counted, recovered.copied);
         let (anchors, bases, log) = (recovered.anchors, recovered.bases, (recovered.indexes, recovered.reclaimed_to));
         let group = Group::new(names, replica, recovered.apply, log, machine, checkpoints, restored);
-        let mut group = Group { kind, migration: number, incarnation: stay, ..group };
+        let mut group = Group { kind, migration: number, incarnation: stay, requests: recovered.requests, ..group };
         group.records.resume(written, counted);
         group.retention.resume(anchors, bases, copied);
         groups.push(group);

@@ -3,6 +3,8 @@
 //! Slots are applied in order, and each yields an [`Effect`], such as entries with their indexes. Summary records
 //! persist the state, so that the log before them can be trimmed.
 
+use std::ops::Range;
+
 use synod_core::{Ballot, Body, Configuration, EpochRun, Slot, Value};
 use synod_wal::crc32c_append_array;
 use synod_wal::record::body_crc;
@@ -18,16 +20,18 @@ use crate::state::control::LogControl;
 use crate::state::kind::{BatchKind, is_session};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload};
-use crate::state::requests::{RequestKey, RequestStatus, Requests};
+use crate::state::requests::lone::LoneRequests;
+use crate::state::requests::{Remembered, RequestKey, RequestStatus};
 use crate::state::sessions::command::Command;
 use crate::state::sessions::{NUMBER_MAX, SequenceCheck, Sessions};
 
-/// Flags in the encoded state: the leader's epoch has no gap; a request deduplication table follows at the end;
-/// the log's control state follows after that; and then the state of backups.
+/// Flags in the encoded state: the leader's epoch has no gap; the lone requests follow at the end;
+/// the log's control state follows after them; then the state of backups; and then the span of shared requests.
 const EPOCH_OPEN: u64 = 1;
 const HAS_REQUESTS: u64 = 2;
 const HAS_CONTROL: u64 = 4;
 const HAS_BACKUP: u64 = 8;
+const HAS_REQUEST_SPAN: u64 = 16;
 
 /// The replicated state of one group after applying slot [`ApplyState::slot`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,6 +45,8 @@ pub(crate) struct ApplyState {
     /// The log retention, if it was ever set. It is stored in record headers rather than in the state's encoding, which
     /// older releases must still be able to read.
     pub(crate) keep: Option<Retention>,
+    /// See [`Self::request_span`]. `None` before the group's first request that shared a slot.
+    request_span: Option<Range<u64>>,
     /// The list of dynamic groups, if this is a catalog group. Other groups store only their placement version here.
     pub(crate) catalog: CatalogState,
     /// The last slot applied.
@@ -53,8 +59,8 @@ pub(crate) struct ApplyState {
     /// A large entry of which only the first parts have been applied.
     unfinished: Option<PartialEntry>,
     pub(crate) sessions: Sessions,
-    /// The deduplication table, from the first request with an id on. Earlier releases cannot read a state with it.
-    pub(crate) requests: Option<Box<Requests>>,
+    /// From the first request on that is alone in its slot. Earlier releases cannot read a state with it.
+    pub(crate) lone_requests: Option<Box<LoneRequests>>,
     /// Likewise, from the first log command or conditional append on.
     control: Option<Box<LogControl>>,
     /// Likewise, from the first command of a backup on. It implies `control`.
@@ -112,7 +118,8 @@ impl Default for ApplyState {
             epoch: EpochRun::default(),
             unfinished: None,
             sessions: Sessions::default(),
-            requests: None,
+            lone_requests: None,
+            request_span: None,
             control: None,
             backup: None,
             configuration: None,
@@ -281,7 +288,7 @@ impl ApplyState {
     pub(crate) fn refusal(&self, kind: BatchKind, entries: usize) -> Option<LogError> {
         let (control, sessions) = (self.control.as_deref()?, &self.sessions);
         match kind {
-            BatchKind::Plain => control.refusal(0),
+            BatchKind::Plain | BatchKind::SharedRequests => control.refusal(0),
             BatchKind::Exclusive { epoch, .. } => control.refusal(epoch),
             BatchKind::Session { session, sequence } => (control.refusal(0))
                 .filter(|_| sessions.contains(session) && !sessions.has_committed(session, sequence, entries)),
@@ -321,11 +328,18 @@ impl ApplyState {
             }
             BatchKind::Plain => Effect::Entries { first_index },
             BatchKind::Session { session, sequence } => self.append_in(session, sequence, slot, batch),
-            BatchKind::Request(key) => match self.requests.get_or_insert_default().append(key, slot, first_index) {
-                Ok(()) => Effect::Entries { first_index },
-                Err(RequestStatus::Repeated(slot, first_index)) => Effect::Duplicate(Some((slot, first_index))),
-                Err(_) => Effect::OutOfSession,
-            },
+            // The leader has dropped the retries. By the void rule, it knew of every request before this slot.
+            BatchKind::SharedRequests => {
+                self.extend_request_span(first_index..first_index + u64::from(batch.entries));
+                Effect::Entries { first_index }
+            }
+            BatchKind::Request(key) => {
+                match self.lone_requests.get_or_insert_default().append(key, slot, first_index) {
+                    Ok(()) => Effect::Entries { first_index },
+                    Err(RequestStatus::Repeated(slot, first_index)) => Effect::Duplicate(Some((slot, first_index))),
+                    Err(_) => Effect::OutOfSession,
+                }
+            }
             BatchKind::Exclusive { epoch, .. } if epoch != self.control().epoch() => Effect::OutOfSession,
             BatchKind::Exclusive { index, .. } if index < first_index => Effect::Duplicate(None),
             BatchKind::Exclusive { index, .. } if index > first_index && !is(Bug::WritersLeaveGaps) => {
@@ -336,7 +350,12 @@ impl ApplyState {
             BatchKind::Command(command) => {
                 match command {
                     Command::ForgetRequests { through } => {
-                        self.requests.iter_mut().for_each(|requests| requests.forget_through(through));
+                        self.lone_requests.iter_mut().for_each(|requests| requests.forget_through(through));
+                    }
+                    Command::ForgetRequestsBefore { index } => {
+                        if let Some(span) = &mut self.request_span {
+                            span.start = index.clamp(span.start, span.end);
+                        }
                     }
                     Command::Keep(keep) => self.keep = Some(keep),
                     command => self.sessions.command(slot, command),
@@ -362,9 +381,10 @@ impl ApplyState {
             Some(Change::Remember { index, header: (client, fingerprint) }) => {
                 if let Some(key) = RequestKey::of(client, fingerprint).filter(|_| !is(Bug::RestoresForgetRequests)) {
                     // The client has checked that its requests fit the table.
-                    let _ = self.requests.get_or_insert_default().append(key, slot, index);
+                    let _ = self.lone_requests.get_or_insert_default().append(key, slot, index);
                 }
             }
+            Some(Change::RememberBefore(end)) => self.extend_request_span(self.request_span().end.max(1).min(end)..end),
             Some(Change::Open(opening)) => control.open(opening),
             None => {}
         }
@@ -397,14 +417,40 @@ impl ApplyState {
         }
     }
 
-    /// Looks a request up in the deduplication table.
-    pub(crate) fn request_status(&self, key: RequestKey) -> RequestStatus {
-        self.requests.as_ref().map_or(RequestStatus::First, |requests| requests.status(key))
+    /// The indexes in which the group remembers requests that shared a slot. Each replica has those in its
+    /// [table](super::requests::table).
+    pub(crate) fn request_span(&self) -> Range<u64> {
+        self.request_span.clone().unwrap_or_default()
     }
 
-    /// The number of clients in the deduplication table.
-    pub(crate) fn request_clients(&self) -> usize {
-        self.requests.as_deref().map_or(0, Requests::len)
+    pub(crate) fn has_shared_requests(&self) -> bool {
+        self.request_span.is_some()
+    }
+
+    fn extend_request_span(&mut self, added: Range<u64>) {
+        let span = self.request_span();
+        let start = if span.is_empty() { added.start } else { span.start };
+        self.request_span = Some(start..added.end.max(span.end));
+    }
+
+    /// The group has forgotten all requests before this index; `None` if it remembers none.
+    pub(crate) fn first_request_index(&self) -> Option<u64> {
+        let lone = self.lone_requests().next().map(|oldest| oldest.first_index);
+        lone.into_iter().chain(self.request_span().next()).min()
+    }
+
+    /// The remembered requests that were alone in their slot, in log order.
+    pub(crate) fn lone_requests(&self) -> impl DoubleEndedIterator<Item = Remembered> {
+        self.lone_requests.iter().flat_map(|requests| requests.iter())
+    }
+
+    /// Looks a request up among the lone ones.
+    fn request_status(&self, key: RequestKey) -> RequestStatus {
+        self.lone_requests.as_ref().map_or(RequestStatus::First, |requests| requests.status(key))
+    }
+
+    pub(crate) fn lone_request_count(&self) -> usize {
+        self.lone_requests.as_deref().map_or(0, LoneRequests::len)
     }
 
     /// Appends the encoded apply state to `out`.
@@ -418,17 +464,19 @@ impl ApplyState {
             out.extend_from_slice(&number.to_le_bytes());
         }
         let flags = (EPOCH_OPEN * u64::from(self.epoch.open))
-            | (HAS_REQUESTS * u64::from(self.requests.is_some()))
+            | (HAS_REQUESTS * u64::from(self.lone_requests.is_some()))
             | (HAS_CONTROL * u64::from(self.has_control()))
-            | (HAS_BACKUP * u64::from(self.has_backup()));
+            | (HAS_BACKUP * u64::from(self.has_backup()))
+            | (HAS_REQUEST_SPAN * u64::from(self.has_shared_requests()));
         out.extend_from_slice(&flags.to_le_bytes());
         self.sessions.encode(self.slot, self.next_index, out);
         let configuration = self.configuration.clone().unwrap_or_default();
         out.extend(configuration::numbers(&configuration).flat_map(u64::to_le_bytes));
         out.extend(self.catalog.encode_words().flat_map(u64::to_le_bytes));
-        out.extend(self.requests.iter().flat_map(|requests| requests.numbers()).flat_map(u64::to_le_bytes));
+        out.extend(self.lone_requests.iter().flat_map(|requests| requests.numbers()).flat_map(u64::to_le_bytes));
         out.extend(self.control.iter().flat_map(|control| control.numbers()).flat_map(u64::to_le_bytes));
         out.extend(self.backup.iter().flat_map(|backup| backup.numbers()).flat_map(u64::to_le_bytes));
+        out.extend(self.request_span.iter().flat_map(|span| [span.start, span.end]).flat_map(u64::to_le_bytes));
     }
 
     /// The inverse of [`ApplyState::encode`]; `None` if the words are invalid.
@@ -446,9 +494,9 @@ impl ApplyState {
         let sessions = Sessions::decode(slot, next_index, numbers)?;
         let configuration = Some(configuration::take(numbers)?).filter(|c| *c != Configuration::default());
         let catalog = CatalogState::decode_words(slot, numbers)?;
-        let requests = match flags & HAS_REQUESTS {
+        let lone_requests = match flags & HAS_REQUESTS {
             0 => None,
-            _ => Some(Box::new(Requests::take(slot, next_index, numbers)?)),
+            _ => Some(Box::new(LoneRequests::take(slot, next_index, numbers)?)),
         };
         let control = match flags & HAS_CONTROL {
             0 => None,
@@ -458,6 +506,13 @@ impl ApplyState {
             0 => None,
             _ => Some(Box::new(BackupState::take(next_index, numbers)?)),
         };
+        let request_span = match flags & HAS_REQUEST_SPAN {
+            0 => None,
+            _ => Some(numbers.next()?..numbers.next()?),
+        };
+        if request_span.as_ref().is_some_and(|span| span.start > span.end || span.end > next_index) {
+            return None;
+        }
         Some(Self {
             slot,
             next_index,
@@ -466,7 +521,8 @@ impl ApplyState {
             epoch,
             unfinished: None,
             sessions,
-            requests,
+            lone_requests,
+            request_span,
             control,
             backup,
             configuration,
@@ -635,6 +691,31 @@ mod tests {
         for at in [0, 1, 3] {
             assert!(decode(at, NUMBER_MAX) && !decode(at, NUMBER_MAX + 1), "number {at}");
         }
+    }
+
+    #[test]
+    fn the_span_of_requests_follows_batches_and_expiry_and_keeps_its_words() {
+        let of = |kind: BatchKind, entries| batch(kind.header().0, kind.header().1, entries);
+        let forget = |index| of(BatchKind::Command(Command::ForgetRequestsBefore { index }), 1);
+        let shared = of(BatchKind::SharedRequests, 2);
+        let values = [
+            value(Body::EpochStart),
+            shared.clone(),
+            batch(0, 0, 1),
+            shared.clone(),
+            forget(3),
+            forget(9),
+            batch(0, 0, 1),
+            shared,
+        ];
+        let spans = Vec::from_iter((1..=values.len()).map(|count| run(&values[..count]).0.request_span()));
+        assert_eq!(spans, [0..0, 1..3, 1..3, 1..6, 3..6, 6..6, 6..6, 7..9]);
+
+        let (state, mut bytes) = (run(&values).0, Vec::new());
+        state.encode(&mut bytes);
+        let words = Vec::from_iter(bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)));
+        assert_eq!((words[5], &words[words.len() - 2..]), (17, &[7, 9][..]));
+        assert_eq!(ApplyState::decode(&mut words.into_iter()), Some(state));
     }
 
     #[test]

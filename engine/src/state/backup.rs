@@ -38,6 +38,10 @@ pub(crate) enum BackupCommand {
     Release {
         archive: u32,
     },
+    /// The next remembered requests, up to this index. The command's entry has them as a [page](super::requests::pages).
+    Requests {
+        last_index: u64,
+    },
 }
 
 impl BackupCommand {
@@ -52,6 +56,7 @@ impl BackupCommand {
             Self::Open(of) => (4, flagged(of.writer_epoch, of.is_sealed), of.next_index),
             Self::Claim(of) => (5, flagged(of.archive.into(), of.blocks_writes), of.next_index),
             Self::Release { archive } => (6, flagged(archive.into(), false), 0),
+            Self::Requests { last_index } => (7, last_index, 0),
         }
     }
 
@@ -65,6 +70,7 @@ impl BackupCommand {
             4 => Self::Open(Opening { next_index: long, writer_epoch: short >> 1, is_sealed: flag }),
             5 => Self::Claim(Claim { archive: id?, next_index: long, blocks_writes: flag }),
             6 => Self::Release { archive: id? },
+            7 => Self::Requests { last_index: short },
             _ => return None,
         };
         command.is_valid().then_some(command)
@@ -73,7 +79,9 @@ impl BackupCommand {
     pub(crate) fn is_valid(self) -> bool {
         match self {
             Self::Begin(of) => (1 + u64::from(of.has_checkpoint)..=START_MAX).contains(&of.first_index),
-            Self::RequestClient { index, .. } | Self::RequestFingerprint { index, .. } => index <= TAGGED_MAX,
+            Self::RequestClient { index, .. }
+            | Self::RequestFingerprint { index, .. }
+            | Self::Requests { last_index: index } => index <= TAGGED_MAX,
             Self::Open(of) => of.writer_epoch <= START_MAX,
             Self::Loaded | Self::Claim(_) | Self::Release { .. } => true,
         }
@@ -110,6 +118,7 @@ pub(crate) struct BackupState {
 pub(super) enum Change {
     SkipTo(u64),
     Remember { index: u64, header: (u64, u64) },
+    RememberBefore(u64),
     Open(Opening),
 }
 
@@ -168,9 +177,12 @@ impl BackupState {
                 conflict(format!("the group has begun from another backup, at index {}", self.first_index))
             }
             (BackupCommand::Loaded, Phase::Filling | Phase::Open) => done,
-            (BackupCommand::RequestClient { index, .. } | BackupCommand::RequestFingerprint { index, .. }, phase) => {
-                done.filter(|_| index <= self.remembered || phase == Phase::Open)
-            }
+            (
+                BackupCommand::RequestClient { index, .. }
+                | BackupCommand::RequestFingerprint { index, .. }
+                | BackupCommand::Requests { last_index: index },
+                phase,
+            ) => done.filter(|_| index <= self.remembered || phase == Phase::Open),
             (BackupCommand::Open(of), Phase::Open) if of.next_index == end => done,
             (BackupCommand::Open(of), phase) if of.next_index < end || phase == Phase::Open => {
                 conflict(format!("the group is already restored up to index {}", end.saturating_sub(1)))
@@ -207,6 +219,10 @@ impl BackupState {
             {
                 self.remembered = index;
                 return Some(Change::Remember { index, header: (self.half_request.1, fingerprint) });
+            }
+            (BackupCommand::Requests { last_index }, Phase::Filling) if last_index < next_index => {
+                self.remembered = last_index;
+                return Some(Change::RememberBefore(last_index + 1));
             }
             (BackupCommand::Open(opening), Phase::Filling) if opening.next_index == next_index => {
                 (self.phase, self.opened_at) = (Phase::Open, next_index);

@@ -3,20 +3,23 @@
 //! The offsets are those of the [plain batch](crate::api::batch), so a replica checks a batch's sizes without
 //! decompressing it. Checksums cover the compressed bytes. Release 0.1.0 rejects the count as too high.
 //!
+//! The readers here take a body as it is stored, and skip its [block of request ids](super::requests::block).
+//!
 //! Invariant: no body decompresses to more than a slot can hold.
 
 use std::borrow::Cow;
 
 use crate::api::batch::{Batch, Entries, MalformedBatch};
 use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX};
+use crate::state::requests::block::{self, without_block};
 
 /// The flag in the count's last byte.
 const COMPRESSED: u8 = 1 << 7;
 /// The plain body of a batch with the largest entry.
 const PLAIN_BYTES_MAX: usize = 8 + ENTRY_BYTES_MAX;
 
-pub(crate) fn is_compressed(body: &[u8]) -> bool {
-    body.get(3).is_some_and(|byte| byte & COMPRESSED != 0)
+pub(crate) fn is_compressed(stored: &[u8]) -> bool {
+    without_block(stored).get(3).is_some_and(|byte| byte & COMPRESSED != 0)
 }
 
 /// Writes the compressed body to the start of `buffer`, which only grows, and returns its length.
@@ -42,20 +45,24 @@ fn lengths(body: &[u8]) -> Result<(usize, usize), MalformedBatch> {
     if is_valid { Ok((head, plain)) } else { Err(MalformedBatch) }
 }
 
-/// The number of entries in a plain or compressed body. Validates everything but the LZ4 block.
+/// The number of entries in a stored body. Validates everything but the LZ4 block.
 #[inline(always)]
-pub(crate) fn count_entries(body: &[u8]) -> Result<usize, MalformedBatch> {
-    if is_compressed(body) { Ok(lengths(body)?.0 / 4 - 1) } else { Ok(Batch::decode(body)?.len()) }
+pub(crate) fn count_entries(stored: &[u8]) -> Result<usize, MalformedBatch> {
+    let body = without_block(stored);
+    let count = if is_compressed(stored) { lengths(body)?.0 / 4 - 1 } else { Batch::decode(body)?.len() };
+    if block::fits(stored, count) { Ok(count) } else { Err(MalformedBatch) }
 }
 
 /// The length of [`plain`], without decompressing.
-pub(crate) fn plain_bytes(body: &[u8]) -> usize {
-    if is_compressed(body) { lengths(body).map_or(0, |(_, plain)| plain) } else { body.len() }
+pub(crate) fn plain_bytes(stored: &[u8]) -> usize {
+    let body = without_block(stored);
+    if is_compressed(stored) { lengths(body).map_or(0, |(_, plain)| plain) } else { body.len() }
 }
 
 /// The plain body of a batch, decompressed if necessary.
-pub(crate) fn plain(body: &[u8]) -> Result<Cow<'_, [u8]>, MalformedBatch> {
-    if !is_compressed(body) {
+pub(crate) fn plain(stored: &[u8]) -> Result<Cow<'_, [u8]>, MalformedBatch> {
+    let body = without_block(stored);
+    if !is_compressed(stored) {
         return Ok(Cow::Borrowed(body));
     }
     let (head, bytes) = lengths(body)?;

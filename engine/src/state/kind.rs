@@ -4,15 +4,16 @@
 //! |---|---|---|---|
 //! | (all of it is 0) | plain entries | | |
 //! | `00` to `7f` | entries of a [session](super::sessions) | the session | the first sequence number |
-//! | `80` to `bf` | entries with a [request id](super::requests) | the client | the number and a checksum |
+//! | `80` to `bf` | the entries of one [request](super::requests) | the client | the number and a checksum |
 //! | `c0`, `d0` | [catalog](super::catalog) commands | | |
 //! | `e0` | entries of the exclusive writer | its epoch | the first index |
 //! | `e1` | conditional entries of a session | the session | the first index |
 //! | `e2` to `e4` | [log commands](super::control) | an epoch | a token or an index |
-//! | `f0` to `f6` | [commands of backups](super::backup) | arguments | |
+//! | `e5` | the entries of several requests, whose ids are in the body | | |
+//! | `f0` to `f7` | [commands of backups](super::backup) | arguments | |
 //! | `ff` | [session commands](super::sessions::command), and more catalog commands | | |
 //!
-//! A command is a batch of one empty entry, so a replica that reads only headers can apply it too.
+//! A command is a batch of one entry that the apply state ignores, so a replica that reads only headers can apply it too.
 
 use super::backup::BackupCommand;
 use super::catalog::CatalogCommand;
@@ -29,6 +30,7 @@ const CONDITIONAL: u8 = 0xe1;
 const FENCE: u8 = 0xe2;
 const SEAL: u8 = 0xe3;
 const TRUNCATE: u8 = 0xe4;
+const SHARED_REQUESTS: u8 = 0xe5;
 const BACKUP: u8 = 0xf0;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,6 +41,7 @@ pub(crate) enum BatchKind {
         sequence: u64,
     },
     Request(RequestKey),
+    SharedRequests,
     Exclusive {
         epoch: u64,
         index: u64,
@@ -72,6 +75,7 @@ impl BatchKind {
             FENCE => Self::Log(LogCommand::Fence { epoch: rest, token: sequence }),
             SEAL => Self::Log(LogCommand::Seal),
             TRUNCATE => Self::Log(LogCommand::Truncate { epoch: rest, before: sequence }),
+            SHARED_REQUESTS => Self::SharedRequests,
             _ => (RequestKey::of(client, sequence).map(Self::Request))
                 .or_else(|| Command::of(client, sequence).map(Self::Command))
                 .or_else(|| CatalogCommand::of(client, sequence).map(Self::Catalog))
@@ -90,6 +94,7 @@ impl BatchKind {
             Self::Plain => (0, 0),
             Self::Session { session: client, sequence } | Self::Unknown(client, sequence) => (client, sequence),
             Self::Request(key) => key.header(),
+            Self::SharedRequests => (tagged(SHARED_REQUESTS, 0), 0),
             Self::Exclusive { epoch, index } => (tagged(EXCLUSIVE, epoch), index),
             Self::Conditional { session, index } => (tagged(CONDITIONAL, session), index),
             Self::Command(command) => command.header(),
@@ -121,7 +126,7 @@ pub(crate) fn has_user_entries(flags: u8, client: u64) -> bool {
 }
 
 pub(crate) fn is_command(client: u64) -> bool {
-    !matches!(tag(client), ..0xc0 | EXCLUSIVE | CONDITIONAL)
+    !matches!(tag(client), ..0xc0 | EXCLUSIVE | CONDITIONAL | SHARED_REQUESTS)
 }
 
 /// Whether a batch ends the retention of entries, and so may use the reserve of a full disk.
@@ -150,7 +155,10 @@ mod tests {
             (BatchKind::Log(LogCommand::Seal), (0xe300_0000_0000_0000, 0), false),
             (BatchKind::Log(LogCommand::Truncate { epoch: 5, before: 6 }), (0xe400_0000_0000_0005, 6), false),
             (BatchKind::Command(Command::Close { session: 6 }), (u64::MAX - 1, 6), false),
-            (BatchKind::Unknown(0xe5 << 56, 6), (0xe5 << 56, 6), false),
+            (BatchKind::SharedRequests, (0xe5 << 56, 0), true),
+            (BatchKind::Command(Command::ForgetRequestsBefore { index: 6 }), (u64::MAX - 5, 6), false),
+            (BatchKind::Backup(BackupCommand::Requests { last_index: 5 }), (0xf700_0000_0000_0005, 0), false),
+            (BatchKind::Unknown(0xe6 << 56, 6), (0xe6 << 56, 6), false),
         ] {
             assert_eq!((kind.header(), BatchKind::of(header), is_command(header.0)), (header, kind, !has_entries));
         }

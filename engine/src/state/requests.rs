@@ -1,32 +1,38 @@
-//! The deduplication table for [`RequestId`]s: each client's last request. Part of the apply state, so all replicas
-//! agree.
+//! Request ids, by which a group recognizes a retry: `docs/internals/request_ids.md`.
 //!
-//! Each request is its own batch, whose header carries a [`RequestKey`] in the session and sequence fields. It takes
-//! effect if the client is new or the sequence number exceeds the client's last. Only a logged command evicts clients.
+//! A group remembers each client's last request, in one of two places:
 //!
-//! Encoded as 64-bit words: the number of clients, then for each, by ascending slot, the two words of its key, the slot
-//! and the first index.
+//! - Requests that share a slot have their ids in a [`block`] before the entries. Each replica collects them in its
+//!   [`table`], which is stored and transferred in [`pages`]. The apply state has only the range of their indexes.
+//! - A request that is alone in its slot has its id in the batch's header, and is remembered in the apply state
+//!   ([`lone`]). That is the way of large entries, and of clusters with nodes of release 252f41d or earlier.
 
-use std::collections::BTreeMap;
+pub(crate) mod block;
+pub(crate) mod lone;
+pub(crate) mod pages;
+pub(crate) mod table;
 
+use std::cmp::Ordering;
+
+use serde::{Deserialize, Serialize};
 use synod_core::Slot;
 use synod_wal::record::body_crc;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::api::backup::LastRequest;
 use crate::api::batch::Entries;
-use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::api::submit::RequestId;
-use crate::planted::{Bug, is};
 
 /// Marks a header's session field as a request's client id, in its top two bits. Sessions are lower, commands higher.
 const REQUEST_TAG: u64 = 0b10;
 const CLIENT_BITS: u32 = 62;
 
 /// A request id as stored in the log, with a checksum of the submitted entries.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestKey {
     client: u64,
     sequence: u32,
+    /// A digest; or a CRC, if a node of release 252f41d or earlier may have to compare it.
     checksum: u32,
 }
 
@@ -35,13 +41,38 @@ impl RequestKey {
         // Client ids that differ only in their low bits, such as counters, never collide.
         let high = mix(mix((id.client >> 64) as u64).wrapping_add(id.client as u64 >> CLIENT_BITS));
         let client = REQUEST_TAG << CLIENT_BITS | (id.client as u64 ^ high) & ((1 << CLIENT_BITS) - 1);
-        Self { client, sequence: id.sequence, checksum: entries.with_parts(body_crc) }
+        Self { client, sequence: id.sequence, checksum: 0 }.with_digest(entries)
+    }
+
+    /// Tells entries apart that a CRC cannot: all entries that end in their own CRC have the same one.
+    pub(crate) fn with_digest(self, entries: &Entries) -> Self {
+        let digest = entries.iter().fold(0, |earlier, entry| xxh3_64_with_seed(entry, earlier));
+        Self { checksum: digest as u32, ..self }
+    }
+
+    /// The key that release 252f41d and earlier ones give this request.
+    pub(crate) fn with_crc(self, entries: &Entries) -> Self {
+        Self { checksum: entries.with_parts(body_crc), ..self }
+    }
+
+    /// Whether a `stored` key is that of this request, whose checksum is the digest of its `entries`.
+    pub(crate) fn is_stored_as(self, stored: Self, entries: &Entries) -> bool {
+        stored == self || stored.sequence == self.sequence && stored == self.with_crc(entries)
     }
 
     /// The request id in a batch's header, if it has one.
     pub(crate) fn of(client: u64, sequence: u64) -> Option<Self> {
         let key = Self { client, sequence: (sequence >> 32) as u32, checksum: sequence as u32 };
-        (client >> CLIENT_BITS == REQUEST_TAG).then_some(key)
+        key.is_valid().then_some(key)
+    }
+
+    pub(crate) fn is_valid(self) -> bool {
+        self.client >> CLIENT_BITS == REQUEST_TAG
+    }
+
+    /// The hash of the client's id.
+    pub(crate) fn client(self) -> u64 {
+        self.client
     }
 
     /// The session and sequence fields of the batch header.
@@ -57,10 +88,37 @@ fn mix(number: u64) -> u64 {
     number ^ number >> 31
 }
 
-/// The result of looking a request up in the deduplication table.
+/// A request that has taken effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Remembered {
+    pub(crate) key: RequestKey,
+    pub(crate) slot: Slot,
+    pub(crate) first_index: u64,
+}
+
+impl Remembered {
+    /// How another request of the same client relates to this one. `is_same` compares it with an equally numbered key.
+    pub(crate) fn status_of(self, key: RequestKey, is_same: impl FnOnce(RequestKey) -> bool) -> RequestStatus {
+        match key.sequence.cmp(&self.key.sequence) {
+            Ordering::Greater => RequestStatus::Follows(self.first_index),
+            Ordering::Equal if is_same(self.key) => RequestStatus::Repeated(self.slot, self.first_index),
+            Ordering::Equal => RequestStatus::Reused,
+            Ordering::Less => RequestStatus::Outdated,
+        }
+    }
+}
+
+impl From<Remembered> for LastRequest {
+    fn from(request: Remembered) -> Self {
+        let (client, fingerprint) = request.key.header();
+        Self { index: request.first_index, client, fingerprint }
+    }
+}
+
+/// The result of looking a request up among the remembered ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestStatus {
-    /// The client is not in the deduplication table.
+    /// The group remembers no request of the client.
     First,
     /// The request is newer than the client's last one, which is at this log index.
     Follows(u64),
@@ -72,146 +130,32 @@ pub(crate) enum RequestStatus {
     Outdated,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Remembered {
-    key: RequestKey,
-    first_index: u64,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Requests {
-    by_slot: BTreeMap<Slot, Remembered>,
-    slots: BTreeMap<u64, Slot>,
-}
-
-impl Requests {
-    /// The number of clients in the deduplication table.
-    pub(crate) fn len(&self) -> usize {
-        self.slots.len()
-    }
-
-    /// Whether the batch in `slot` is a client's last request.
-    pub(crate) fn is_at(&self, slot: Slot) -> bool {
-        self.by_slot.contains_key(&slot)
-    }
-
-    /// The slot and log index of the oldest request in the deduplication table.
-    pub(crate) fn oldest(&self) -> Option<(Slot, u64)> {
-        self.by_slot.first_key_value().map(|(slot, last)| (*slot, last.first_index))
-    }
-
-    /// The requests from an index on, in log order.
-    pub(crate) fn since(&self, index: u64) -> Vec<LastRequest> {
-        let newest_first = self.by_slot.values().rev().take_while(|last| last.first_index >= index).map(|last| {
-            let (client, fingerprint) = last.key.header();
-            LastRequest { index: last.first_index, client, fingerprint }
-        });
-        Vec::from_iter(newest_first).into_iter().rev().collect()
-    }
-
-    pub(crate) fn status(&self, key: RequestKey) -> RequestStatus {
-        let Some(slot) = self.slots.get(&key.client).filter(|_| !is(Bug::RequestIdsAreIgnored)) else {
-            return RequestStatus::First;
-        };
-        let last = self.by_slot[slot];
-        match key.sequence.cmp(&last.key.sequence) {
-            std::cmp::Ordering::Greater => RequestStatus::Follows(last.first_index),
-            std::cmp::Ordering::Equal if key == last.key => RequestStatus::Repeated(*slot, last.first_index),
-            std::cmp::Ordering::Equal => RequestStatus::Reused,
-            std::cmp::Ordering::Less => RequestStatus::Outdated,
-        }
-    }
-
-    /// Records the request in `slot` if it takes effect. A full table rejects new clients: evicting a client could let
-    /// its request take effect twice.
-    pub(crate) fn append(&mut self, key: RequestKey, slot: Slot, first_index: u64) -> Result<(), RequestStatus> {
-        match self.status(key) {
-            RequestStatus::First if self.len() < REQUEST_CLIENTS_MAX => {}
-            RequestStatus::Follows(_) => {}
-            status => return Err(status),
-        }
-        if let Some(previous) = self.slots.insert(key.client, slot) {
-            self.by_slot.remove(&previous);
-        }
-        self.by_slot.insert(slot, Remembered { key, first_index });
-        Ok(())
-    }
-
-    /// Evicts the clients whose last request is at or before `slot`.
-    pub(crate) fn forget_through(&mut self, slot: Slot) {
-        while let Some(oldest) = self.by_slot.first_entry().filter(|oldest| *oldest.key() <= slot) {
-            self.slots.remove(&oldest.remove().key.client);
-        }
-    }
-
-    pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
-        let words = |(slot, last): (&Slot, &Remembered)| {
-            let (client, sequence) = last.key.header();
-            [client, sequence, slot.0, last.first_index]
-        };
-        [self.len() as u64].into_iter().chain(self.by_slot.iter().flat_map(words))
-    }
-
-    /// Decodes the table; `None` if it is invalid for a state at `slot` with this next index.
-    pub(crate) fn take(slot: Slot, next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
-        let count = numbers.next().filter(|count| *count <= REQUEST_CLIENTS_MAX as u64)?;
-        let (mut requests, mut before) = (Self::default(), (0, 0));
-        for _ in 0..count {
-            let key = RequestKey::of(numbers.next()?, numbers.next()?)?;
-            let at = numbers.next().filter(|at| *at > before.0 && *at <= slot.0)?;
-            let first_index = numbers.next().filter(|index| *index > before.1 && *index < next_index)?;
-            if requests.slots.insert(key.client, Slot(at)).is_some() {
-                return None;
-            }
-            requests.by_slot.insert(Slot(at), Remembered { key, first_index });
-            before = (at, first_index);
-        }
-        Some(requests)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn key(client: u128, sequence: u32, entry: &[u8]) -> RequestKey {
-        RequestKey::new(RequestId { client, sequence }, &Entries::one(entry).unwrap())
+    fn entries(all: &[&[u8]]) -> Entries {
+        let mut entries = Entries::new();
+        all.iter().for_each(|entry| entries.append_one(entry));
+        entries
     }
 
     #[test]
-    fn only_a_higher_sequence_takes_effect() {
-        let mut requests = Requests::default();
-        assert_eq!(requests.append(key(1, 5, b"a"), Slot(2), 1), Ok(()));
-        assert_eq!(requests.append(key(1, 5, b"a"), Slot(3), 2), Err(RequestStatus::Repeated(Slot(2), 1)));
-        assert_eq!(requests.append(key(1, 5, b"b"), Slot(4), 2), Err(RequestStatus::Reused));
-        assert_eq!(requests.append(key(1, 4, b"a"), Slot(5), 2), Err(RequestStatus::Outdated));
-        assert_eq!(requests.append(key(2, 0, b"a"), Slot(6), 2), Ok(()));
-        assert_eq!(requests.append(key(1, 9, b"a"), Slot(7), 3), Ok(()));
-        requests.forget_through(Slot(6));
-        assert_eq!((requests.len(), requests.status(key(2, 0, b"a"))), (1, RequestStatus::First));
+    fn entries_that_end_in_their_own_crc_have_different_keys() {
+        let id = RequestId { client: 7, sequence: 1 };
+        let [ann, bob] =
+            [b"ann", b"bob"].map(|text| entries(&[&[&text[..], &crc32c::crc32c(text).to_le_bytes()].concat()]));
+        let (of_ann, of_bob) = (RequestKey::new(id, &ann), RequestKey::new(id, &bob));
+        assert!(of_ann.is_stored_as(of_ann, &ann) && of_ann.is_stored_as(of_ann.with_crc(&ann), &ann));
+        assert!(!of_bob.is_stored_as(of_ann, &bob));
     }
 
     #[test]
-    fn a_full_table_forgets_nobody_and_serves_the_clients_that_it_has() {
-        let (mut requests, full) = (Requests::default(), REQUEST_CLIENTS_MAX as u64);
-        (1..=full).for_each(|at| requests.append(key(at.into(), 0, b""), Slot(at), at).unwrap());
-        assert_eq!(requests.append(key(0, 0, b""), Slot(full + 1), full + 1), Err(RequestStatus::First));
-        assert_eq!(requests.append(key(1, 1, b""), Slot(full + 2), full + 1), Ok(()));
-        assert_eq!(Requests::take(Slot(full + 2), full + 2, &mut requests.clone().numbers()), Some(requests));
-    }
-
-    #[test]
-    fn keys_and_tables_keep_their_bytes() {
-        let mut requests = Requests::default();
-        requests.append(key(7, 1, b"x"), Slot(3), 2).unwrap();
-        requests.append(key(u128::MAX, 0, b""), Slot(4), 3).unwrap();
-        let golden = [2, 0x8000_0000_0000_0007, 0x1_8c8b_dd85, 3, 2, 0xa516_2315_11bd_a93d, 0xc514_cfad, 4, 3];
-        assert_eq!(Vec::from_iter(requests.numbers()), golden);
-        assert_eq!(Requests::take(Slot(4), 4, &mut golden.into_iter()), Some(requests));
-        for (at, wrong) in [(0, 3), (1, 7), (5, golden[1]), (7, 3), (7, 5), (8, 2), (8, 4)] {
-            let mut numbers = golden;
-            numbers[at] = wrong;
-            assert_eq!(Requests::take(Slot(4), 4, &mut numbers.into_iter()), None, "word {at}");
-        }
+    fn the_digest_keeps_its_value_and_covers_the_boundaries_between_entries() {
+        let key = |all: &[&[u8]]| RequestKey::new(RequestId { client: 7, sequence: 1 }, &entries(all));
+        // The low half of XXH3 of no bytes.
+        assert_eq!(key(&[b""]).header(), (0x8000_0000_0000_0007, 0x1_38d3_94c2));
+        assert_ne!(key(&[b"a", b"b"]), key(&[b"ab", b""]));
+        assert_ne!(key(&[b"a", b"b"]), key(&[b"b", b"a"]));
     }
 }

@@ -135,7 +135,7 @@ impl Sessions {
                     self.end(id);
                 }
             }
-            Command::Keep(_) | Command::ForgetRequests { .. } => {}
+            Command::Keep(_) | Command::ForgetRequests { .. } | Command::ForgetRequestsBefore { .. } => {}
         }
         self.index_positions();
     }

@@ -265,6 +265,21 @@ fn a_displaced_session_is_replaced_unnoticed() {
     }
 }
 
+fn timeouts_leave_no_sessions_behind() {
+    let setup = Setup { machines: Some(Kind::OnDisk), ..Setup::default() };
+    let mut world = Shards::new(setup).configured(|config| config.sessions_max = 2).led();
+    let opened = world.open_session(0);
+    let session = outcome(&mut world, &opened).unwrap().slot;
+    (0..3).for_each(|at| world.nodes[at].sync_ms = 40);
+    for _ in 0..20 {
+        let told = submit(&mut world, 1, 1, b"x", 10);
+        assert!(outcome(&mut world, &told).is_err());
+        world.run(200);
+    }
+    let proposed = world.propose_in_session(0, (session, 1));
+    assert!(outcome(&mut world, &proposed).is_ok(), "the other session is still there");
+}
+
 fn a_follower_at_which_somebody_waits_hears_at_once() {
     let mut world = cluster(Kind::OnDisk, false);
     for index in 1..=3 {
@@ -324,6 +339,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     merged_calls_have_outcomes_of_their_own_also_across_a_failover shows ProposalsFailTogether SubmissionsFailTogether,
     a_witness_gets_its_answer_although_the_leader_fails,
     a_displaced_session_is_replaced_unnoticed,
+    timeouts_leave_no_sessions_behind shows TimeoutsAbandonSessions,
     a_follower_at_which_somebody_waits_hears_at_once,
     a_longer_leader_timeout_rides_out_a_pause,
     a_longer_leader_timeout_rides_out_stalled_writes,

@@ -1,6 +1,8 @@
 //! Deduplication of requests that clients retry under the same id.
 
-use synod::{Entries, RequestId, SubmitError};
+use std::collections::BTreeSet;
+
+use synod::{Entries, Overload, Rejection, RequestId, SubmitError};
 
 use super::embedding::{Submitted, check_answer, cluster, outcome};
 use super::{Schedule, schedules};
@@ -38,6 +40,15 @@ fn a_request_that_is_repeated_anywhere_gets_its_first_answer() {
     }
 }
 
+fn an_attempt_in_flight_keeps_others_with_its_id_out() {
+    let mut world = cluster(Kind::OnDisk, false);
+    (0..3).for_each(|at| world.nodes[at].sync_ms = 50);
+    let racing = [0, 1, 2].map(|at| request(&mut world, at, (7, 1), b"x"));
+    racing.iter().for_each(|told| check_answer(&mut world, told, 1, b"x"));
+    world.run(500);
+    assert_eq!(world.info(0).next_index, 2);
+}
+
 fn request_ids_outlive_restarts_and_answers_are_made_again_or_reported_lost() {
     for kind in [Kind::WithoutCheckpoints, Kind::InMemory, Kind::OnDisk] {
         let mut world = cluster(kind, false);
@@ -57,17 +68,11 @@ fn request_ids_outlive_restarts_and_answers_are_made_again_or_reported_lost() {
 }
 
 fn request_ids_outlive_the_log_and_come_with_a_checkpoint() {
-    let setup = Setup { machines: Some(Kind::InMemory), segment_bytes: 256 << 10, ..Setup::default() };
-    let configure = |config: &mut synod::Config| (config.retain_mib, config.checkpoint_entries) = (0, 10);
-    let mut world = Shards::new(setup).configured(configure).led();
+    let mut world = with_short_logs();
     check_request(&mut world, 1, (6, 1), 1);
     world.kill(2);
     check_request(&mut world, 1, (7, 1), 2);
-    for _ in 0..60 {
-        world.propose_in(1, 0, &[7; 30_000]);
-        world.run(10);
-    }
-    assert!((0..2).all(|at| world.info(at).first_index > 2), "the logs were trimmed");
+    write_until_trimmed(&mut world, 0..2, 2);
     world.start(2);
     world.run(3000);
     let transferred = world.transfer(0, 3, 3000);
@@ -115,11 +120,167 @@ fn a_witness_gets_the_answer_to_a_request_from_the_leader() {
     check_request(&mut world, 2, (7, 1), 1);
 }
 
+/// Submits one request for each client at once, and returns the slots that they have taken.
+fn slots_of_many(world: &mut Shards, at: usize, clients: std::ops::Range<u128>) -> BTreeSet<u64> {
+    let told = Vec::from_iter(clients.map(|client| request(world, at, (client, 1), b"x")));
+    told.iter().map(|told| outcome(world, told).unwrap().committed.slot).collect()
+}
+
+fn restart(world: &mut Shards, at: usize, is_old: bool) {
+    world.kill(at);
+    world.nodes[at].is_old = is_old;
+    world.start(at);
+    world.run(3000);
+}
+
+fn index_of(world: &mut Shards, at: usize, id: (u128, u32)) -> u64 {
+    let told = request(world, at, id, b"x");
+    match outcome(world, &told) {
+        Ok(executed) => executed.committed.first_index,
+        Err(SubmitError::AnswerLost(Some(committed))) => committed.first_index,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+fn requests_share_slots_once_all_nodes_are_upgraded_and_earlier_ids_still_count() {
+    let mut world = cluster(Kind::OnDisk, false);
+    restart(&mut world, 2, true);
+    assert_eq!(
+        [0, 1, 2].map(|at| slots_of_many(&mut world, at, 100 * at as u128..100 * at as u128 + 100).len()),
+        [100; 3]
+    );
+    assert_eq!(error_of(&mut world, 2, (7, 1), b"other"), SubmitError::IdReused);
+    restart(&mut world, 2, false);
+    assert_eq!(
+        [0, 1].map(|at| slots_of_many(&mut world, at, 1000 * (at as u128 + 1)..1000 * (at as u128 + 2)).len()),
+        [1; 2]
+    );
+    assert_eq!(index_of(&mut world, 1, (7, 1)), 8);
+    check_request(&mut world, 1, (7, 2), 2301);
+    assert_eq!(error_of(&mut world, 2, (7, 1), b"x"), SubmitError::IdOutdated);
+}
+
+fn a_reused_id_is_recognized_although_both_entries_end_in_their_own_crc() {
+    let setup = Setup { machines: Some(Kind::OnDisk), part_bytes: 100, ..Setup::default() };
+    let mut world = Shards::new(setup).led();
+    // The longer entries are split into parts.
+    for (client, bytes) in [(1, 10), (2, 1000)] {
+        let [ann, bob] =
+            [vec![1; bytes], vec![2; bytes]].map(|text| [&text[..], &crc32c::crc32c(&text).to_le_bytes()].concat());
+        for at in [1, 0] {
+            let told = request(&mut world, at, (client, 1), &ann);
+            check_answer(&mut world, &told, client as u64, &ann);
+            assert_eq!(error_of(&mut world, at, (client, 1), &bob), SubmitError::IdReused);
+        }
+    }
+}
+
+/// Logs that are trimmed as soon as a checkpoint allows it.
+fn with_short_logs() -> Shards {
+    let setup = Setup { machines: Some(Kind::InMemory), segment_bytes: 256 << 10, ..Setup::default() };
+    let configure = |config: &mut synod::Config| (config.retain_mib, config.checkpoint_entries) = (0, 10);
+    Shards::new(setup).configured(configure).led()
+}
+
+fn write_until_trimmed(world: &mut Shards, nodes: std::ops::Range<usize>, index: u64) {
+    for _ in 0..200 {
+        world.propose_in(1, 0, &[7; 30_000]);
+        world.run(10);
+    }
+    assert!(nodes.into_iter().all(|at| world.info(at).first_index > index), "the logs were trimmed");
+}
+
+fn request_ids_outlive_the_log_and_a_restart_of_all_nodes() {
+    let mut world = with_short_logs();
+    let told = Vec::from_iter((0..5000).map(|client| (client, request(&mut world, 0, (client, 1), b"x"))));
+    // The state machine refuses a few.
+    let committed = told.iter().filter_map(|(client, told)| Some((*client, outcome(&mut world, told).ok()?.committed)));
+    let committed = Vec::from_iter(committed);
+    assert!(committed.len() > 4500);
+    write_until_trimmed(&mut world, 0..3, 5000);
+    (0..3).for_each(|at| world.kill(at));
+    (0..3).for_each(|at| world.start(at));
+    for (client, committed) in committed.into_iter().step_by(250) {
+        assert_eq!(index_of(&mut world, 1, (client, 1)), committed.first_index);
+    }
+
+    // Pages do not make an idle WAL write more pages.
+    world.run(5000);
+    let written = world.nodes[0].written;
+    world.run(5000);
+    assert_eq!(world.nodes[0].written, written);
+}
+
+fn a_leader_that_lacks_request_ids_takes_no_request_until_they_come_or_expire() {
+    for returns in [true, false] {
+        let mut world = with_short_logs();
+        world.kill(2);
+        check_request(&mut world, 0, (7, 1), 1);
+        write_until_trimmed(&mut world, 0..2, 1);
+        // Node 3 asks no peer for pages that acts as an earlier release.
+        [1, 0].into_iter().for_each(|at| restart(&mut world, at, true));
+        restart(&mut world, 2, false);
+        let leader = (0..3).find(|at| world.leads(*at)).unwrap();
+        let transferred = world.transfer(leader, 3, 3000);
+        assert_eq!(outcome(&mut world, &transferred), Ok(()));
+        assert!(matches!(error_of(&mut world, 2, (7, 1), b"x"), SubmitError::Rejected(Rejection::Overloaded { .. })));
+        if returns {
+            restart(&mut world, 1, false);
+        } else {
+            world.run(70_000);
+        }
+        assert_eq!(index_of(&mut world, 2, (7, 1)) == 1, returns);
+    }
+}
+
+fn a_full_table_rejects_only_the_ids_of_new_clients() {
+    let setup = Setup { machines: Some(Kind::OnDisk), segment_bytes: 4 << 20, ..Setup::default() };
+    let mut world =
+        Shards::new(setup).configured(|config| (config.request_id_mib, config.request_id_seconds) = (1, 20)).led();
+    let told = Vec::from_iter((0..12_000).map(|client| request(&mut world, 0, (client, 1), b"x")));
+    let errors = Vec::from_iter(told.iter().filter_map(|told| outcome(&mut world, told).err()));
+    let committed = 12_000 - errors.len() as u64;
+    assert!((8000..11_000).contains(&committed), "{committed}");
+    assert!(
+        errors
+            .iter()
+            .all(|error| matches!(error, SubmitError::Rejected(Rejection::Overloaded { what: Overload::Index, .. })))
+    );
+    assert!(errors[0].to_string().contains("request_id_mib"));
+
+    check_request(&mut world, 1, (3, 1), 4);
+    check_request(&mut world, 1, (4, 2), committed + 1);
+    let of_a_plain_submission = 0x5379_6e6f_6443_6c69 << 64;
+    check_request(&mut world, 1, (of_a_plain_submission, 1), committed + 2);
+    world.run(25_000);
+    check_request(&mut world, 1, (20_000, 1), committed + 3);
+}
+
+fn the_largest_entry_of_a_slot_has_room_for_its_id() {
+    let mut world = cluster(Kind::OnDisk, false);
+    world.kill(2);
+    let entry = vec![7; synod::limits::ENTRY_BYTES_MAX];
+    let told = request(&mut world, 1, (7, 1), &entry);
+    check_answer(&mut world, &told, 1, &entry);
+    world.start(2);
+    world.run(3000);
+    world.kill(0);
+    let told = request(&mut world, 2, (7, 1), &entry);
+    check_answer(&mut world, &told, 1, &entry);
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_request_that_is_repeated_anywhere_gets_its_first_answer shows RequestIdsAreIgnored,
+    an_attempt_in_flight_keeps_others_with_its_id_out shows RequestsInFlightAreOverlooked,
     request_ids_outlive_restarts_and_answers_are_made_again_or_reported_lost,
     request_ids_outlive_the_log_and_come_with_a_checkpoint,
     a_request_id_is_remembered_for_its_time_and_then_forgotten,
     a_groups_first_request_id_waits_until_all_replicas_are_known_to_be_upgraded shows PeerReleasesAreForgotten,
     a_witness_gets_the_answer_to_a_request_from_the_leader,
+    requests_share_slots_once_all_nodes_are_upgraded_and_earlier_ids_still_count,
+    a_reused_id_is_recognized_although_both_entries_end_in_their_own_crc,
+    request_ids_outlive_the_log_and_a_restart_of_all_nodes shows RequestsAreTrimmedWithTheLog,
+    a_leader_that_lacks_request_ids_takes_no_request_until_they_come_or_expire shows LeadersOverlookMissingRequests,
+    a_full_table_rejects_only_the_ids_of_new_clients,
+    the_largest_entry_of_a_slot_has_room_for_its_id,
 ];

@@ -194,6 +194,9 @@ impl World {
             // No node, one, or all; the cluster id is random.
             config.compression = at < [0, 0, 1, plan.nodes][(cluster >> 64) as usize % 4];
             config.checkpoint_entries = plan.checkpoint_entries;
+            if plan.id_seconds > 0 {
+                config.request_id_seconds = plan.id_seconds;
+            }
             config.hold_entries = plan.hold_entries;
             config.learn_mib_per_second = plan.learn_mib;
             config.scrub_mib_per_second = if plan.rot_ns > 0 { 16 } else { 1 };

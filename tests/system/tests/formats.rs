@@ -180,5 +180,5 @@ fn a_request_id_marks_every_replica_and_a_plain_submission_none() {
     cluster.node(2).submit(1, b"plain", PATIENCE).wait().unwrap();
     check(1, &["8"]);
     cluster.node(2).submit_once(1, RequestId { client: 7, sequence: 1 }, b"once", PATIENCE).wait().unwrap();
-    check(2, &["9", "synod.requests version 1"]);
+    check(2, &["9", "synod.requests version 2"]);
 }

@@ -415,17 +415,19 @@ fn where_writes_take_new_blocks_a_segment_is_prepared_while_there_is_room_for_th
 }
 
 #[test]
-fn a_group_remembers_the_request_ids_of_16384_clients_and_refuses_more() {
-    let cluster = Cluster::start(1, |config| (config.groups, config.request_id_seconds) = (1, 3600));
+fn a_full_table_of_request_ids_refuses_new_ones_only() {
+    let cluster =
+        Cluster::start(1, |config| (config.groups, config.request_id_seconds, config.request_id_mib) = (1, 3600, 2));
     let log = cluster.leader(1);
-    let submit = |client, sequence, timeout| log.submit_once(1, RequestId { client, sequence }, b"entry", timeout);
-    for clients in Vec::from_iter(0..16_384).chunks(512) {
-        let in_flight = Vec::from_iter(clients.iter().map(|client| submit(*client, 0, PATIENCE)));
-        in_flight.into_iter().for_each(|pending| drop(pending.wait().unwrap()));
-    }
-    let refused = submit(16_384, 0, Duration::from_secs(1)).wait();
-    assert!(matches!(refused, Err(SubmitError::Rejected(Rejection::Overloaded { .. }))), "{refused:?}");
+    let submit = |client, sequence| log.submit_once(1, RequestId { client, sequence }, b"entry", PATIENCE);
+    let in_flight = Vec::from_iter((0..25_000).map(|client| submit(client, 0)));
+    let (committed, refused): (Vec<_>, Vec<_>) = in_flight.into_iter().map(Pending::wait).partition(Result::is_ok);
+    assert!(committed.len() > 16_384 && !refused.is_empty(), "{}", committed.len());
+    assert!(matches!(refused[0], Err(SubmitError::Rejected(Rejection::Overloaded { .. }))), "{:?}", refused[0]);
+
+    let next = committed.len() as u64 + 1;
     let index = |pending: Pending<Result<Executed, SubmitError>>| pending.wait().unwrap().committed.first_index;
-    assert_eq!(index(submit(7, 1, PATIENCE)), 16_385, "known clients go on, and the refused entry is not in the log");
-    assert_eq!(index(log.submit(1, b"no id", PATIENCE)), 16_386);
+    assert_eq!(index(submit(7, 0)), 8);
+    assert_eq!(index(submit(7, 1)), next, "known clients go on, and the refused entries are not in the log");
+    assert_eq!(index(log.submit(1, b"no id", PATIENCE)), next + 1);
 }

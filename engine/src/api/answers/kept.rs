@@ -1,52 +1,49 @@
 //! Caches state machine results (answers) for client retries. Evicts the oldest when over the memory limit.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::ops::Range;
 
+use super::RequestResponses;
 use crate::api::limits::{ENTRY_BYTES_MAX, KEPT_ANSWERS_BYTES_MAX};
 
 /// Approximate memory overhead per cached result.
 const OVERHEAD_BYTES: usize = 64;
 
-type OfRequest = Vec<Option<Vec<u8>>>;
-
-fn size(answers: &OfRequest) -> usize {
+fn size(answers: &RequestResponses) -> usize {
     OVERHEAD_BYTES * answers.len() + answers.iter().flatten().map(Vec::len).sum::<usize>()
 }
 
 /// State machine results, keyed by the log index of a request's first entry.
 #[derive(Debug, Default)]
 pub(super) struct AnswerCache {
-    requests: BTreeMap<u64, OfRequest>,
+    requests: BTreeMap<u64, RequestResponses>,
     bytes: usize,
 }
 
 impl AnswerCache {
     pub(super) fn expect(&mut self, first_index: u64, count: usize) {
-        self.release(first_index..first_index + 1);
-        self.requests.insert(first_index, vec![None; count]);
+        let earlier = self.requests.insert(first_index, smallvec::smallvec![None; count]);
+        self.bytes -= earlier.as_ref().map_or(0, size);
         self.grow(OVERHEAD_BYTES * count);
     }
 
-    /// The first index of the request that contains the entry at `index`.
-    fn find(&self, index: u64) -> Option<u64> {
-        let (first_index, answers) = self.requests.range(..=index).next_back()?;
-        (index - first_index < answers.len() as u64).then_some(*first_index)
-    }
-
     pub(super) fn wants(&self, index: u64) -> bool {
-        self.find(index).is_some()
+        let last_before = self.requests.range(..=index).next_back();
+        last_before.is_some_and(|(first_index, answers)| index - first_index < answers.len() as u64)
     }
 
-    pub(super) fn give(&mut self, index: u64, answer: &[u8]) {
-        let Some(first_index) = self.find(index) else { return };
-        if answer.len() > ENTRY_BYTES_MAX {
-            // The answer is too large to send, and would evict many others.
-            return self.release(first_index..first_index + 1);
+    pub(super) fn give(&mut self, index: u64, answer: Cow<'_, [u8]>) {
+        let Some((&first_index, answers)) = self.requests.range_mut(..=index).next_back() else { return };
+        let Some(cached) = answers.get_mut((index - first_index) as usize) else { return };
+        let bytes = answer.len();
+        if bytes > ENTRY_BYTES_MAX {
+            // The answer would evict many others.
+            return self.release(first_index);
         }
-        let cached = &mut self.requests.get_mut(&first_index).expect("it was found")[(index - first_index) as usize];
-        self.bytes -= cached.replace(answer.to_vec()).map_or(0, |earlier| earlier.len());
-        self.grow(answer.len());
+        let mut answer = answer.into_owned();
+        answer.shrink_to_fit();
+        self.bytes -= cached.replace(answer).map_or(0, |earlier| earlier.len());
+        self.grow(bytes);
     }
 
     fn grow(&mut self, bytes: usize) {
@@ -58,13 +55,19 @@ impl AnswerCache {
         }
     }
 
-    pub(super) fn get(&self, first_index: u64) -> Option<&[Option<Vec<u8>>]> {
-        self.requests.get(&first_index).map(Vec::as_slice)
+    pub(super) fn get(&self, first_index: u64) -> Option<&RequestResponses> {
+        self.requests.get(&first_index)
     }
 
-    pub(super) fn release(&mut self, first_indexes: Range<u64>) {
-        while let Some(first_index) = self.requests.range(first_indexes.clone()).next().map(|(index, _)| *index) {
-            self.bytes -= self.requests.remove(&first_index).map_or(0, |answers| size(&answers));
+    pub(super) fn release(&mut self, first_index: u64) {
+        self.bytes -= self.requests.remove(&first_index).as_ref().map_or(0, size);
+    }
+
+    pub(super) fn release_before(&mut self, index: u64) {
+        while let Some(oldest) = self.requests.first_entry()
+            && *oldest.key() < index
+        {
+            self.bytes -= size(&oldest.remove());
         }
     }
 }
@@ -79,10 +82,10 @@ mod tests {
         for (index, bytes) in (1..).zip([ENTRY_BYTES_MAX, ENTRY_BYTES_MAX, ENTRY_BYTES_MAX, ENTRY_BYTES_MAX, 100 << 20])
         {
             kept.expect(index, 1);
-            kept.give(index, &vec![0; bytes]);
+            kept.give(index, vec![0; bytes].into());
         }
         assert_eq!([1, 2, 3, 4, 5].map(|index| kept.get(index).is_some()), [false, true, true, true, false]);
-        kept.release(0..9);
+        kept.release_before(9);
         assert_eq!(kept.bytes, 0);
     }
 
@@ -90,7 +93,7 @@ mod tests {
     fn a_request_keeps_the_answers_to_its_own_entries() {
         let mut kept = AnswerCache::default();
         kept.expect(5, 2);
-        (4..8).for_each(|index| kept.give(index, &[index as u8]));
-        assert_eq!(kept.get(5), Some(&[Some(vec![5]), Some(vec![6])][..]));
+        (4..8).for_each(|index| kept.give(index, vec![index as u8].into()));
+        assert_eq!(kept.get(5).unwrap()[..], [Some(vec![5]), Some(vec![6])]);
     }
 }

@@ -7,7 +7,6 @@ use super::pipeline::Pipeline;
 use super::writer::Writer;
 use super::{Log, number_in};
 use crate::api::backup::{Beginning, CheckpointFile, GroupState, LastRequest, Opening};
-use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::api::log::{Bounds, LogError};
 use crate::checkpoint::format::Chunker;
 use crate::codec::wire::log_calls::{BackupCall, REMEMBERED_MAX};
@@ -110,7 +109,7 @@ impl Restore {
                 && clients.insert(request.client)
         };
         let is_ordered = requests.is_sorted_by(|one, next| one.index < next.index);
-        if requests.len() > REQUEST_CLIENTS_MAX || !is_ordered || !requests.iter().all(is_valid) {
+        if !is_ordered || !requests.iter().all(is_valid) {
             return Err(LogError::Conflict("the list of requests is invalid".into()));
         }
         for some in requests.chunks(REMEMBERED_MAX) {

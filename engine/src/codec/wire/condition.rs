@@ -14,6 +14,7 @@ const LEAVING: u64 = 1 << 34;
 const RELEASES: u64 = 1 << 35;
 const FORWARDING: u64 = 1 << 36;
 const ALL_HAVE_WRITERS: u64 = 1 << 37;
+const SHARED_REQUESTS: u64 = 1 << 38;
 const APPLY_DELAYS: u64 = 1 << 39;
 const REFUSALS_SHIFT: u32 = 40;
 const LOG_CALLS: u64 = 1 << 42;
@@ -50,14 +51,16 @@ pub(crate) enum Release {
     Forwarding,
     /// 3e7a3fe: log calls, archives and compression.
     Writers,
+    /// The release after 252f41d: requests that share a slot, and responses of any size.
+    SharedRequests,
 }
 
 impl Release {
-    pub(crate) const CURRENT: Self = Self::Writers;
+    pub(crate) const CURRENT: Self = Self::SharedRequests;
 
     /// A later release counts as the current one.
     pub(crate) fn of_number(number: u8) -> Self {
-        [Self::Early, Self::Forwarding].get(usize::from(number)).copied().unwrap_or(Self::CURRENT)
+        [Self::Early, Self::Forwarding, Self::Writers].get(usize::from(number)).copied().unwrap_or(Self::CURRENT)
     }
 }
 
@@ -82,6 +85,8 @@ pub(crate) struct Condition {
     pub(crate) compression: bool,
     /// The sender accepts [log calls](super::log_calls) and fragments, and applies their batches.
     pub(crate) log_calls: bool,
+    /// The sender has the features of [`Release::SharedRequests`].
+    pub(crate) shared_requests: bool,
     /// The typical latency of a durable write to the sender's WAL, in microseconds; 0 before the first write.
     pub(crate) sync_us: u32,
     pub(crate) disk: DiskSpeed,
@@ -97,7 +102,8 @@ pub(crate) struct Condition {
     pub(crate) forwarding: bool,
     /// The sender sends and accepts [reports of apply delays](super::read_index::APPLY_DELAYS).
     pub(crate) apply_delays: bool,
-    /// The release that all nodes have reached, as far as the sender knows.
+    /// The release that all nodes have reached, as far as the sender knows. The wire has no room for a later one than
+    /// [`Release::Writers`].
     pub(crate) cluster_release: Release,
     /// The sender's WAL or its index is at its limit.
     pub(crate) wal_full: bool,
@@ -109,7 +115,8 @@ impl Condition {
         match (self.forwarding, self.log_calls && self.compression) {
             (false, _) => Release::Early,
             (true, false) => Release::Forwarding,
-            (true, true) => Release::Writers,
+            (true, true) if !self.shared_requests => Release::Writers,
+            (true, true) => Release::SharedRequests,
         }
     }
 
@@ -126,6 +133,7 @@ impl Condition {
             | flag(self.wide_windows, WIDE_WINDOWS)
             | flag(self.compression, COMPRESSION)
             | flag(self.log_calls, LOG_CALLS)
+            | flag(self.shared_requests, SHARED_REQUESTS)
             | u64::from(self.sync_us)
             | refusals
             | u64::from(self.unreachable.0) << UNREACHABLE_SHIFT
@@ -138,7 +146,7 @@ impl Condition {
             | flag(self.cluster_release >= Release::Writers, ALL_HAVE_WRITERS)
     }
 
-    /// Returns `None` for an earlier release's value. Unknown bits are ignored, so that later releases can use them.
+    /// Returns `None` for an earlier release's value.
     pub(super) fn unpack(number: u64) -> Option<Self> {
         let has = |bit: u64| number & bit != 0;
         let disk = match (has(SLOW), has(SUSPECT)) {
@@ -152,6 +160,7 @@ impl Condition {
             wide_windows: has(WIDE_WINDOWS),
             compression: has(COMPRESSION),
             log_calls: has(LOG_CALLS),
+            shared_requests: has(SHARED_REQUESTS),
             sync_us: number as u32,
             disk,
             leaving: has(LEAVING),
@@ -179,6 +188,7 @@ mod tests {
             (Condition { wide_windows: true, ..Condition::default() }, 0xa000_0000_0000_0000),
             (Condition { compression: true, ..Condition::default() }, 0x9000_0000_0000_0000),
             (Condition { log_calls: true, ..Condition::default() }, 0x8000_0400_0000_0000),
+            (Condition { shared_requests: true, ..Condition::default() }, 0x8000_0040_0000_0000),
             (
                 Condition {
                     cluster_release: Release::Writers,
@@ -194,6 +204,7 @@ mod tests {
                     wide_windows: false,
                     compression: false,
                     log_calls: false,
+                    shared_requests: false,
                     apply_delays: false,
                 },
                 0x8000_0925_0000_0007,
@@ -213,6 +224,7 @@ mod tests {
                     wide_windows: false,
                     compression: false,
                     log_calls: false,
+                    shared_requests: false,
                     apply_delays: false,
                 },
                 0xc000_021a_ffff_ffff,
@@ -221,7 +233,6 @@ mod tests {
         for (condition, number) in golden {
             assert_eq!(condition.pack(), number);
             assert_eq!(Condition::unpack(number), Some(condition));
-            assert_eq!(Condition::unpack(number | 1 << 38), Some(condition));
         }
         assert_eq!(Condition::unpack(0x000f_0000_1234), None);
     }

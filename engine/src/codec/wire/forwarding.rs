@@ -4,6 +4,8 @@
 //! A frame's body is a length, then the group id, a [`ForwardMessage`] and optionally the group's uid in the [varint]
 //! encoding, then optionally entries or responses, encoded as a batch.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use super::Malformed;
@@ -45,6 +47,36 @@ pub(crate) enum ForwardMessage {
     Return { number: u64, outcome: LogOutcome },
     /// The next bytes of a message of `total` bytes follow, as one entry.
     Fragment { total: u32 },
+    /// To the leader of an epoch: propose those of the requests that are new. Their entries follow. This message and
+    /// the following ones are not in release 252f41d.
+    ProposeRequests { attempt: u64, epoch: u64, requests: Vec<ForwardedRequest> },
+    /// The verdicts on some requests of an attempt, by client. No request here has taken effect by this attempt.
+    RequestVerdicts { attempt: u64, verdicts: Vec<(u64, Verdict)> },
+    /// Requests that have taken effect. Their responses follow.
+    RequestsApplied { requests: Vec<AppliedRequest> },
+    /// Like `Applied`, for the responses from this offset in a session's batch.
+    Responses { session: u64, sequence: u64, position: Position, offset: u32 },
+    /// To a replica: send the first page of the remembered requests in these indexes.
+    WantPage { indexes: Range<u64> },
+    /// The page of these indexes follows, as one entry.
+    Page { indexes: Range<u64> },
+}
+
+/// One of the requests in an attempt.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ForwardedRequest {
+    pub(crate) key: RequestKey,
+    pub(crate) entries: u32,
+    /// The id is one that an `AsyncClient` has made for its own retries.
+    pub(crate) is_clients_own: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct AppliedRequest {
+    pub(crate) key: RequestKey,
+    pub(crate) position: Position,
+    /// How many of the message's responses are this request's: one for each entry, or none if they are lost.
+    pub(crate) responses: u32,
 }
 
 /// One attempt to have a batch proposed.
@@ -88,6 +120,8 @@ pub(crate) enum Verdict {
     IdReused,
     /// A later request of the client has taken effect.
     IdOutdated,
+    /// This attempt has no effect, but another one may. Not in release 252f41d.
+    Busy(Obstacle),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -112,6 +146,11 @@ impl Obstacle {
     /// Whether the log takes no submission ever again.
     pub(crate) fn closes_log(&self) -> bool {
         matches!(self, Self::Fenced | Self::Sealed)
+    }
+
+    /// Whether an index is at its limit, such as that of the request ids.
+    pub(crate) fn is_full_index(&self) -> bool {
+        matches!(self, Self::Overloaded(what, _) if *what == Overload::Index as u8)
     }
 
     /// The submission's error, and the retry delay in nanoseconds if the obstacle may be transient.
@@ -168,21 +207,37 @@ impl ForwardMessage {
                 is_named && tail.is_proposable()
             }
             Self::Call { call, .. } => call.is_valid_with(tail),
-            Self::Fragment { .. } => tail.len() == 1,
-            Self::Applied { .. } | Self::Return { .. } => true,
+            Self::ProposeRequests { ref requests, .. } => {
+                let entries: u64 = requests.iter().map(|request| u64::from(request.entries)).sum();
+                requests.iter().all(|request| request.key.is_valid() && request.entries > 0)
+                    && entries == tail.len() as u64
+                    && tail.is_proposable()
+            }
+            Self::Fragment { .. } | Self::Page { .. } => tail.len() == 1,
+            Self::Applied { .. } | Self::Return { .. } | Self::RequestsApplied { .. } | Self::Responses { .. } => true,
             _ => tail.is_empty(),
         }
     }
 }
 
-/// Encodes responses as entries, each prefixed with a presence byte. Empty if they are too large for a frame.
+/// Encodes responses as entries, each prefixed with a presence byte.
+pub(crate) fn append_answers(packed: &mut Entries, answers: &[Option<Vec<u8>>]) {
+    for answer in answers {
+        packed.bytes.push(answer.is_some().into());
+        packed.append_one(answer.as_deref().unwrap_or_default());
+    }
+}
+
+/// The size that [`append_answers`] adds to a message.
+pub(crate) fn packed_bytes(answers: &[Option<Vec<u8>>]) -> usize {
+    answers.iter().map(|answer| 5 + answer.as_ref().map_or(0, Vec::len)).sum()
+}
+
+/// The responses for an `Applied` message. Empty if they are too large for a frame.
 pub(crate) fn pack_answers(answers: &[Option<Vec<u8>>]) -> Entries {
     let mut packed = Entries::new();
     if answers.iter().flatten().map(Vec::len).sum::<usize>() <= ENTRY_BYTES_MAX {
-        for answer in answers {
-            packed.bytes.push(answer.is_some().into());
-            packed.append_one(answer.as_deref().unwrap_or_default());
-        }
+        append_answers(&mut packed, answers);
     }
     packed
 }
@@ -233,6 +288,45 @@ mod tests {
         let body = encoded(&ForwardMessage::Propose(attempt), &Entries::one(b"x").unwrap());
         assert_eq!(body, [6, 0, 0, 0, 9, 3, 1, 2, 3, 4, 1, 0, 0, 0, 1, 0, 0, 0, b'x']);
         assert!((0..body.len()).all(|end| ForwardMessage::decode(&body[..end]).is_err()));
+    }
+
+    #[test]
+    fn messages_about_requests_keep_their_bytes() {
+        let key = RequestKey::of(1 << 63, 2 << 32 | 3).unwrap();
+        let key_bytes = [&[0x80; 9][..], &[1, 2, 3]].concat();
+        let forwarded = ForwardedRequest { key, entries: 1, is_clients_own: true };
+        let applied = AppliedRequest { key, position: (5, 6), responses: 1 };
+        let (none, one) = (Entries::new(), Entries::one(b"x").unwrap());
+        let busy = Verdict::Busy(Obstacle::TooLarge);
+        for (message, tail, head) in [
+            (
+                ForwardMessage::ProposeRequests { attempt: 1, epoch: 2, requests: vec![forwarded] },
+                &one,
+                [&[10, 1, 2, 1], &key_bytes[..], &[1, 1]].concat(),
+            ),
+            (ForwardMessage::RequestVerdicts { attempt: 1, verdicts: vec![(4, busy)] }, &none, vec![11, 1, 1, 4, 7, 2]),
+            (
+                ForwardMessage::RequestsApplied { requests: vec![applied] },
+                &one,
+                [&[12, 1], &key_bytes[..], &[5, 6, 1]].concat(),
+            ),
+            (
+                ForwardMessage::Responses { session: 3, sequence: 4, position: (5, 6), offset: 7 },
+                &one,
+                vec![13, 3, 4, 5, 6, 7],
+            ),
+            (ForwardMessage::WantPage { indexes: 1..2 }, &none, vec![14, 1, 2]),
+            (ForwardMessage::Page { indexes: 1..2 }, &one, vec![15, 1, 2]),
+        ] {
+            let body = encoded(&message, tail);
+            assert!(
+                body.starts_with(&[&[head.len() as u8 + 1, 0, 0, 0, 9], &head[..]].concat()),
+                "{message:?}: {body:?}"
+            );
+            assert_eq!(ForwardMessage::decode(&body).unwrap().1, message);
+        }
+        let two = ForwardMessage::ProposeRequests { attempt: 1, epoch: 2, requests: vec![forwarded; 2] };
+        assert!(ForwardMessage::decode(&encoded(&two, &one)).is_err());
     }
 
     #[test]

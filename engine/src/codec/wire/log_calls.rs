@@ -40,6 +40,8 @@ pub(crate) enum Operation {
 
 /// The most requests in one [`BackupCall::Remember`].
 pub(crate) const REMEMBERED_MAX: usize = 256;
+/// The most requests in the response to [`BackupCall::State`]. The caller asks again for the later ones.
+pub(crate) const LISTED_REQUESTS_MAX: usize = crate::api::limits::REQUEST_CLIENTS_MAX;
 
 /// A call of a backup or a restore: `docs/internals/backup.md`. The last three have their data in one entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -25,6 +25,7 @@ fn every_key_comes_from_its_variable() {
         preferred_leader: Some(2),
         leader_timeout_ms: 700,
         request_id_seconds: 5,
+        request_id_mib: 7,
         scrub_mib_per_second: 5,
         wal_dirs: vec!["/a".into(), "/b".into()],
         checkpoint_dir: Some("/c".into()),

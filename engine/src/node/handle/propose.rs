@@ -9,6 +9,7 @@ use crate::api::oneshot::Completer;
 use crate::api::outcome::{Committed, Epoch, Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
+use crate::node::mailbox::ShortCall;
 use crate::shard::group::PREFIX_SHIFT;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::{ProposalReply, WriteRequest};
@@ -20,7 +21,7 @@ impl Handle {
     /// Proposes one entry of at most 64 MiB. `Ok` means that the entry is committed, and applied on this node.
     pub fn propose(&self, group: GroupId, entry: &[u8]) -> Pending<Outcome> {
         if entry.len() <= MAIL_BYTES_UNCOUNTED {
-            return self.call_batched(group, entry, now_ns());
+            return self.call_batched(ShortCall { group, entry, time_ns: now_ns(), id: None });
         }
         match Entries::one(entry) {
             Ok(entries) => self.propose_batch(group, entries),

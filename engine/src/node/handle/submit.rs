@@ -9,6 +9,7 @@ use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Rejection};
 use crate::api::shard_map::Target;
 use crate::api::submit::{RequestId, SubmitError};
 use crate::clock::now_ns;
+use crate::node::mailbox::ShortCall;
 use crate::protocol::submissions::fits;
 use crate::shard::clients::replies::Callback;
 use crate::shard::request::ShardRequest;
@@ -28,10 +29,7 @@ impl Handle {
     /// Dropping the future does not cancel the write. To order entries, put them in one [batch](Handle::submit_batch),
     /// await each outcome before submitting the next, or use a [`Writer`](crate::log::Writer).
     pub fn submit(&self, group: GroupId, entry: &[u8], timeout: Duration) -> Pending<Result<Executed, SubmitError>> {
-        if entry.len() <= MAIL_BYTES_UNCOUNTED {
-            return self.call_batched(group, entry, now_ns().saturating_add(nanoseconds(timeout)));
-        }
-        self.submit_with(group, None, Entries::one(entry).unwrap_or_default(), timeout, SubmitReply::One)
+        self.submit_one(group, None, entry, timeout)
     }
 
     /// Like [`Handle::submit`], for entries that take effect atomically, in order, at consecutive indexes. An empty
@@ -50,8 +48,8 @@ impl Handle {
     ///
     /// A group remembers each client's last request for [`request_id_seconds`](crate::Config::request_id_seconds),
     /// across restarts and leader changes; after that the id counts as new. So `timeout` is capped at half of that
-    /// time. A group that remembers [16,384 clients](crate::limits::REQUEST_CLIENTS_MAX) rejects new ones as
-    /// overloaded. Responses are cached in memory, [4 MiB](crate::limits::KEPT_ANSWERS_BYTES_MAX) per group; a cache
+    /// time. Once the ids of a shard's groups take [`request_id_mib`](crate::Config::request_id_mib), those of new
+    /// clients are rejected as overloaded. Responses are cached in memory, [4 MiB](crate::limits::KEPT_ANSWERS_BYTES_MAX) per group; a cache
     /// miss fails with [`SubmitError::AnswerLost`].
     ///
     /// [`SubmitError::Rejected`] applies only to this call: an earlier call with the same id may have taken effect.
@@ -62,7 +60,7 @@ impl Handle {
         entry: &[u8],
         timeout: Duration,
     ) -> Pending<Result<Executed, SubmitError>> {
-        self.submit_with(group, Some(id), Entries::one(entry).unwrap_or_default(), timeout, SubmitReply::One)
+        self.submit_one(group, Some(id), entry, timeout)
     }
 
     /// Like [`Handle::submit_once`], for a [batch](Handle::submit_batch).
@@ -74,6 +72,21 @@ impl Handle {
         timeout: Duration,
     ) -> Pending<Result<ExecutedBatch, SubmitError>> {
         self.submit_with(group, Some(id), entries, timeout, SubmitReply::Batch)
+    }
+
+    #[inline]
+    fn submit_one(
+        &self,
+        group: GroupId,
+        id: Option<RequestId>,
+        entry: &[u8],
+        timeout: Duration,
+    ) -> Pending<Result<Executed, SubmitError>> {
+        if entry.len() <= MAIL_BYTES_UNCOUNTED {
+            let time_ns = now_ns().saturating_add(nanoseconds(timeout));
+            return self.call_batched(ShortCall { group, entry, time_ns, id });
+        }
+        self.submit_with(group, id, Entries::one(entry).unwrap_or_default(), timeout, SubmitReply::One)
     }
 
     fn submit_with<T: Send + 'static>(

@@ -1,4 +1,4 @@
-//! Collects calls of `propose` and `submit` with one short entry, so that they cross to the shard's thread together.
+//! Collects calls of `propose`, `submit` and `submit_once` with one short entry, so that they cross to the shard's thread together.
 //!
 //! Callers append to the open batch. The mailbox's channel carries one token for each batch, and the shard turns each
 //! *run* of calls to one group into one request.
@@ -13,7 +13,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::MAILBOX_MAX;
 use crate::api::outcome::{Executed, GroupId, Outcome, ProposeError};
 use crate::api::responses::{Response, Responses};
-use crate::api::submit::SubmitError;
+use crate::api::submit::{RequestId, SubmitError};
 use crate::node::handle::alarms::Alarm;
 use crate::node::handle::pending::GRACE;
 use crate::shard::request::ShardRequest;
@@ -59,12 +59,24 @@ impl CallKind for Submitted {
     }
 }
 
+/// A call with one short entry.
+#[derive(Clone, Copy)]
+pub(crate) struct ShortCall<'a> {
+    pub(crate) group: GroupId,
+    pub(crate) entry: &'a [u8],
+    /// When a proposal was made, or a submission's deadline.
+    pub(crate) time_ns: u64,
+    pub(crate) id: Option<RequestId>,
+}
+
 struct Run {
     group: GroupId,
     is_submit: bool,
     /// Of the first call: when a proposal was made, or a submission's deadline.
     time_ns: u64,
     calls: u32,
+    /// A call with an id is a run by itself.
+    id: Option<RequestId>,
 }
 
 #[derive(Default)]
@@ -78,7 +90,7 @@ pub(crate) struct CallBatch {
 }
 
 impl CallBatch {
-    fn add<T: CallKind>(&mut self, group: GroupId, entry: &[u8], time_ns: u64) -> Option<Response<T>> {
+    fn add<T: CallKind>(&mut self, ShortCall { group, entry, time_ns, id }: ShortCall<'_>) -> Option<Response<T>> {
         let number = Some(self.entries.len())
             .filter(|calls| *calls < CALLS_MAX && self.entries.bytes.len() + entry.len() <= BYTES_MAX)?;
         let response = T::responses(self, time_ns)?.response(number);
@@ -86,11 +98,13 @@ impl CallBatch {
         match self.runs.last_mut() {
             Some(run)
                 if (run.group, run.is_submit) == (group, T::IS_SUBMIT)
+                    && run.id.is_none()
+                    && id.is_none()
                     && run.time_ns.abs_diff(time_ns) < RUN_SPAN_NS =>
             {
                 run.calls += 1
             }
-            _ => self.runs.push(Run { group, is_submit: T::IS_SUBMIT, time_ns, calls: 1 }),
+            _ => self.runs.push(Run { group, is_submit: T::IS_SUBMIT, time_ns, calls: 1, id }),
         }
         Some(response)
     }
@@ -104,14 +118,14 @@ impl CallBatch {
     #[inline]
     pub(crate) fn drain(&mut self, mut take: impl FnMut(GroupId, ShardRequest)) {
         let (proposed, submitted, mut numbers) = (self.proposed.take(), self.submitted.take(), 0..0);
-        for Run { group, is_submit, time_ns, calls } in self.runs.drain(..) {
+        for Run { group, is_submit, time_ns, calls, id } in self.runs.drain(..) {
             numbers = numbers.end..numbers.end + calls;
             let entries = self.entries.slice(numbers.start as usize..numbers.end as usize);
             let request = if is_submit {
                 let (responses, _) = submitted.as_ref().expect("a run has responses");
                 let reply = SubmitReply::Each(responses.responder(numbers.clone()));
                 let deadline_ns = time_ns.saturating_add(if calls > 1 { RUN_SPAN_NS } else { 0 });
-                ShardRequest::Submit(Submission::new(entries, deadline_ns, reply))
+                ShardRequest::Submit(Submission::new(entries, deadline_ns, reply).with_id(id))
             } else {
                 let responses = proposed.as_ref().expect("a run has responses");
                 ShardRequest::Write(WriteRequest::propose_each(entries, time_ns, responses.responder(numbers.clone())))
@@ -148,9 +162,7 @@ impl CallBatches {
     /// Adds a call, unless too many are waiting or `post_token` fails.
     pub(super) fn add<T: CallKind>(
         &self,
-        group: GroupId,
-        entry: &[u8],
-        time_ns: u64,
+        call: ShortCall<'_>,
         post_token: impl FnOnce() -> bool,
     ) -> Option<Response<T>> {
         let Queue { batches, calls, spares, last_calls } = &mut *self.lock();
@@ -158,7 +170,7 @@ impl CallBatches {
             return None;
         }
         let open = batches.back_mut().filter(|_| self.is_open.load(Ordering::SeqCst));
-        let response = open.and_then(|batch| batch.add(group, entry, time_ns)).or_else(|| {
+        let response = open.and_then(|batch| batch.add(call)).or_else(|| {
             // Opened first, so that any message behind the token closes the batch.
             self.is_open.store(true, Ordering::SeqCst);
             if !post_token() {
@@ -167,7 +179,7 @@ impl CallBatches {
             }
             let mut batch =
                 CallBatch { expected_calls: std::mem::take(last_calls), ..spares.pop().unwrap_or_default() };
-            let response = batch.add(group, entry, time_ns).expect("an empty batch has room");
+            let response = batch.add(call).expect("an empty batch has room");
             batches.push_back(batch);
             Some(response)
         })?;

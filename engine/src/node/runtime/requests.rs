@@ -38,7 +38,7 @@ impl Driver {
                 tracing::warn!(connection, request, "a shard's mailbox is full: dropping the response to a client");
             }
         };
-        let caller = ClientCaller { connection, request, mailbox_reply: Some(Box::new(back)) };
+        let caller = ClientCaller { connection, request, callback: Some(Box::new(back)) };
         let sent = shard.translate_request(asked, caller).and_then(|asked| to.deliver(Mail::Request(target, asked)));
         drop(shard);
         // A rejected request is dropped with its callback, so respond to the client here.

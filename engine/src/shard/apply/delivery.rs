@@ -33,6 +33,7 @@ use crate::shard::storage::Storage;
 use crate::state::apply::ApplyState;
 use crate::state::compression;
 use crate::state::group_idx::GroupIdx;
+use crate::state::requests::block;
 
 /// A shard's apply queues and jobs.
 #[derive(Default)]
@@ -127,6 +128,13 @@ impl Applier {
             return;
         }
         let needed_index = group.delivery.machine_next;
+        if let Some(requests) = block::requests_in(body)
+            && first_index <= needed_index
+        {
+            let requests = requests.map(|request| (first_index + u64::from(request.offset), request.entries as usize));
+            let may_be_retried = |(index, _): &(u64, usize)| *index >= needed_index && group.requests.has_index(*index);
+            group.delivery.responses.keep(requests.filter(may_be_retried));
+        }
         match compression::plain(body) {
             Ok(bytes) => self.deliver(group, Delivery { slot, first_index, needed_index, large: None, bytes }, cx),
             Err(error) => cx.fail(format!("slot {slot} of group {} cannot be decompressed: {error}", group.ids.id)),
@@ -152,9 +160,9 @@ impl Applier {
             return;
         }
         group.delivery.machine_next = next;
-        let is_request = group.apply.requests.as_ref().is_some_and(|requests| requests.is_at(delivery.slot));
+        let is_request = group.apply.lone_requests.as_ref().is_some_and(|requests| requests.is_at(delivery.slot));
         if is_request && delivery.needed_index == delivery.first_index {
-            group.delivery.responses.keep(delivery.first_index, entries.len());
+            group.delivery.responses.keep([(delivery.first_index, entries.len())].into_iter());
         }
         if let (false, Some(machine)) = (self.scheduler.has_threads(), &mut group.delivery.machine) {
             let (id, batch) = (group.ids.id, delivery.batch(entries, &**machine, &group.delivery.responses));

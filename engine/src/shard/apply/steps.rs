@@ -10,12 +10,13 @@ use crate::api::outcome::Committed;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
-use crate::shard::group::GroupKind;
 use crate::shard::group::apply_job::ApplyDone;
+use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor};
 use crate::shard::storage::batches::{batches_within, expansion_of};
 use crate::shard::storage::records::split_value_record;
 use crate::shard::storage::repair::is_damage;
+use crate::shard::writes::Writes;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::state::apply::Effect;
 use crate::state::backup::BackupCommand;
@@ -23,7 +24,8 @@ use crate::state::catalog::{CatalogCommand, CatalogState};
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::{BatchKind, is_session};
 use crate::state::payload::BatchHeader;
-use crate::state::requests::RequestStatus;
+use crate::state::requests::block::{self, BatchedRequest};
+use crate::state::sessions::command::Command;
 
 impl Shard {
     /// Schedules a group's newly chosen slots for [`Shard::apply_chosen`].
@@ -120,8 +122,12 @@ impl Shard {
         let sizes = |of: &CatalogState| (of.len(), of.placements().map_or(0, |all| all.groups.len()));
         let (listed, placed) = sizes(&group.apply.catalog);
         let kind = if let Body::Batch(batch) = &value.body { batch.header().kind() } else { BatchKind::Plain };
-        let status = if let BatchKind::Request(key) = kind { Some(group.apply.request_status(key)) } else { None };
+        let replaced = if let BatchKind::Request(key) = kind { group.last_request_of(key.client()) } else { None };
+        let span_end = group.apply.request_span().end;
         let effect = group.apply.apply(slot, &value);
+        if let Body::Batch(batch) = &value.body {
+            group.requests.on_applied(batch, span_end, &group.apply, |index| group.delivery.responses.release(index));
+        }
         match effect {
             Effect::Command if group.kind == GroupKind::Catalog => {
                 // A placement command affects one group, so avoid rescanning a catalog that may have very many. But a
@@ -141,19 +147,23 @@ impl Shard {
                 applier.replay_to_machine(idx, cx, groups, peers, storage);
             }
             Effect::Command if matches!(kind, BatchKind::Backup(BackupCommand::Open(_))) => {
-                writes.expiry.on_request_id(idx, slot, cx.now_ns);
+                writes.expiry.requests.cover(idx, &group.apply, cx.now_ns);
             }
             Effect::Command if matches!(kind, BatchKind::Log(_) | BatchKind::Backup(_)) => {}
-            Effect::Command => {
-                writes.expiry.on_session_command(idx, slot, cx.now_ns);
-                if let Some(requests) = &group.apply.requests {
-                    group.delivery.responses.release(0..requests.oldest().map_or(u64::MAX, |(_, index)| index));
-                }
+            Effect::Command
+                if matches!(
+                    kind,
+                    BatchKind::Command(Command::ForgetRequests { .. } | Command::ForgetRequestsBefore { .. })
+                ) =>
+            {
+                group.delivery.responses.release_before(group.apply.first_request_index().unwrap_or(u64::MAX));
+                writes.forwarding.upkeep.schedule(group);
             }
-            Effect::Entries { .. } if status.is_some() => {
-                writes.expiry.on_request_id(idx, slot, cx.now_ns);
-                if let Some(RequestStatus::Follows(index)) = status {
-                    group.delivery.responses.release(index..index + 1);
+            Effect::Command => writes.expiry.on_session_command(idx, slot, cx.now_ns),
+            Effect::Entries { .. } if matches!(kind, BatchKind::Request(_) | BatchKind::SharedRequests) => {
+                writes.expiry.requests.cover(idx, &group.apply, cx.now_ns);
+                if let Some(replaced) = replaced {
+                    group.delivery.responses.release(replaced.first_index);
                 }
             }
             _ => {}
@@ -171,7 +181,7 @@ impl Shard {
             writes.expect_responses(group, slot, origin, first_index);
         }
         let is_watched = batch.client != 0 && writes.forwarding.has_watchers();
-        let watcher = if is_watched { writes.watch_batch(group, (batch, origin), committed) } else { None };
+        let watcher = if is_watched { watch(writes, group, (batch, origin), committed) } else { None };
         catch_up.count_towards_checkpoint(group, batch.entries.into(), batch.bytes.into(), cx);
         if batch.part.is_some() {
             if group.delivery.machine_next == first_index {
@@ -186,8 +196,7 @@ impl Shard {
                 return;
             }
         }
-        if let Some(watcher) = watcher {
-            let reply = ProposalReply::Watched(watcher);
+        if let Some(reply) = watcher {
             let run = ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None };
             writes.queue_outcome(idx, run, Ok(committed), &groups[idx], applier);
         }
@@ -322,4 +331,28 @@ impl Shard {
         }
         self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
     }
+}
+
+/// The reply for a submitter that waits for this replica's responses to a batch, unless the slot's own proposal gives them.
+fn watch(
+    writes: &mut Writes,
+    group: &Group,
+    (batch, origin): (BatchHeader, Ballot),
+    committed: Committed,
+) -> Option<ProposalReply> {
+    let slot = Slot(committed.slot);
+    let is_own = || writes[group.idx].in_flight().front().is_some_and(|own| (own.slot, own.origin) == (slot, origin));
+    let reply = match batch.kind() {
+        BatchKind::Request(_) | BatchKind::SharedRequests if is_own() => None,
+        BatchKind::Request(key) => {
+            let request = BatchedRequest { key, offset: 0, entries: committed.count };
+            writes.watch_requests(group, committed, [request].into_iter())
+        }
+        BatchKind::SharedRequests => {
+            let Body::Batch(payload) = &group.replica.log().get(slot)?.value.body else { return None };
+            payload.with_body(|body| writes.watch_requests(group, committed, block::requests_in(body)?))
+        }
+        _ => return writes.watch_batch(group, (batch, origin), committed).map(ProposalReply::Watched),
+    };
+    reply.map(ProposalReply::Requests)
 }

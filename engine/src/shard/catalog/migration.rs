@@ -59,6 +59,7 @@ use crate::state::apply::ApplyState;
 use crate::state::catalog::InitialConfig;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::Assignment;
+use crate::state::requests::table::RequestTable;
 use arrive::Arriving;
 use depart::Departing;
 
@@ -152,6 +153,7 @@ pub(crate) struct HandoffMemory {
     /// The next index to apply to the state machine.
     machine_next: u64,
     pins: Pins,
+    requests: RequestTable,
     /// The group is being dropped.
     dropping: bool,
     /// The voter must promise no ballot before this time.

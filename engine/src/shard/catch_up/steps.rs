@@ -366,6 +366,9 @@ impl Shard {
         }
         group.apply = state;
         self.storage.skip_to(group, slot);
+        // A restart would not replay the requests before the skipped slots if their segment went.
+        self.storage.save_requests(group, group.apply.next_index);
+        self.writes.forwarding.upkeep.schedule(group);
         tracing::info!(group = group.ids.id, %slot, "installed a peer's state in place of trimmed slots");
         self.step_replica(idx, &[], |r, out| {
             r.install(slot, configuration, out);

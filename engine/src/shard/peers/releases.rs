@@ -22,13 +22,36 @@ impl Peers {
         self.runs(peer, release).or_else(|| (self.last_release(self.all[peer].node) >= release).then_some(true))
     }
 
-    /// Whether all peers that this shard works with read compressed batches. Any may get a replica later.
-    pub(crate) fn support_compression(&self) -> bool {
+    /// Whether this shard and a peer can use the messages of a release.
+    pub(crate) fn both_run(&self, peer: usize, release: Release) -> bool {
+        self.own_release >= release && self.runs(peer, release) == Some(true)
+    }
+
+    pub(crate) fn own_release(&self) -> Release {
+        self.own_release
+    }
+
+    /// Makes the shard announce and use no feature of later releases.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn act_as(&mut self, release: Release) {
+        self.own_release = release;
+    }
+
+    /// Whether all peers that this shard works with have reached a release. Any may get a replica later.
+    fn all_have_reached(&self, release: Release) -> bool {
         let mut peers = self
             .iter()
             .enumerate()
             .filter(|(_, peer)| peer.shard.is_some() && (peer.needed || peer.connection.is_some()));
-        peers.all(|(peer, _)| self.has_reached(peer, Release::Writers) == Some(true)) || is(Bug::CompressionStartsEarly)
+        self.own_release >= release && peers.all(|(peer, _)| self.has_reached(peer, release) == Some(true))
+    }
+
+    pub(crate) fn support_compression(&self) -> bool {
+        self.all_have_reached(Release::Writers) || is(Bug::CompressionStartsEarly)
+    }
+
+    pub(crate) fn support_shared_requests(&self) -> bool {
+        self.all_have_reached(Release::SharedRequests)
     }
 
     /// The connected peers whose release needs each placed group on the shard of its catalog.

@@ -6,13 +6,14 @@ use super::log_calls::outdated_replica;
 use crate::api::backup::{Beginning, CheckpointFile, Claim, GroupState, LastRequest};
 use crate::api::batch::Entries;
 use crate::api::groups::catalog_number;
+use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::api::log::LogError;
 use crate::api::outcome::{GroupId, Overload};
 use crate::api::reads::Consistency;
 use crate::checkpoint::format::Head;
 use crate::checkpoint::streams::{StreamOp, Streamed};
 use crate::codec::checkpoints::PULL_BYTES_MAX;
-use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, REMEMBERED_MAX};
+use crate::codec::wire::log_calls::{BackupCall, LISTED_REQUESTS_MAX, LogOutcome, Operation, REMEMBERED_MAX};
 use crate::planted::{Bug, is};
 use crate::protocol::log_requests::{AdminReply, retry};
 use crate::shard::Shard;
@@ -25,6 +26,8 @@ use crate::shard::writes::forwarding::relay::{Caller, Served};
 use crate::state::backup::BackupCommand;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::BatchKind;
+use crate::state::requests::pages::Page;
+use crate::state::requests::{Remembered, RequestKey};
 use crate::state::varint;
 
 /// How to serve a call that has no outcome yet.
@@ -32,6 +35,8 @@ enum Work {
     /// Reads the state, with the requests since an index.
     Read(u64),
     Propose(Vec<BackupCommand>),
+    /// Proposes a command with this entry.
+    ProposeWith(BackupCommand, Vec<u8>),
     Store(StreamOp),
 }
 
@@ -66,27 +71,38 @@ impl Shard {
                 self.start_index_read(id, IndexRead::new(Consistency::Linearizable, deadline_ns, client, reply));
             }
             Ok(Work::Propose(mut commands)) => {
-                let (last, submitted_ns) = (commands.pop().expect("there is a command"), self.cx.now_ns);
-                let served = move |outcome| Served::Proposal(Operation::Backup(BackupCall::Command(last)), 0, outcome);
-                let reply = relay.on_served(name, caller, served);
-                let run = |reply| ProposalRun {
-                    reply: ProposalReply::Callback(reply),
-                    tag: 0,
-                    count: 0,
-                    submitted_ns,
-                    handle: None,
-                };
-                // A prefix of the commands takes effect, so the last one's outcome stands for all.
-                let earlier = commands
-                    .into_iter()
-                    .try_for_each(|command| self.propose_header(idx, BatchKind::Backup(command), run(Box::new(drop))));
-                let proposed = match earlier {
-                    Ok(()) => self.propose_header(idx, BatchKind::Backup(last), run(reply)),
-                    Err((_, rejection)) => Err((run(reply), rejection)),
-                };
-                self.report_rejection(proposed);
+                let last = commands.pop().expect("there is a command");
+                self.propose_backup(idx, commands, (last, Vec::new()), caller);
             }
+            Ok(Work::ProposeWith(command, entry)) => self.propose_backup(idx, Vec::new(), (command, entry), caller),
         }
+    }
+
+    /// Proposes some commands, and a last one with its entry.
+    fn propose_backup(
+        &mut self,
+        idx: GroupIdx,
+        commands: Vec<BackupCommand>,
+        (last, entry): (BackupCommand, Vec<u8>),
+        caller: Caller,
+    ) {
+        let (name, submitted_ns) = ((self.groups[idx].ids.id, self.groups[idx].ids.uid), self.cx.now_ns);
+        let served = move |outcome| Served::Proposal(Operation::Backup(BackupCall::Command(last)), 0, outcome);
+        let reply = self.writes.forwarding.relay.on_served(name, caller, served);
+        let run =
+            |reply| ProposalRun { reply: ProposalReply::Callback(reply), tag: 0, count: 0, submitted_ns, handle: None };
+        // A prefix of the commands takes effect, so the last one's outcome stands for all.
+        let earlier = commands
+            .into_iter()
+            .try_for_each(|command| self.propose_header(idx, BatchKind::Backup(command), run(Box::new(drop))));
+        let proposed = match earlier {
+            Ok(()) => {
+                let entries = Entries::one(&entry).expect("the entry is small");
+                self.propose(idx, entries, Some(BatchKind::Backup(last).header()), run(reply))
+            }
+            Err((_, rejection)) => Err((run(reply), rejection)),
+        };
+        self.report_rejection(proposed);
     }
 
     /// One step towards a catalog's claim. The client asks again for the effect of a proposal.
@@ -145,11 +161,15 @@ impl Shard {
     }
 
     fn work_for(&mut self, idx: GroupIdx, call: BackupCall, data: Vec<u8>) -> Result<Work, LogOutcome> {
+        let shares_slots = self.shares_slots(Some(idx));
         let Self { cx, groups, peers, catch_up, .. } = self;
         let group = &mut groups[idx];
         let (uid, is_restoring) = (group.ids.uid, group.apply.backup().is_restoring());
         match call {
             BackupCall::State { .. } if is_restoring => Err(LogOutcome::State(group.backup_state(u64::MAX, cx).into())),
+            BackupCall::State { since } if group.missing_requests().is_some_and(|missing| missing.end > since) => {
+                Err(pending("the leader has yet to fetch the group's request ids"))
+            }
             BackupCall::State { since } => Ok(Work::Read(since)),
             BackupCall::Command(command @ BackupCommand::Begin(beginning)) => {
                 mismatch(group, beginning).map_or(Ok(Work::Propose(vec![command])), |reason| Err(conflict(reason)))
@@ -169,19 +189,24 @@ impl Shard {
                 true => Ok(Work::Propose(vec![BackupCommand::Loaded])),
                 false => Err(pending("a majority of the replicas has yet to fetch the checkpoint")),
             },
+            BackupCall::Command(BackupCommand::Requests { .. }) => Err(conflict("the list of requests is missing")),
             BackupCall::Command(command) => Ok(Work::Propose(vec![command])),
             BackupCall::Remember => {
-                let halves = |LastRequest { index, client, fingerprint }| {
-                    [
-                        BackupCommand::RequestClient { index, client },
-                        BackupCommand::RequestFingerprint { index, fingerprint },
-                    ]
-                };
                 let requests =
                     varint::decode::<Vec<LastRequest>>(&data).filter(|all| (1..=REMEMBERED_MAX).contains(&all.len()));
-                let commands = requests.map(|all| Vec::from_iter(all.into_iter().flat_map(halves)));
-                let commands = commands.filter(|all| all.iter().all(|command| command.is_valid()));
-                commands.map(Work::Propose).ok_or_else(|| conflict("the list of requests is invalid"))
+                let requests = requests.ok_or_else(|| conflict("the list of requests is invalid"))?;
+                let is_new = |request: &&LastRequest| {
+                    group.apply.lone_requests().next_back().is_none_or(|last| last.first_index < request.index)
+                };
+                if !shares_slots
+                    && group.apply.lone_request_count() + requests.iter().filter(is_new).count() > REQUEST_CLIENTS_MAX
+                {
+                    return Err(conflict(
+                        "the backup has more request ids than release 0.1.2 takes: upgrade and start all nodes",
+                    ));
+                }
+                let work = if shares_slots { remember_together(&requests) } else { remember_singly(&requests) };
+                work.ok_or_else(|| conflict("the list of requests is invalid"))
             }
             BackupCall::StartUpload { .. } | BackupCall::Upload { .. } if !group.awaits_upload() => {
                 Err(LogOutcome::Done(0))
@@ -230,7 +255,6 @@ impl Shard {
 
 impl Group {
     pub(super) fn backup_state(&self, since: u64, cx: &Context) -> GroupState {
-        let requests = self.apply.requests.as_deref();
         GroupState {
             bounds: self.bounds(),
             keep: self.keep(cx),
@@ -242,10 +266,35 @@ impl Group {
                 .has_large_from(self.apply.backup().claim().map_or(0, |claim| claim.next_index)),
             is_restoring: self.apply.backup().is_restoring(),
             claim: self.apply.backup().claim(),
-            requests: requests.map(|requests| requests.since(since)).unwrap_or_default(),
-            first_request_index: requests.and_then(|of| of.oldest()).map_or(self.apply.next_index, |(_, index)| index),
+            requests: self.last_requests_since(since, LISTED_REQUESTS_MAX),
+            first_request_index: self.apply.first_request_index().unwrap_or(self.apply.next_index),
         }
     }
+}
+
+/// One command that restores some requests; `None` if they are invalid.
+fn remember_together(requests: &[LastRequest]) -> Option<Work> {
+    let remembered = |request: &LastRequest| {
+        let key = RequestKey::of(request.client, request.fingerprint)?;
+        Some(Remembered { key, slot: Slot::ZERO, first_index: request.index })
+    };
+    let last_index = requests.last()?.index;
+    let command = BackupCommand::Requests { last_index };
+    let page = Page {
+        indexes: 1..last_index.checked_add(1)?,
+        requests: requests.iter().map(remembered).collect::<Option<_>>()?,
+    };
+    let entry = page.encode_requests();
+    (command.is_valid() && Page::decode(page.indexes, &entry).is_some()).then_some(Work::ProposeWith(command, entry))
+}
+
+/// Likewise, in the commands of release 252f41d and earlier: two for each request.
+fn remember_singly(requests: &[LastRequest]) -> Option<Work> {
+    let halves = |&LastRequest { index, client, fingerprint }| {
+        [BackupCommand::RequestClient { index, client }, BackupCommand::RequestFingerprint { index, fingerprint }]
+    };
+    let commands = Vec::from_iter(requests.iter().flat_map(halves));
+    commands.iter().all(|command| command.is_valid()).then_some(Work::Propose(commands))
 }
 
 /// Why the group's state machine cannot begin there.

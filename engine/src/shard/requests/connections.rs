@@ -81,13 +81,16 @@ impl Shard {
         let stays_here = match &decoded {
             // Any other log call may wait for a lookup, and then follow its group to another shard.
             ClientRequest::Submit(SubmitRequest::Log { group, call, .. }) => self.led_group(*group, call.uid).is_some(),
+            ClientRequest::Submit(SubmitRequest::Submit { .. }) => true,
             decoded => !needs_callback(decoded),
         };
         if self.cx.shard_table.shard_for(target) != self.cx.shard || !stays_here {
             return self.cx.notices.push(Notice::Forward(connection, request, decoded, upload));
         }
         drop(upload);
-        match self.translate_request(decoded, ClientCaller { connection, request, mailbox_reply: None }) {
+        let is_submission = matches!(decoded, ClientRequest::Submit(SubmitRequest::Submit { .. }));
+        let callback = is_submission.then(|| self.clients.response_callback(connection, request));
+        match self.translate_request(decoded, ClientCaller { connection, request, callback }) {
             Ok(decoded) => self.on_request(target.number(), decoded),
             Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
         }

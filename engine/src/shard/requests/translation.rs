@@ -27,8 +27,8 @@ use crate::shard::writes::sessions::SessionRequest;
 pub(crate) struct ClientCaller {
     pub(crate) connection: u64,
     pub(crate) request: u64,
-    /// For a request that arrived through the mailbox: sends the response to the shard that owns the connection.
-    pub(crate) mailbox_reply: Option<Callback<Response>>,
+    /// For a request whose handler cannot reach the connection: passes the response to the shard that owns it.
+    pub(crate) callback: Option<Callback<Response>>,
 }
 
 impl ClientCaller {
@@ -36,15 +36,11 @@ impl ClientCaller {
     where
         ReplyV1: From<T>,
     {
-        if self.mailbox_reply.is_some() {
-            self.callback().into()
-        } else {
-            ReplyTo::Client(self.connection, self.request)
-        }
+        if self.callback.is_some() { self.callback().into() } else { ReplyTo::Client(self.connection, self.request) }
     }
 
     pub(crate) fn proposal_reply(self) -> ProposalReply {
-        if self.mailbox_reply.is_some() {
+        if self.callback.is_some() {
             ProposalReply::Callback(self.callback())
         } else {
             ProposalReply::Client(self.connection, self.request)
@@ -52,7 +48,7 @@ impl ClientCaller {
     }
 
     fn read_index_reply(self) -> IndexReadReply {
-        if self.mailbox_reply.is_none() {
+        if self.callback.is_none() {
             return IndexReadReply::Client(self.connection, self.request);
         }
         IndexReadReply::Callback(self.callback::<Result<ReadPoint, ReadError>>())
@@ -66,12 +62,12 @@ impl ClientCaller {
     }
 
     fn callback_with<T: 'static>(self, response: fn(T) -> Response) -> Callback<T> {
-        let send = self.mailbox_reply.expect("a request that needs a callback comes through the mailbox");
+        let send = self.callback.expect("the request has a callback");
         Box::new(move |outcome| send(response(outcome)))
     }
 }
 
-/// Whether the response is delivered by a callback. A callback can reach a connection only through the mailbox.
+/// Whether the response is delivered by a callback, which may run on another thread.
 pub(super) fn needs_callback(request: &ClientRequest) -> bool {
     matches!(request, ClientRequest::Log(_) | ClientRequest::Submit(_) | ClientRequest::V1(Request::Introduce { .. }))
 }
@@ -138,7 +134,7 @@ impl Shard {
             }
             ClientRequest::Submit(SubmitRequest::Log { call, entries, .. }) => {
                 let (permit, received_ns) = (self.writes.large_budget().admit(&entries)?, self.cx.now_ns);
-                let caller = match caller.mailbox_reply {
+                let caller = match caller.callback {
                     None => Caller::Client(caller.connection, caller.request),
                     Some(_) => {
                         Caller::Callback(caller.callback_with(|outcome| Response::Submit(SubmitResponse::Log(outcome))))

@@ -8,6 +8,7 @@ use synod_wal::PAGE_BYTES;
 use synod_wal::record::RECORD_HEADER_BYTES;
 
 use super::Storage;
+use super::request_pages::page_bytes;
 use super::summaries::summaries_bytes;
 use crate::api::limits::SUMMARY_SPACING;
 use crate::planted::{Bug, is};
@@ -26,7 +27,7 @@ const COMMAND_BYTES: u64 = RECORD_HEADER_BYTES as u64 + 16;
 pub(super) struct Account {
     /// The size of the segments.
     pub(super) size: u64,
-    /// The records that compaction would copy.
+    /// The records that compaction would copy, and the pages of remembered requests.
     pub(super) live: u64,
     /// The padding of the frames in which those records were first written.
     padding: u64,
@@ -134,7 +135,7 @@ impl Storage {
 
     /// Takes the account. That visits the anchors of all groups.
     pub(super) fn account(&self, cx: &Context, groups: &Groups) -> Account {
-        let mut account = Account { size: self.writer.bytes_live(), ..Account::default() };
+        let mut account = Account { size: self.writer.bytes_live(), live: page_bytes(groups), ..Account::default() };
         for (group, cut, bytes) in self.live_groups(cx, groups) {
             account.live += bytes;
             account.padding += group.records.written.saturating_sub(cut.position.written + bytes);

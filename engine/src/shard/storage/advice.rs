@@ -98,6 +98,7 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
     match if is_unarchived { TrimBlocker::Archive } else { blocker } {
         TrimBlocker::Voter => "an unreachable voter still needs its entries: restart or replace that node".into(),
         TrimBlocker::Unchosen | TrimBlocker::Summary => "old proposals are undecided: start a quorum of voters".into(),
+        TrimBlocker::Requests => "it remembers many request ids: lower `request_id_seconds`".into(),
         TrimBlocker::StateMachine if group.checkpoints.is_periodic() => {
             "its state machine needs a newer checkpoint: see the node's log for why none is taken".into()
         }

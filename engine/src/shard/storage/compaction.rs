@@ -37,6 +37,7 @@ use crate::state::apply::ApplyState;
 use crate::state::compacted::Copied;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::PayloadLocation;
+use crate::state::requests::pages::PagePlace;
 
 /// The byte limit of a compaction batch. A batch has at least one record.
 const BATCH_BYTES_MAX: u64 = 128 << 10;
@@ -256,7 +257,9 @@ impl Storage {
                 TrackedRecord::Base { slot, next_index, written } => {
                     group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
                 }
-                TrackedRecord::State { .. } | TrackedRecord::Replacement { .. } => unreachable!("these are no copies"),
+                TrackedRecord::State { .. } | TrackedRecord::Replacement { .. } | TrackedRecord::Page { .. } => {
+                    unreachable!("these are no copies")
+                }
             }
         }
         for (idx, uid, copied) in batch.completed {
@@ -464,6 +467,10 @@ impl Storage {
                 self.retention.last_scan.last_summary_frame = sequence;
             }
             TrackedRecord::Replacement { slot } => self.repairs.on_submitted(idx, slot, location, sequence),
+            TrackedRecord::Page { first_index } => {
+                groups[idx].requests.saved.on_submitted(first_index, PagePlace { generation, sequence });
+                self.retention.last_scan.last_summary_frame = sequence;
+            }
             TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => {
                 self.compaction.pending_locations.push((idx, tracked, location, sequence));
             }

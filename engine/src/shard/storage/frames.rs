@@ -53,6 +53,8 @@ pub(super) enum TrackedRecord {
     Copy { slot: Slot, ballot: Ballot },
     /// A good copy of a damaged value, or of a lost state after this slot.
     Replacement { slot: Slot },
+    /// A page of remembered requests.
+    Page { first_index: u64 },
 }
 
 /// A WAL frame that is open for records, or is full and waits to be submitted.

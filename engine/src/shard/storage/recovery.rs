@@ -22,7 +22,7 @@ use synod_wal::record::RecordHeader;
 
 use crate::api::groups::name_of;
 use crate::api::roster::Roster;
-use crate::codec::persist::{Summary, base_of, is_interim, readable_runs, record_header};
+use crate::codec::persist::{Summary, base_of, is_interim, page_of, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, value_with};
 use crate::config::Config;
 use crate::planted::{Bug, is};
@@ -34,6 +34,8 @@ use crate::state::indexes::Indexes;
 use crate::state::kind::has_user_entries;
 use crate::state::large::PartOf;
 use crate::state::payload::{BATCH, PART, Payload, PayloadLocation};
+use crate::state::requests::pages::PagePlace;
+use crate::state::requests::table::RequestTable;
 
 /// One group's state, as recovered from the WAL.
 #[derive(Default)]
@@ -44,6 +46,7 @@ pub(crate) struct RecoveredGroup {
     /// Paxos values above the apply state, each with the ballot at which it was accepted.
     values: BTreeMap<Slot, (Ballot, Value<Payload>)>,
     pub(crate) indexes: Indexes,
+    pub(crate) requests: RequestTable,
     /// Slots up to this one may be missing from the WAL.
     pub(crate) reclaimed_to: Slot,
     /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
@@ -179,6 +182,7 @@ impl Recoverer {
         self.share_padding();
         let mut recovered = self.groups.remove(&uid).unwrap_or_default();
         recovered.advance();
+        recovered.requests.truncate(recovered.apply.next_index);
         let copies = std::mem::take(&mut recovered.copies);
         let RecoveredGroup { reclaimed_to, indexes, anchors, bases, .. } = &mut recovered;
         let start = LogStart { gone: reclaimed_to, indexes, anchors, bases };
@@ -393,6 +397,14 @@ impl RecoveredGroup {
                     self.chosen = self.chosen.max(slot);
                 }
             }
+            kind::REQUESTS => {
+                let page = page_of(header, body)?;
+                let place = PagePlace { generation: location.generation, sequence };
+                self.requests.saved.insert(&page.indexes, location.bytes.into(), Some(place));
+                // The pages of earlier hours must not pile up in memory.
+                self.requests.sweep(self.apply.request_span().start, 2 * page.requests.len());
+                self.requests.insert_page(page);
+            }
             // The `ARRIVAL` record was in a reclaimed segment, so a later summary defines the readable range.
             kind::READABLE if !self.arrived => {}
             kind::READABLE => self.replay_readable(Slot(header.numbers[0]), body)?,
@@ -438,8 +450,12 @@ impl RecoveredGroup {
         {
             let slot = self.apply.slot.next();
             let before = is(Bug::EndedSessionsComeBack).then(|| self.apply.sessions.clone());
-            if let (Effect::Entries { first_index }, Body::Batch(batch)) = (self.apply.apply(slot, &value), &value.body)
-            {
+            let span_end = self.apply.request_span().end;
+            let effect = self.apply.apply(slot, &value);
+            if let Body::Batch(batch) = &value.body {
+                self.requests.on_applied(batch, span_end, &self.apply, drop);
+            }
+            if let (Effect::Entries { first_index }, Body::Batch(batch)) = (effect, &value.body) {
                 // A witness (a vote-only replica) has no entries to read.
                 if !value.is_stub() {
                     self.indexes.push(slot, batch.header().slots(), first_index);

@@ -53,6 +53,8 @@ pub(super) enum TrimBlocker {
     Retention,
     /// The group has no durable summary record in a newer WAL segment yet.
     Summary,
+    /// Requests that the group remembers have no durable page in a newer segment yet.
+    Requests,
 }
 
 impl Group {
@@ -128,7 +130,7 @@ pub(super) struct LastScan {
     at_ns: u64,
     /// The last durable WAL frame at the time of the scan.
     durable: u64,
-    /// The last WAL frame with a summary. Once it is durable, segments may become reclaimable, and their files
+    /// The last WAL frame with a summary or a page. Once it is durable, segments may become reclaimable, and their files
     /// reusable.
     pub(super) last_summary_frame: u64,
 }
@@ -204,6 +206,8 @@ impl Storage {
             mark(Mark::SegmentReleased);
             let generation = oldest.generation;
             for group in groups.iter_mut() {
+                // Only a full disk leaves any.
+                self.move_requests_out(group, generation);
                 if let Some(start) = self.log_start_after_reclaim(group, generation)
                     && start > group.retention.reclaimed_to
                 {
@@ -322,7 +326,7 @@ impl Storage {
         if self.last_slot_in_segment(group, generation) > group.replica.log().chosen() {
             return Some(TrimBlocker::Unchosen);
         }
-        match self.log_start_after_reclaim(group, generation) {
+        let blocker = match self.log_start_after_reclaim(group, generation) {
             None => Some(TrimBlocker::Summary),
             Some(start) if start == group.retention.reclaimed_to => None,
             Some(start) => self.trim_blocker(
@@ -331,7 +335,8 @@ impl Storage {
                 window,
                 cx,
             ),
-        }
+        };
+        blocker.or_else(|| self.holds_requests(group, generation).then_some(TrimBlocker::Requests))
     }
 
     /// Why a group's log cannot be trimmed up to a position; `None` if it can.

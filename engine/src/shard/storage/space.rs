@@ -221,7 +221,7 @@ impl Storage {
             let size = |Group { apply, .. }: &Group| {
                 SUMMARY_BYTES
                     + SESSION_BYTES * apply.sessions.len() as u64
-                    + REQUEST_BYTES * apply.request_clients() as u64
+                    + REQUEST_BYTES * apply.lone_request_count() as u64
             };
             let left =
                 (self.writer.bytes_max() / SUMMARIES_DIVISOR).saturating_sub(groups.user_groups().map(size).sum());

@@ -165,7 +165,12 @@ impl Shard {
         }
         let window = storage.retention_window(groups);
         let blocker = |(idx, group)| Some((idx, storage.segment_blocker(group, oldest.generation, window, cx)?));
-        let blockers: Vec<(GroupIdx, TrimBlocker)> = groups.indexed().filter_map(blocker).collect();
+        let (holders, blockers): (Vec<_>, Vec<(GroupIdx, TrimBlocker)>) =
+            groups.indexed().filter_map(blocker).partition(|(_, blocker)| *blocker == TrimBlocker::Requests);
+        if blockers.is_empty() {
+            // Pages come last, since their requests may expire while the segment is needed for other reasons.
+            return storage.renew_pages(oldest, holders.into_iter().map(|(idx, _)| idx), groups);
+        }
         storage.renew_summaries(oldest, &blockers, groups);
         if !storage.is_over_disk_budget()
             && !storage.is_purging_damage()
@@ -182,7 +187,7 @@ impl Shard {
                     retaining.extend(self.storage.writer.out_of_space().map(|_| *idx));
                 }
                 TrimBlocker::Unchosen => self.rewrite_unchosen(*idx, oldest.generation),
-                TrimBlocker::Summary => {}
+                TrimBlocker::Summary | TrimBlocker::Requests => {}
                 TrimBlocker::StateMachine
                 | TrimBlocker::Voter
                 | TrimBlocker::Reader
@@ -221,6 +226,7 @@ impl Shard {
         loop {
             self.storage.closing = match self.storage.closing {
                 Closing::Open => Closing::Votes,
+                _ if self.storage.has_pages_to_write() => return false,
                 _ if !self.storage.frames.is_idle() || !self.storage.are_interim_summaries_durable() => return false,
                 Closing::Votes => {
                     for idx in self.storage.groups_to_copy(&self.groups) {

@@ -24,7 +24,7 @@ use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 
 /// Even a full WAL renews the group summaries only if it is at least this many times their size.
-const SPACING_MIN: u64 = 2;
+pub(super) const SPACING_MIN: u64 = 2;
 /// The limit on bytes of group summaries in flight. Encoding more at once would delay commits.
 const CHUNK_BYTES: usize = 256 << 10;
 

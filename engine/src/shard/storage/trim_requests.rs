@@ -166,6 +166,7 @@ impl TrimBlocker {
     fn reason(self) -> &'static str {
         match self {
             Self::Voter => "another replica may need that part and has no checkpoint to catch up from",
+            Self::Requests => "that part holds request ids that are still being copied",
             Self::Unchosen => "that part holds uncommitted proposals",
             Self::StateMachine => {
                 "its state machine needs a newer checkpoint, or has not persisted the applied entries"

@@ -1,10 +1,13 @@
 //! Batches of proposals, and their proposers.
 //!
 //! Invariant: a batch of a session, or with a large entry, is never shared with other proposals.
+//! Requests with ids share batches only with each other.
 
 use smallvec::SmallVec;
 use synod_core::{Ballot, Slot};
 
+use super::forwarding::requests::RequestAttempt;
+use super::forwarding::requests::replies::{RequestReply, Sender};
 use super::forwarding::serving::ForwardedAttempt;
 use super::large::LargeEntry;
 use super::scheduler::budget::Ticket;
@@ -16,6 +19,7 @@ use crate::api::responses::Responder;
 use crate::codec::wire::forwarding::Attempt;
 use crate::metrics::SlotTimes;
 use crate::state::large::LargePermit;
+use crate::state::requests::block::OpenBlock;
 
 /// A request that adds a batch to a log.
 pub(crate) enum WriteRequest {
@@ -30,6 +34,8 @@ pub(crate) enum WriteRequest {
         permit: Option<LargePermit>,
         reply: ProposalReply,
     },
+    /// Propose those of a submitter's requests that are new.
+    Requests { sender: Box<Sender>, attempt: Box<RequestAttempt>, submitted_ns: u64, permit: Option<LargePermit> },
     /// Open or close a session, or set the log's retention.
     Session { request: SessionRequest, submitted_ns: u64, reply: ProposalReply },
 }
@@ -68,6 +74,8 @@ pub(crate) enum ProposalReply {
     Submitted(Attempt, bool),
     /// A forwarding node's submitter that waits for the responses of this replica's state machine.
     Watched(Box<ForwardedAttempt>),
+    /// The submitter of requests with ids.
+    Requests(Box<RequestReply>),
 }
 
 impl ProposalReply {
@@ -89,7 +97,8 @@ impl ProposalReply {
             | Self::Client(..)
             | Self::Forwarded(_)
             | Self::Submitted(..)
-            | Self::Watched(_) => {
+            | Self::Watched(_)
+            | Self::Requests(_) => {
                 unreachable!("these proposers are notified by the shard")
             }
         }
@@ -119,6 +128,8 @@ pub(crate) struct OpenBatch {
     pub(crate) opened_ns: u64,
     /// A large entry, which has the batch to itself.
     pub(crate) large: Option<Box<LargeEntry>>,
+    /// The ids, if the entries are those of requests.
+    pub(crate) requests: Option<Box<OpenBlock>>,
 }
 
 impl OpenBatch {
@@ -129,7 +140,8 @@ impl OpenBatch {
 
     /// An upper bound on the body size of the batch's next slot.
     pub(crate) fn next_bytes(&self) -> usize {
-        self.large.as_deref().map_or(self.entries.body_bytes(), LargeEntry::weight)
+        let ids = self.requests.as_deref().map_or(0, OpenBlock::bytes);
+        self.large.as_deref().map_or(ids + self.entries.body_bytes(), LargeEntry::weight)
     }
 
     /// Whether a part of the batch's large entry has already been proposed.

@@ -28,9 +28,12 @@ pub(super) fn age_and_bytes(request: &WriteRequest) -> (u64, usize) {
         WriteRequest::Propose { submitted_ns, entries, permit: None, .. } => {
             (*submitted_ns, size_of::<WriteRequest>() + entries.body_bytes())
         }
-        WriteRequest::Propose { submitted_ns, .. } | WriteRequest::Session { submitted_ns, .. } => {
-            (*submitted_ns, size_of::<WriteRequest>())
+        WriteRequest::Requests { submitted_ns, attempt, permit: None, .. } => {
+            (*submitted_ns, size_of::<WriteRequest>() + attempt.entries.body_bytes())
         }
+        WriteRequest::Propose { submitted_ns, .. }
+        | WriteRequest::Requests { submitted_ns, .. }
+        | WriteRequest::Session { submitted_ns, .. } => (*submitted_ns, size_of::<WriteRequest>()),
     }
 }
 

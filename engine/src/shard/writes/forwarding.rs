@@ -1,7 +1,7 @@
 //! Forwards entries submitted at any node to the leader: `docs/internals/forwarding.md`.
 //!
-//! Each group has a [`submitter`] that sends batches to the leader, deduplicated by its own session or by request
-//! ids. Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
+//! Each group has a [`submitter`] that sends batches to the leader, deduplicated by its own session or by
+//! [request ids](requests). Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
 //! machine's responses come from the local replica or, without one, from replicas that watch the session ([`serving`]).
 //! This file sends and receives the messages.
 //!
@@ -13,7 +13,9 @@ pub(crate) mod fragments;
 
 mod locator;
 pub(crate) mod relay;
+pub(crate) mod requests;
 pub(crate) mod serving;
+mod session_submitter;
 pub(crate) mod steps;
 pub(crate) mod submission;
 pub(crate) mod submitter;
@@ -40,6 +42,10 @@ use crate::shard::peers::Peers;
 use fragments::Fragments;
 use locator::Locator;
 use relay::Relay;
+use requests::deduplication::Deduplication;
+use requests::submitter::RequestSubmitter;
+use requests::upkeep::Upkeep;
+use session_submitter::SessionSubmitter;
 use submission::Submission;
 use submitter::{Route, Submitter};
 use submitters::{Submitters, bytes_of};
@@ -49,7 +55,7 @@ const RESPONSE_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// The node that a submitter (a group's queue of entries to forward) runs on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum SubmitterOrigin {
+pub(crate) enum SubmitterOrigin {
     Here,
     /// The peer on this connection. Not a node id, because a restarted peer reuses attempt numbers.
     Peer(u64),
@@ -61,6 +67,23 @@ impl SubmitterOrigin {
     }
 }
 
+/// The calls that submitters have completed in this turn.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Completed {
+    pub(super) calls: u32,
+    /// When the last of them was sent.
+    pub(super) sent_ns: u64,
+}
+
+impl Completed {
+    fn add(&mut self, calls: u32, sent_ns: u64) {
+        *self = Self { calls: self.calls + calls, sent_ns };
+    }
+}
+
+/// The verdicts on some requests of an attempt: its group, its number, and each client with its verdict.
+type RequestVerdicts = (GroupId, u64, Vec<(u64, Verdict)>);
+
 /// A shard's state for forwarding entries to leaders, and for reporting state machine responses to peers.
 #[derive(Default)]
 pub(crate) struct Forwarding {
@@ -69,8 +92,10 @@ pub(crate) struct Forwarding {
     number: u64,
     /// The leaders' replies to batches that this shard forwarded.
     verdicts: Vec<(GroupId, u64, Verdict)>,
-    /// The number of callers completed in this turn, and the creation time of the last completed batch.
-    completed: (u32, u64),
+    request_verdicts: Vec<RequestVerdicts>,
+    completed: Completed,
+    deduplication: Deduplication,
+    pub(crate) upkeep: Upkeep,
     /// The session whose state machine responses a peer wants, by group and connection.
     watches: BTreeMap<(GroupId, u64), u64>,
     pub(crate) relay: Relay,
@@ -99,7 +124,11 @@ impl Forwarding {
     }
 
     pub(crate) fn wants_turn(&self) -> bool {
-        self.submitters.has_due() || !self.verdicts.is_empty() || self.relay.has_served()
+        self.has_due_submitters() || self.relay.has_served()
+    }
+
+    fn has_due_submitters(&self) -> bool {
+        self.submitters.has_due() || !self.verdicts.is_empty() || !self.request_verdicts.is_empty()
     }
 
     /// Memory used by entries submitted for forwarding.
@@ -113,7 +142,7 @@ impl Forwarding {
         self.submitters.busy_groups().chain(self.locator.groups())
     }
 
-    pub(super) fn take_completed(&mut self) -> (u32, u64) {
+    pub(super) fn take_completed(&mut self) -> Completed {
         std::mem::take(&mut self.completed)
     }
 
@@ -147,30 +176,56 @@ impl Forwarding {
         }
     }
 
-    /// Passes state machine responses to the group's submitters. `batch` is the session and sequence number.
-    fn on_responses(
+    /// Likewise, for the submitters of requests to this group, and not to another with its id.
+    fn notify_requests(&mut self, (group, uid): GroupName, mut event: impl FnMut(&mut RequestSubmitter)) {
+        self.notify(group, |submitter| {
+            if uid.is_none_or(|uid| uid == submitter.uid)
+                && let Some(requests) = submitter.requests()
+            {
+                event(requests);
+            }
+        });
+    }
+
+    /// Likewise, for those of sessions. `event` returns the number of calls that it has completed, and their send time.
+    fn notify_sessions(
         &mut self,
         (group, uid): GroupName,
-        batch: (u64, u64),
-        position: Position,
-        mut responses: Vec<Option<Vec<u8>>>,
-        now_ns: u64,
+        mut event: impl FnMut(&mut SessionSubmitter) -> Option<(u32, u64)>,
     ) {
         let mut completed = self.completed;
         self.notify(group, |submitter| {
             if uid.is_none_or(|uid| uid == submitter.uid)
-                && let Some((callers, created_ns)) = submitter.on_responses(batch, position, &mut responses, now_ns)
+                && let Some((calls, sent_ns)) = submitter.session().and_then(&mut event)
             {
-                completed = (completed.0 + callers, created_ns);
+                completed.add(calls, sent_ns);
             }
         });
         self.completed = completed;
     }
 
+    fn on_request_verdicts(&mut self, (group, attempt, verdicts): RequestVerdicts, now_ns: u64) {
+        self.notify_requests((group, None), |submitter| {
+            verdicts.iter().for_each(|(client, verdict)| submitter.on_verdict(attempt, *client, verdict, now_ns));
+        });
+    }
+
+    /// Passes state machine responses to the group's submitters. `batch` is the session and sequence number.
+    fn on_responses(
+        &mut self,
+        name: GroupName,
+        batch: (u64, u64),
+        position: Position,
+        mut responses: Vec<Option<Vec<u8>>>,
+        now_ns: u64,
+    ) {
+        self.notify_sessions(name, |submitter| submitter.on_responses(batch, position, &mut responses, now_ns));
+    }
+
     /// The submitter, if any, that awaits the responses to a batch applied here.
     fn find_watcher(&mut self, ids: &GroupIds, header: (u64, u64), position: Position) -> Option<SubmitterOrigin> {
-        if self.submitters.of(ids.id).any(|submitter| submitter.uid == ids.uid && submitter.on_chosen(header, position))
-        {
+        let own = self.submitters.of(ids.id).filter(|submitter| submitter.uid == ids.uid);
+        if own.filter_map(Submitter::session).any(|submitter| submitter.on_chosen(header, position)) {
             return Some(SubmitterOrigin::Here);
         }
         let watch = self.watches.range((ids.id, 0)..=(ids.id, u64::MAX)).find(|(_, session)| **session == header.0);
@@ -187,7 +242,8 @@ impl Forwarding {
     pub(crate) fn fail_all(&mut self) {
         self.submitters.drain().for_each(|mut submitter| submitter.fail_all(Rejection::Stopping.into()));
         // A peer may be in the middle of a message.
-        *self = Self { number: self.number, fragments: std::mem::take(&mut self.fragments), ..Self::default() };
+        let (fragments, deduplication) = (std::mem::take(&mut self.fragments), std::mem::take(&mut self.deduplication));
+        *self = Self { number: self.number, fragments, deduplication, ..Self::default() };
     }
 }
 
@@ -215,12 +271,12 @@ impl Writes {
         }
         let bytes = self.forwarding.submitters.bytes();
         self.forwarding.submitters.update(group, |submitters| {
-            let (is_keyed, group_bytes) = (submission.id.is_some(), bytes_of(submitters) + submission.bytes());
+            let group_bytes = bytes_of(submitters) + submission.bytes();
             // The submitters of an earlier group with the id fail in their next step.
-            let is_current = |of: &Submitter| !of.is_retired && (of.uid == uid || is(Bug::SubmissionsFollowTheId));
-            let i = submitters.iter().position(|of| is_current(of) && of.is_keyed == is_keyed).unwrap_or_else(|| {
+            let is_current = |of: &Submitter| of.uid == uid || is(Bug::SubmissionsFollowTheId);
+            let i = submitters.iter().position(|of| is_current(of) && of.takes(&submission)).unwrap_or_else(|| {
                 submitters.reserve_exact(1);
-                submitters.push(Submitter::new(uid, is_keyed));
+                submitters.push(Submitter::new(uid, &submission));
                 submitters.len() - 1
             });
             if submitters.iter().all(|of| group_bytes > of.bytes_max()) {
@@ -243,7 +299,7 @@ fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
 }
 
 /// Asks the connected replicas to report the responses for a submitter's session.
-fn request_watches(group: GroupId, submitter: &mut Submitter, groups: &Groups, peers: &mut Peers) {
+fn request_watches(group: GroupId, submitter: &mut SessionSubmitter, groups: &Groups, peers: &mut Peers) {
     let Some(session) = submitter.session else { return };
     let connection = |peer: usize| {
         let state = &peers[peer];

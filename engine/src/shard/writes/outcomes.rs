@@ -139,6 +139,7 @@ impl Writes {
     pub(crate) fn forget_proposals(&mut self, idx: GroupIdx) {
         self.proposals.dirty.retain(|other| *other != idx);
         self.expiry.forget(idx);
+        self.forwarding.upkeep.forget(idx);
         self.proposals.deferring.retain(|other| *other != idx);
         let outcomes = std::mem::take(&mut self.queues[idx].deferred_outcomes);
         self.proposals.completions.extend(outcomes.into_iter().map(|(_, run, outcome)| (run, idx, outcome)));

@@ -17,7 +17,7 @@ use crate::api::batch::Entries;
 use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
 use crate::codec::wire::Ack;
 use crate::marks::{Mark, mark};
-use crate::metrics::{Repeats, SlotTimes};
+use crate::metrics::{RecordWeighted, Repeats, SlotTimes};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, PREFIX_SHIFT};
@@ -25,6 +25,8 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::{PrefetchFor, fetch_bytes};
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::BatchKind;
+use crate::state::requests::block::OpenBlock;
 
 /// How many closed `Proposer`s a shard remembers.
 pub(crate) const CLOSED_PROPOSERS_MAX: usize = 4096;
@@ -156,7 +158,10 @@ impl Writes {
         let Some(batch) = oldest.filter(|batch| (batch.slot, batch.origin) == (slot, origin)) else { return };
         let mut index = first;
         for run in &batch.runs {
-            if matches!(run.reply, ProposalReply::Executed(_) | ProposalReply::ExecutedBatch(_)) {
+            if matches!(
+                run.reply,
+                ProposalReply::Executed(_) | ProposalReply::ExecutedBatch(_) | ProposalReply::Requests(_)
+            ) {
                 group.delivery.responses.expect(index, run.count);
             }
             index += u64::from(run.count);
@@ -182,6 +187,41 @@ impl Writes {
             self.queues[idx].open.push_back(OpenBatch { entries, opened_ns: cx.now_ns, ..OpenBatch::default() });
         }
         self.queues[idx].open.back_mut().expect("a batch is open")
+    }
+
+    /// Adds admitted requests to the group's last open batch if that has requests and room, or else to a new one.
+    pub(super) fn queue_requests(
+        &mut self,
+        idx: GroupIdx,
+        entries: Entries,
+        block: OpenBlock,
+        run: ProposalRun,
+        cx: &mut Context,
+    ) {
+        let bytes = entries.body_bytes() - 4;
+        cx.phases.queue.record_weighted(cx.now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
+        let (entries_max, bytes_max) =
+            (self.admission.batch_entries_max, self.scheduler.sharing.batch_bytes_max(cx.now_ns));
+        let open = &mut self.queues[idx].open;
+        if let Some(OpenBatch { entries: earlier, requests: Some(earlier_block), runs, .. }) = open.back_mut()
+            && earlier.has_room(entries.len(), entries.bytes.len() + earlier_block.bytes() + block.bytes(), entries_max)
+            && earlier.bytes.len() < bytes_max
+        {
+            earlier.append(&entries);
+            earlier_block.append(&block);
+            runs.push(run);
+        } else {
+            let (session, requests) = (Some(BatchKind::SharedRequests.header()), Some(Box::new(block)));
+            open.push_back(OpenBatch {
+                entries,
+                runs: [run].into(),
+                session,
+                opened_ns: cx.now_ns,
+                large: None,
+                requests,
+            });
+        }
+        self.add_queued_bytes(idx, bytes);
     }
 
     /// Accounts for `bytes` that were added to the group's open batches.

@@ -1,20 +1,21 @@
-//! Timers that decide when idle sessions and old request ids expire.
+//! Timers that decide when idle sessions expire.
 //!
 //! Once per idle timeout, the leader records its applied slot. A session whose last use is no later than the slot
 //! recorded one timeout ago has been idle throughout; a single log entry expires all such sessions. A group gets at
-//! most one such entry per timeout, and none if nothing is due, so idle groups stay quiescent. Request ids expire in
-//! the same way, with their own timeout.
+//! most one such entry per timeout, and none if nothing is due, so idle groups stay quiescent.
 //!
 //! Invariants:
 //! - Only log entries end sessions. The clock decides only when such an entry is proposed.
-//! - A group has at most one expiry timer of each kind, and that timer is in both `timers` and `due`.
+//! - A group has at most one expiry timer, and that timer is in both `timers` and `due`.
 
 use std::collections::{BTreeSet, HashMap};
 
 use synod_core::Slot;
 
+use super::request_expiry::RequestExpiry;
 use crate::api::keep::Retention;
 use crate::config::Config;
+use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
 /// A session or retention command from a client.
@@ -38,28 +39,7 @@ struct ExpiryTimer {
 pub(crate) struct Expiry {
     pub(super) sessions_max: u64,
     pub(super) sessions: ExpiryTimers,
-    /// The expiry timers of request ids. They use the clock in `running`.
-    pub(super) requests: ExpiryTimers,
-    pub(super) running: RunningTime,
-}
-
-/// A clock that advances only while the shard is running. A request whose id expires early may be applied twice, so
-/// neither a clock jump nor a process pause (with retries waiting in the sockets) may count.
-#[derive(Debug, Default)]
-pub(crate) struct RunningTime {
-    ns: u64,
-    last_tick_ns: u64,
-}
-
-impl RunningTime {
-    /// The most that one clock step counts: far longer than the tick interval.
-    const STEP_NS_MAX: u64 = 500_000_000;
-
-    pub(crate) fn tick(&mut self, now_ns: u64) -> u64 {
-        self.ns += now_ns.saturating_sub(self.last_tick_ns).min(Self::STEP_NS_MAX);
-        self.last_tick_ns = now_ns;
-        self.ns
-    }
+    pub(crate) requests: RequestExpiry,
 }
 
 impl Expiry {
@@ -67,8 +47,7 @@ impl Expiry {
         Self {
             sessions_max: config.sessions_max as u64,
             sessions: ExpiryTimers::new(config.session_idle_seconds),
-            requests: ExpiryTimers::new(config.request_id_seconds),
-            running: RunningTime::default(),
+            requests: RequestExpiry::new(config.request_id_seconds),
         }
     }
 
@@ -77,15 +56,10 @@ impl Expiry {
         self.sessions.start_if_stopped(idx, slot, now_ns);
     }
 
-    /// Called when a group applies a request with an id in `slot`.
-    pub(crate) fn on_request_id(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
-        self.requests.start_if_stopped(idx, slot, self.running.tick(now_ns));
-    }
-
-    /// Restarts a group's expiry timers when this node becomes its leader.
-    pub(crate) fn on_leadership(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
-        self.sessions.restart(idx, slot, now_ns);
-        self.requests.restart(idx, slot, self.running.tick(now_ns));
+    /// Called when this node becomes a group's leader.
+    pub(crate) fn on_leadership(&mut self, idx: GroupIdx, state: &ApplyState, now_ns: u64) {
+        self.sessions.restart(idx, state.slot, now_ns);
+        self.requests.cover(idx, state, now_ns);
     }
 
     pub(crate) fn forget(&mut self, idx: GroupIdx) {

@@ -38,7 +38,11 @@ impl Shard {
                     if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
                 // Forwarded entries are counted by the leader, not by replicas that only report responses.
-                let is_counted = !matches!(run.reply, ProposalReply::Watched(_));
+                let is_counted = match &run.reply {
+                    ProposalReply::Watched(_) => false,
+                    ProposalReply::Requests(reply) => reply.is_proposal(),
+                    _ => true,
+                };
                 if is_counted {
                     self.cx.counters.count(run.count, outcome.err());
                 }
@@ -82,6 +86,9 @@ impl Shard {
                         let own = ForwardedAttempt::own(&self.groups[idx], attempt, is_watched);
                         self.writes.finish_attempt(&own, outcome, &self.cx, &self.groups, &mut self.peers)
                     }
+                    ProposalReply::Requests(reply) => {
+                        self.writes.finish_requests(*reply, outcome, &self.cx, &self.groups, &mut self.peers)
+                    }
                     ProposalReply::Forwarded(forwarded) | ProposalReply::Watched(forwarded) => {
                         self.writes.finish_attempt(&forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
                     }
@@ -91,9 +98,9 @@ impl Shard {
             self.writes.proposals.completions = completions;
         }
         totals.take().into_iter().for_each(|(ns, entries)| self.cx.phases.total.record_weighted(ns, entries));
-        let (submitters, submitted_ns) = self.writes.forwarding.take_completed();
-        let took_ns = if submitters > 0 { self.cx.now_ns.saturating_sub(submitted_ns) } else { took_ns };
-        self.writes.scheduler.on_responses(callers + submitters, took_ns, self.cx.now_ns);
+        let submitted = self.writes.forwarding.take_completed();
+        let took_ns = if submitted.calls > 0 { self.cx.now_ns.saturating_sub(submitted.sent_ns) } else { took_ns };
+        self.writes.scheduler.on_responses(callers + submitted.calls, took_ns, self.cx.now_ns);
         self.wake_producers();
     }
 
@@ -139,6 +146,9 @@ impl Shard {
                 };
                 self.report_rejection(proposed);
             }
+            WriteRequest::Requests { sender, attempt, submitted_ns, permit } => {
+                self.propose_requests(*sender, *attempt, submitted_ns, permit);
+            }
             WriteRequest::Session { request, submitted_ns, reply } => {
                 let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
                 let proposed = match self.groups.find(group) {
@@ -163,6 +173,7 @@ impl Shard {
             ProposalReply::Forwarded(forwarded) => {
                 writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers)
             }
+            ProposalReply::Requests(reply) => writes.finish_requests(*reply, Err(rejection.into()), cx, groups, peers),
             reply => reply.reject(rejection),
         }
     }
@@ -186,7 +197,7 @@ impl Shard {
         }
     }
 
-    fn admit(&self, idx: GroupIdx, bytes: usize, submitted_ns: u64) -> Result<(), Rejection> {
+    pub(super) fn admit(&self, idx: GroupIdx, bytes: usize, submitted_ns: u64) -> Result<(), Rejection> {
         self.writes.admit(&self.groups[idx], bytes, submitted_ns, &self.cx, &self.peers, &self.storage)
     }
 
@@ -220,6 +231,19 @@ impl Shard {
                 }
             }
         }
+        self.propose_rewritten(idx, entries, session, run, permit)
+    }
+
+    /// Like [`Shard::propose_user_entries`], after `before_propose`.
+    #[inline(always)]
+    pub(super) fn propose_rewritten(
+        &mut self,
+        idx: GroupIdx,
+        entries: Entries,
+        session: Option<(u64, u64)>,
+        run: ProposalRun,
+        permit: Option<LargePermit>,
+    ) -> Result<(), Rejected> {
         if self.writes.large.split_limits.splits(&entries) {
             self.propose_large(idx, entries, session, run, permit)
         } else {
@@ -306,7 +330,8 @@ impl Shard {
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         if session.is_some() {
             // No other entries join this batch, so nothing needs to be copied.
-            let batch = OpenBatch { entries, runs: [run].into(), session, opened_ns: now_ns, large: None };
+            let batch =
+                OpenBatch { entries, runs: [run].into(), session, opened_ns: now_ns, large: None, requests: None };
             self.writes.queues[idx].open.push_back(batch);
         } else {
             let batch = self.writes.batch_for(idx, (entries.len(), entries.bytes.len()), &self.cx);
@@ -402,17 +427,12 @@ impl Shard {
                 self.propose_expiry(idx, Command::Expire { unused_since });
             }
         }
-        let running_ns = self.writes.expiry.running.tick(self.cx.now_ns);
-        while let Some((idx, through)) = self.writes.expiry.requests.first_due(running_ns) {
-            let apply = &self.groups[idx].apply;
-            let oldest = apply.requests.as_ref().and_then(|requests| requests.oldest());
-            match oldest {
-                None => self.writes.expiry.requests.forget(idx),
-                Some(_) => self.writes.expiry.requests.restart(idx, apply.slot, running_ns),
+        while let Some((idx, deadline)) = self.writes.expiry.requests.take_due(self.cx.now_ns) {
+            let (apply, expiry) = (&self.groups[idx].apply, &mut self.writes.expiry.requests);
+            if !expiry.has_deadline(idx) {
+                expiry.cover(idx, apply, self.cx.now_ns);
             }
-            if oldest.is_some_and(|(slot, _)| slot <= through) {
-                self.propose_expiry(idx, Command::ForgetRequests { through });
-            }
+            deadline.commands(apply).for_each(|command| self.propose_expiry(idx, command));
         }
     }
 

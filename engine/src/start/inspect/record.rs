@@ -13,6 +13,7 @@ use crate::state::compression;
 use crate::state::configuration;
 use crate::state::kind::has_user_entries;
 use crate::state::payload::{BATCH, BATCH_STUB, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB};
+use crate::state::requests::block::without_block;
 
 /// An intact record. It is displayed as its kind, then `name=value` pairs.
 pub struct Record<'a> {
@@ -35,6 +36,7 @@ pub(super) fn kind_name(header: &RecordHeader) -> &'static str {
         kind::READABLE => "readable",
         kind::BASE => "base",
         kind::KEPT => "kept",
+        kind::REQUESTS => "requests",
         _ => "unknown",
     }
 }
@@ -57,7 +59,7 @@ impl Record<'_> {
         Batch::decode(if compression::is_compressed(self.body) {
             self.plain.get_or_init(decompress)
         } else {
-            self.body
+            without_block(self.body)
         })
         .ok()
     }

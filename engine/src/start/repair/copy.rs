@@ -15,7 +15,7 @@ use super::survey::{FoundGroup, value_in};
 use crate::api::batch::Entries;
 use crate::api::groups::{catalog_number, name_of};
 use crate::api::outcome::GroupId;
-use crate::codec::persist::{READABLE_RUNS_MAX, Summary, arrival_header, readable_record, record_header};
+use crate::codec::persist::{READABLE_RUNS_MAX, Summary, arrival_header, page_record, readable_record, record_header};
 use crate::start::new_log::NewLog;
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
@@ -160,6 +160,10 @@ impl ShardWriter {
                 let (header, body) = readable_record(uid, gone, runs);
                 self.push(&header, &body)?;
             }
+        }
+        for page in found.requests.pages(base.request_span()) {
+            let (header, body) = page_record(uid, &page);
+            self.push(&header, &body)?;
         }
         for slot in gone.max(base.slot).0 + 1..=found.evidence.chosen.0 {
             self.learn(&value_of(slot)?)?;

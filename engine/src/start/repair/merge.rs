@@ -15,6 +15,7 @@ use crate::api::groups::catalog_number;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::codec::persist::base_of;
 use crate::state::apply::ApplyState;
+use crate::state::requests::table::RequestTable;
 
 /// A group's merged log.
 pub(super) struct MergedLog {
@@ -132,5 +133,9 @@ pub(super) fn merge(
         told: group.commit.max(apply.slot),
         accepted,
     };
-    Ok(MergedLog { group: FoundGroup { id, uid, stay: 0, evidence, base, readable, apply }, from, skipped })
+    let mut requests = RequestTable::default();
+    for replica in replicas {
+        replica.requests.pages(base.request_span()).for_each(|page| requests.insert_page(page));
+    }
+    Ok(MergedLog { group: FoundGroup { id, uid, stay: 0, evidence, base, readable, apply, requests }, from, skipped })
 }

@@ -32,6 +32,7 @@ use crate::state::apply::ApplyState;
 use crate::state::catalog::{CatalogState, InitialConfig, ListedGroup};
 use crate::state::payload::{Payload, PayloadLocation};
 use crate::state::placements::replica_in;
+use crate::state::requests::table::RequestTable;
 
 /// The data directory of a stopped node, locked for as long as this value lives.
 pub(crate) struct Survivor {
@@ -114,6 +115,7 @@ pub(crate) struct FoundGroup {
     pub(crate) readable: Vec<(Slot, u64, u64)>,
     /// The apply state after the chosen slots.
     pub(crate) apply: ApplyState,
+    pub(crate) requests: RequestTable,
 }
 
 /// An intact checkpoint.
@@ -302,7 +304,16 @@ impl ShardLog {
             };
             let came = found.indexes.iter_from(0).take_while(|(slot, _)| *slot <= base.slot);
             let readable = came.map(|(slot, index)| (slot, found.indexes.slots(slot), index)).collect();
-            let group = FoundGroup { id, uid, stay: found.incarnation, evidence, base, readable, apply: found.apply };
+            let group = FoundGroup {
+                id,
+                uid,
+                stay: found.incarnation,
+                evidence,
+                base,
+                readable,
+                apply: found.apply,
+                requests: found.requests,
+            };
             groups.insert(uid, group);
         }
         Ok(Self { dir: dir.to_owned(), is_empty: empty, damage, torn, index: recoverer.index, groups, founders })
@@ -348,7 +359,7 @@ impl FoundGroup {
             accepted: Vec::new(),
         };
         let (base, apply) = (ApplyState::default(), ApplyState::default());
-        Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply }
+        Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply, requests: RequestTable::default() }
     }
 
     /// The first index in the log.

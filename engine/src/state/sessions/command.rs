@@ -9,6 +9,7 @@ const CLOSE: u64 = u64::MAX - 1;
 const EXPIRE: u64 = u64::MAX - 2;
 pub(crate) const KEEP: u64 = u64::MAX - 3;
 const FORGET_REQUESTS: u64 = u64::MAX - 4;
+const FORGET_REQUESTS_BEFORE: u64 = u64::MAX - 5;
 
 /// A change to a group's sessions, request ids or log retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,8 +25,10 @@ pub(crate) enum Command {
     Expire { unused_since: Slot },
     /// Sets the group's log retention. Nodes that do not know this command ignore it.
     Keep(Retention),
-    /// Expires the request ids that took effect up to this slot.
+    /// Expires the requests that were alone in a slot up to this one.
     ForgetRequests { through: Slot },
+    /// Expires the requests that shared a slot, and begin before this index.
+    ForgetRequestsBefore { index: u64 },
 }
 
 impl Command {
@@ -37,6 +40,7 @@ impl Command {
             Self::Expire { unused_since } => (EXPIRE, unused_since.0),
             Self::Keep(keep) => (KEEP, keep.number()),
             Self::ForgetRequests { through } => (FORGET_REQUESTS, through.0),
+            Self::ForgetRequestsBefore { index } => (FORGET_REQUESTS_BEFORE, index),
         }
     }
 
@@ -48,6 +52,7 @@ impl Command {
             EXPIRE => Some(Self::Expire { unused_since: Slot(sequence) }),
             KEEP => Retention::of_number(sequence).map(Self::Keep),
             FORGET_REQUESTS => Some(Self::ForgetRequests { through: Slot(sequence) }),
+            FORGET_REQUESTS_BEFORE => Some(Self::ForgetRequestsBefore { index: sequence }),
             _ => None,
         }
     }

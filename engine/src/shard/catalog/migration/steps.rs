@@ -268,7 +268,7 @@ impl Shard {
         };
         mark(Mark::GroupArrived);
         let (state, RecoveredGroup { apply, indexes, reclaimed_to, incarnation, .. }) = *found;
-        let HandoffMemory { machine, machine_next, pins, dropping, promises_from_ns } = memory;
+        let HandoffMemory { machine, machine_next, pins, requests, dropping, promises_from_ns } = memory;
         if let Some(members) = &initial_members {
             self.catalog.dynamic.set_initial_members(self.cx.shard_map.catalog(id) as usize, members);
         }
@@ -286,7 +286,11 @@ impl Shard {
         let promises_from_ns = if is(Bug::MovedVotersAreFree) { 0 } else { promises_from_ns };
         (group.kind, group.migration, group.dropping, group.incarnation) = (kind, number, dropping, incarnation);
         group.continue_migrated(&mut self.groups[idx], first_generation, pins);
+        group.requests = requests;
         self.groups.replace_tombstone(idx, group);
+        let group = &mut self.groups[idx];
+        self.storage.save_requests(group, group.apply.next_index);
+        self.writes.forwarding.upkeep.schedule(group);
         self.leadership.add_group(&self.groups[idx], &self.cx.config);
         self.leadership.withhold_promises_until(idx, promises_from_ns);
         let is_home = self.cx.shard_map.shard(id) == self.cx.shard;
@@ -469,6 +473,7 @@ impl Shard {
             machine: group.delivery.take_machine(),
             machine_next: group.delivery.machine_next,
             pins: std::mem::take(&mut group.retention.pins),
+            requests: std::mem::take(&mut group.requests).without_pages(),
             dropping: group.dropping,
             promises_from_ns,
         };

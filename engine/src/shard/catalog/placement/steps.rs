@@ -592,7 +592,7 @@ impl Shard {
         cursors.truncate(if self.cx.is_witness() { 0 } else { PINS_MAX });
         // No new cursor can precede a truncation.
         cursors.iter_mut().for_each(|(_, index)| *index = group.apply.control().first_index().max(*index));
-        let is_complete = group.has_cursors(&cursors) && !group.lacks_state();
+        let is_complete = group.has_cursors(&cursors) && !group.lacks_state() && group.missing_requests().is_none();
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
         if self.catch_up.is_current(group) {

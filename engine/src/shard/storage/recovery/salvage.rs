@@ -238,7 +238,7 @@ impl SalvagedGroup {
         self.history.lose_record(location);
         let [slot, promised, migration, _, _, incarnation, _] = header.numbers;
         let is_redundant = match header.kind {
-            kind::BASE | kind::KEPT => true,
+            kind::BASE | kind::KEPT | kind::REQUESTS => true,
             kind::SUMMARY => {
                 let is_same_replica = (migration, incarnation) == (recovered.migration, recovered.incarnation);
                 let is_known = Slot(slot) <= recovered.apply.slot && Ballot::unpack(promised) <= recovered.promised;

@@ -1,27 +1,28 @@
-//! The replica side of forwarding: the leader proposes a submitter's attempts, and each replica that watches the
+//! The replica side of forwarding: the leader proposes the attempts of a session, and each replica that watches the
 //! submitter's session reports the state machine's responses.
 
 use synod_core::{Ballot, Body, Slot};
 
 use super::{SubmitterOrigin, send_forwarding, send_forwarding_with};
-use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
+use crate::api::answers::RequestResponses;
+use crate::api::batch::Entries;
+use crate::api::limits::{ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::log::LogError;
-use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
+use crate::api::outcome::{Committed, GroupId, Outcome, ProposeError, Rejection};
 use crate::codec::wire::condition::Release;
-use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers, position};
+use crate::codec::wire::forwarding::{
+    Attempt, ForwardMessage, Obstacle, Verdict, append_answers, pack_answers, packed_bytes, position,
+};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
 use crate::shard::group::{Group, GroupIds};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
 use crate::shard::writes::batches::{ProposalReply, WriteRequest};
-use crate::state::group_idx::GroupIdx;
 use crate::state::kind::is_session;
 use crate::state::payload::BatchHeader;
-use crate::state::requests::RequestStatus;
 
 /// A batch whose submitter awaits this leader's verdict, or this replica's responses.
 pub(crate) struct ForwardedAttempt {
@@ -46,7 +47,7 @@ impl ForwardedAttempt {
 
 impl Group {
     /// Whether the state machine skipped these entries, for example by restoring a checkpoint, and so has no responses.
-    fn has_skipped(&self, committed: Committed) -> bool {
+    pub(super) fn has_skipped(&self, committed: Committed) -> bool {
         let is_behind = self.has_machine() && self.applied_next() <= committed.first_index;
         is_behind || self.is_vacant() || committed.first_index < self.delivery.responses_from()
     }
@@ -68,46 +69,58 @@ impl Writes {
         peers: &mut Peers,
     ) {
         let ForwardedAttempt { origin, group, uid, attempt, ref refused, is_watched } = *of;
-        if let Some(committed) = outcome.ok().filter(|_| is_watched || attempt.request().is_some()) {
+        if is_watched && let Ok(committed) = outcome {
             let local = groups.find(group).map(|idx| &groups[idx]).filter(|local| local.ids.uid == uid);
-            let responses = local.and_then(|local| match is_watched {
-                true => Some(local.delivery.responses.take_all(committed)).filter(|_| !local.has_skipped(committed)),
-                false => cached_responses(local, committed, cx),
-            });
-            let (Attempt { session, sequence, .. }, position, responses) =
-                (attempt, position(committed), responses.unwrap_or_default());
+            let responses =
+                local.map(|local| (local.delivery.responses.take_all(committed), local.has_skipped(committed)));
+            let responses = if let Some((responses, false)) = responses { responses } else { Vec::new() };
             if origin == SubmitterOrigin::Here {
-                self.forwarding.on_responses((group, Some(uid)), (session, sequence), position, responses, cx.now_ns);
-            } else if let Some(peer) = origin.peer(peers) {
-                let message = ForwardMessage::Applied { session, sequence, position };
-                send_forwarding_with(peer, (group, uid), &message, &pack_answers(&responses), peers);
+                let batch = (attempt.session, attempt.sequence);
+                self.forwarding.on_responses((group, Some(uid)), batch, position(committed), responses, cx.now_ns);
+            } else {
+                self.send_responses(of, committed, &responses, peers);
             }
             return;
         }
-        let rejected = |obstacle| self.rejection(group, attempt, obstacle, groups);
         let verdict = match outcome {
             Ok(committed) => Verdict::Committed(Some(position(committed))),
             Err(ProposeError::Duplicate) => Verdict::Committed(None),
             Err(ProposeError::SessionExpired) => Verdict::SessionExpired,
             Err(ProposeError::Superseded | ProposeError::OutOfSession | ProposeError::Unknown) => Verdict::Retry,
-            Err(ProposeError::Rejected(rejection)) => match rejection {
-                Rejection::Overloaded { what, retry_after_ms } => {
-                    rejected(Obstacle::Overloaded(what as u8, retry_after_ms))
-                }
-                Rejection::Refused => {
-                    rejected(closure(group, origin, groups, peers).unwrap_or(Obstacle::Refused(refused.clone())))
-                }
-                Rejection::TooLarge => rejected(Obstacle::TooLarge),
-                Rejection::GroupDropped => rejected(Obstacle::GroupDropped),
-                Rejection::NotLeader { .. }
-                | Rejection::UnknownGroup
-                | Rejection::HandleClosed
-                | Rejection::Stopping => Verdict::NotLeader,
-            },
+            Err(ProposeError::Rejected(rejection)) => obstacle_of(rejection, group, origin, refused, groups, peers)
+                .map_or(Verdict::NotLeader, |obstacle| self.rejection(group, attempt, obstacle, groups)),
         };
         let is_expired = verdict == Verdict::Retry && has_expired(group, attempt, groups);
         let verdict = if is_expired { Verdict::SessionExpired } else { verdict };
         self.send_verdict(origin, group, attempt.number, verdict, peers);
+    }
+
+    /// Sends a batch's responses to the peer that watches its session: in parts, if that peer takes them.
+    fn send_responses(
+        &mut self,
+        to: &ForwardedAttempt,
+        committed: Committed,
+        responses: &[Option<Vec<u8>>],
+        peers: &mut Peers,
+    ) {
+        let (SubmitterOrigin::Peer(connection), Some(peer)) = (to.origin, to.origin.peer(peers)) else { return };
+        let (Attempt { session, sequence, .. }, position) = (to.attempt, position(committed));
+        let fit_messages = responses.chunks(1).all(|response| packed_bytes(response) <= LARGE_ENTRY_BYTES_MAX);
+        if responses.is_empty() || !fit_messages || !peers.both_run(peer, Release::SharedRequests) {
+            let message = ForwardMessage::Applied { session, sequence, position };
+            return send_forwarding_with(peer, (to.group, to.uid), &message, &pack_answers(responses), peers);
+        }
+        let (mut rest, mut offset) = (responses.chunks(1).peekable(), 0);
+        while let Some(first) = rest.next() {
+            let mut packed = Entries::new();
+            append_answers(&mut packed, first);
+            while let Some(next) = rest.next_if(|next| packed.body_bytes() + packed_bytes(next) <= ENTRY_BYTES_MAX) {
+                append_answers(&mut packed, next);
+            }
+            let message = ForwardMessage::Responses { session, sequence, position, offset };
+            self.forwarding.fragments.push(connection, (to.group, Some(to.uid)), &message, &packed);
+            offset += packed.len() as u32;
+        }
     }
 
     /// Whether another attempt of the same batch has taken effect, or still may. A leader with an open epoch has
@@ -118,10 +131,7 @@ impl Writes {
         let (log, sessions) = (group.replica.log(), &group.apply.sessions);
         let (session, sequence) =
             group.convert_session_id(Some((attempt.session, attempt.sequence))).expect("a session was passed");
-        let is_decided = match attempt.request() {
-            Some(key) => !matches!(group.apply.request_status(key), RequestStatus::First | RequestStatus::Follows(_)),
-            None => !sessions.contains(session) || sessions.has_committed(session, sequence, 1),
-        };
+        let is_decided = !sessions.contains(session) || sessions.has_committed(session, sequence, 1);
         let is_proposed = |slot| {
             let body = log.get(Slot(slot)).map(|entry| &entry.value.body);
             let Some(Body::Batch(batch)) = body else { return false };
@@ -154,7 +164,7 @@ impl Writes {
         }
     }
 
-    /// Called when a batch with a session or request id takes effect. If a submitter awaits the responses from this
+    /// Called when a batch of a session takes effect. If a submitter awaits the responses from this
     /// replica, returns where to report them, unless the slot's own proposal does that.
     pub(crate) fn watch_batch(
         &mut self,
@@ -180,34 +190,23 @@ impl Writes {
     }
 }
 
-/// Why the group cannot accept a new request id, if it cannot. A replica on an older release would skip the
-/// entries.
-pub(super) fn obstacle_to_request(
-    idx: GroupIdx,
-    status: RequestStatus,
-    cx: &Context,
+/// What a rejection tells a submitter; `None` if it should look for the leader. `refused` has the positions of the
+/// entries that `before_propose` has rejected.
+pub(super) fn obstacle_of(
+    rejection: Rejection,
+    group: GroupId,
+    origin: SubmitterOrigin,
+    refused: &[u32],
     groups: &Groups,
     peers: &Peers,
-    storage: &mut Storage,
 ) -> Option<Obstacle> {
-    let apply = &groups[idx].apply;
-    debug_assert!(matches!(status, RequestStatus::First | RequestStatus::Follows(_)));
-    // The group's summary must fit a WAL frame, with room for the clients whose first request is in flight.
-    let clients_max = REQUEST_CLIENTS_MAX.min(storage.writer().frame_bytes_max() / 2 / REQUEST_BYTES as usize);
-    let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= clients_max);
-    let replicas = peers.replica_peers(&groups[idx]);
-    let highest_node_with = |support| {
-        let matching = replicas.iter().filter(|peer| peers.has_reached(**peer, Release::Forwarding) == support);
-        matching.map(|peer| peers[*peer].node).max()
-    };
-    if let Some(node) = highest_node_with(Some(false)) {
-        return Some(Obstacle::OldReplica(node));
-    } else if let Some(node) = highest_node_with(None).filter(|_| is_first) {
-        return Some(Obstacle::UnseenReplica(node));
+    match rejection {
+        Rejection::Overloaded { what, retry_after_ms } => Some(Obstacle::Overloaded(what as u8, retry_after_ms)),
+        Rejection::Refused => closure(group, origin, groups, peers).or_else(|| Some(Obstacle::Refused(refused.into()))),
+        Rejection::TooLarge => Some(Obstacle::TooLarge),
+        Rejection::GroupDropped => Some(Obstacle::GroupDropped),
+        Rejection::NotLeader { .. } | Rejection::UnknownGroup | Rejection::HandleClosed | Rejection::Stopping => None,
     }
-    let has_room = status != RequestStatus::First || !is_full && storage.admit_to_summary(REQUEST_BYTES, cx, groups);
-    let what = if is_full { Overload::Group } else { Overload::Log };
-    (!has_room).then_some(Obstacle::Overloaded(what as u8, 1000))
 }
 
 /// The obstacle if the log is sealed or has an exclusive writer, in a form that the submitter's release knows.
@@ -238,9 +237,9 @@ pub(super) fn has_applied(group: &Group, committed: Committed, applier: &Applier
 }
 
 /// The cached responses to a request that this replica has applied.
-pub(super) fn cached_responses(group: &Group, committed: Committed, cx: &Context) -> Option<Vec<Option<Vec<u8>>>> {
+pub(super) fn cached_responses(group: &Group, committed: Committed, cx: &Context) -> Option<RequestResponses> {
     if !group.has_machine() {
-        return (!cx.is_witness()).then(|| vec![None; committed.count as usize]);
+        return (!cx.is_witness()).then(|| smallvec::smallvec![None; committed.count as usize]);
     }
     let responses = group.delivery.responses.cached(committed.first_index).filter(|_| !group.has_skipped(committed));
     responses.filter(|responses| responses.len() == committed.count as usize)

@@ -2,16 +2,17 @@
 //! an attempt on the leader.
 
 use super::relay::{CallRequest, Caller};
-use super::serving::{ForwardedAttempt, cached_responses, has_applied, obstacle_to_request};
-use super::submitter::Submitter;
+use super::requests::RequestAttempt;
+use super::serving::ForwardedAttempt;
+use super::session_submitter::SessionSubmitter;
+use super::submitter::{Machine, Route, Submitter};
 use super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin, request_watches, route, send_forwarding, send_forwarding_with};
 use crate::api::batch::Entries;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
-use crate::api::outcome::{Committed, Epoch, GroupId, Rejection};
+use crate::api::outcome::{Epoch, GroupId, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::Malformed;
-use crate::codec::wire::forwarding::{Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
-use crate::marks::{Mark, mark};
+use crate::codec::wire::forwarding::{AppliedRequest, Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
@@ -21,17 +22,20 @@ use crate::shard::reads::hints::send_hint_now;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::group_idx::GroupIdx;
-use crate::state::requests::RequestStatus;
+use crate::state::requests::RequestKey;
 
 impl Shard {
     /// Forwards the batches that are due to their leaders. Called once per event loop turn.
     pub(crate) fn step_submitters(&mut self) {
         let (now_ns, forwarding) = (self.cx.now_ns, &mut self.writes.forwarding);
-        if !forwarding.submitters.has_due() && forwarding.verdicts.is_empty() {
+        if !forwarding.has_due_submitters() {
             return;
         }
         for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
             forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
+        }
+        for verdicts in std::mem::take(&mut forwarding.request_verdicts) {
+            forwarding.on_request_verdicts(verdicts, now_ns);
         }
         if self.writes.scheduler.awaited_proposals(now_ns) > 0 {
             return;
@@ -54,9 +58,8 @@ impl Shard {
             }
             for submitter in &mut submitters {
                 self.step_submitter(group, idx, submitter);
-                debug_assert_eq!(submitter.is_idle(), submitter.bytes() == 0);
             }
-            submitters.retain(|of| !of.is_idle() || of.session.is_some() && !of.is_retired);
+            submitters.retain(Submitter::is_needed);
             self.writes.forwarding.submitters.end_step(group, submitters);
         }
     }
@@ -84,14 +87,15 @@ impl Shard {
         }
         let local = idx.filter(|_| !self.cx.is_witness()).map(|idx| &self.groups[idx]);
         let (has_replica, votes) = (local.is_some(), local.is_some_and(|local| local.replica.votes()));
-        let applied = |committed| {
-            let cached = || local.and_then(|local| cached_responses(local, committed, &self.cx)).unwrap_or_default();
-            local.is_none_or(|local| has_applied(local, committed, &self.applier)).then(cached)
-        };
-        submitter.settle(applied, |(session, sequence), since_ns| match local {
-            Some(local) => local.apply.sessions.has_committed(session ^ local.kind.session_id_prefix(), sequence, 1),
-            None => since_ns + timeout_ns <= now_ns,
-        });
+        match &mut submitter.machine {
+            Machine::Requests(requests) => self.settle_requests(local, requests),
+            Machine::Session(session) => session.settle(|(session, sequence), since_ns| match local {
+                Some(local) => {
+                    local.apply.sessions.has_committed(session ^ local.kind.session_id_prefix(), sequence, 1)
+                }
+                None => since_ns + timeout_ns <= now_ns,
+            }),
+        }
         submitter.expire(now_ns);
         if submitter.is_idle() {
             return;
@@ -100,8 +104,10 @@ impl Shard {
         // restoring a checkpoint.
         let is_moving =
             self.groups.assignment_of(group).is_some_and(|assignment| !(votes && assignment.wants(self.cx.node)));
-        if !has_replica || is_moving {
-            request_watches(group, submitter, &self.groups, &mut self.peers);
+        if (!has_replica || is_moving)
+            && let Some(session) = submitter.session()
+        {
+            request_watches(group, session, &self.groups, &mut self.peers);
         }
         let route = match route(group, &mut self.writes.forwarding.locator, &self.cx, &self.groups, &mut self.peers) {
             Some(Ok(route)) => route,
@@ -112,39 +118,62 @@ impl Shard {
             }
         };
         let outdated = route.peer.map(|(peer, _)| &self.peers[peer]).filter(|peer| !peer.fitness.supports_log_calls());
-        let takes_fragments = outdated.is_none();
         if let Some(leader) = outdated {
             submitter.fail_unsent(SubmitError::NeedsUpgrade(leader.node), |submission| submission.entries.is_large());
         }
+        let name = (group, submitter.uid);
+        match &mut submitter.machine {
+            Machine::Session(session) => self.send_batches(name, idx, route, session),
+            Machine::Requests(requests) => self.send_requests(name, route, requests),
+        }
+    }
+
+    /// Sends the batches of a session that are due to their leader.
+    fn send_batches(
+        &mut self,
+        (group, uid): (GroupId, u128),
+        idx: Option<GroupIdx>,
+        route: Route,
+        submitter: &mut SessionSubmitter,
+    ) {
+        let (now_ns, timeout_ns) = (self.cx.now_ns, self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS));
         submitter.is_distant = self.peers.longest_round_trip_ns() > 0;
-        let is_plain = |idx: &GroupIdx| !submitter.is_keyed && !self.groups[*idx].delivery.rewrites_proposals;
-        let direct = idx.filter(|idx| route.peer.is_none() && is_plain(idx));
-        // Leave half of the outbox for replication.
-        while route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
+        let direct = idx.filter(|idx| route.peer.is_none() && !self.groups[*idx].delivery.rewrites_proposals);
+        while self.has_room_for_attempt(route)
             && let Some((attempt, entries)) =
                 submitter.next_attempt(route, self.writes.forwarding.number + 1, now_ns, timeout_ns, || {
                     if direct.is_some() { self.writes.spare_entries() } else { Entries::new() }
                 })
         {
             self.writes.forwarding.number += 1;
-            let (name, message) = ((group, Some(submitter.uid)), ForwardMessage::Propose(attempt));
-            match route.peer {
-                Some((_, connection)) if takes_fragments && self.writes.large.split_limits.splits(&entries) => {
-                    self.writes.forwarding.fragments.push(connection, name, &message, &entries);
-                }
-                // An earlier leader has got the entry. This one cannot, so the attempt counts as lost.
-                Some(_) if entries.is_large() => {}
-                Some((peer, _)) => {
-                    send_forwarding_with(peer, (group, submitter.uid), &message, &entries, &mut self.peers)
-                }
-                None => {
-                    match direct.filter(|_| attempt.session > 0 && !self.writes.large.split_limits.splits(&entries)) {
-                        Some(idx) => self.propose_own(idx, attempt, entries),
-                        None => self.on_attempt(SubmitterOrigin::Here, name, attempt, entries),
-                    }
-                }
+            let is_plain = attempt.session > 0 && !self.writes.large.split_limits.splits(&entries);
+            match (route.peer, direct) {
+                (Some(to), _) => self.send_attempt(to, (group, uid), &ForwardMessage::Propose(attempt), &entries),
+                (None, Some(idx)) if is_plain => self.propose_own(idx, attempt, entries),
+                (None, _) => self.on_attempt(SubmitterOrigin::Here, (group, Some(uid)), attempt, entries),
             }
         }
+    }
+
+    /// Half of a peer's outbox is left for replication.
+    #[inline]
+    pub(super) fn has_room_for_attempt(&self, route: Route) -> bool {
+        route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
+    }
+
+    pub(super) fn send_attempt(
+        &mut self,
+        (peer, connection): (usize, u64),
+        (group, uid): (GroupId, u128),
+        message: &ForwardMessage,
+        entries: &Entries,
+    ) {
+        if self.peers[peer].fitness.supports_log_calls() && self.writes.large.split_limits.splits(entries) {
+            self.writes.forwarding.fragments.push(connection, (group, Some(uid)), message, entries);
+        } else if !entries.is_large() {
+            send_forwarding_with(peer, (group, uid), message, entries, &mut self.peers);
+        }
+        // Otherwise an earlier leader has got the entry. This one cannot, so the attempt counts as lost.
     }
 
     /// Proposes a batch of this shard's session in a group that it leads. The batch is neither rewritten nor split.
@@ -167,6 +196,7 @@ impl Shard {
         let (now_ns, node) = (self.cx.now_ns, self.peers[peer].node);
         let idx =
             self.groups.find(group).filter(|idx| self.peers.is_counterpart(&self.groups[*idx], &self.peers[peer]));
+        let same_group = idx.filter(|idx| Some(self.groups[*idx].ids.uid) == uid && self.groups[*idx].is_live());
         match message {
             ForwardMessage::Interest => idx.into_iter().for_each(|idx| {
                 self.reads.add_hint_subscriber(idx, peer, &self.cx);
@@ -180,11 +210,42 @@ impl Shard {
             ForwardMessage::Leads { epoch } => {
                 self.writes.forwarding.locator.on_leads(group, node, epoch);
                 // A replica that was migrating has dropped the watch.
-                self.writes.forwarding.notify(group, |submitter| submitter.watching.clear());
+                self.writes.forwarding.notify_sessions((group, None), |submitter| {
+                    submitter.watching.clear();
+                    None
+                });
             }
             ForwardMessage::Propose(attempt) => {
                 idx.into_iter().for_each(|idx| self.reads.add_hint_subscriber(idx, peer, &self.cx));
-                self.on_attempt(SubmitterOrigin::Peer(connection), (group, uid), attempt, tail);
+                let origin = SubmitterOrigin::Peer(connection);
+                match attempt.request() {
+                    Some(key) => {
+                        self.on_requests(origin, (group, uid), RequestAttempt::of_lone(attempt, key, tail), Some(key))
+                    }
+                    None => self.on_attempt(origin, (group, uid), attempt, tail),
+                }
+            }
+            ForwardMessage::ProposeRequests { attempt: number, epoch, requests } => {
+                idx.into_iter().for_each(|idx| self.reads.add_hint_subscriber(idx, peer, &self.cx));
+                let attempt = RequestAttempt { number, epoch, requests, entries: tail };
+                self.on_requests(SubmitterOrigin::Peer(connection), (group, uid), attempt, None);
+            }
+            ForwardMessage::RequestVerdicts { attempt, verdicts } => {
+                if verdicts.iter().any(|(_, verdict)| *verdict == Verdict::NotLeader) {
+                    self.writes.forwarding.locator.on_miss(group);
+                }
+                self.writes.forwarding.on_request_verdicts((group, attempt, verdicts), now_ns);
+            }
+            ForwardMessage::RequestsApplied { requests } => self.on_requests_applied((group, uid), &requests, &tail),
+            ForwardMessage::WantPage { indexes } => {
+                if let Some(idx) = same_group {
+                    self.on_page_wanted(idx, peer, indexes);
+                }
+            }
+            ForwardMessage::Page { indexes } => {
+                if let Some(idx) = same_group {
+                    self.on_page(idx, indexes, &tail.bytes)?;
+                }
             }
             ForwardMessage::Outcome { attempt, verdict } => {
                 if verdict == Verdict::NotLeader {
@@ -199,8 +260,24 @@ impl Shard {
                 }
             }
             ForwardMessage::Applied { session, sequence, position } => {
-                let responses = unpack_answers(&tail);
-                self.writes.forwarding.on_responses((group, uid), (session, sequence), position, responses, now_ns);
+                if let Some(key) = RequestKey::of(session, sequence) {
+                    let request = AppliedRequest { key, position, responses: tail.len() as u32 };
+                    self.on_requests_applied((group, uid), &[request], &tail);
+                } else {
+                    let responses = unpack_answers(&tail);
+                    self.writes.forwarding.on_responses((group, uid), (session, sequence), position, responses, now_ns);
+                }
+            }
+            ForwardMessage::Responses { session, sequence, position, offset } => {
+                let mut responses = unpack_answers(&tail);
+                self.writes.forwarding.notify_sessions((group, uid), |submitter| {
+                    submitter.on_some_responses(
+                        (session, sequence),
+                        position,
+                        (offset as usize, &mut responses),
+                        now_ns,
+                    )
+                });
             }
             ForwardMessage::Call { number, call } => {
                 let (entries, caller) = (tail, Caller::Peer(connection, number));
@@ -221,9 +298,9 @@ impl Shard {
         Ok(())
     }
 
-    /// Proposes a forwarded batch, or replies to its sender at once.
+    /// Proposes a batch of a session, or replies to its sender at once.
     fn on_attempt(&mut self, origin: SubmitterOrigin, (group, uid): GroupName, attempt: Attempt, entries: Entries) {
-        let Self { cx, groups, peers, storage, applier, writes, .. } = self;
+        let Self { cx, groups, peers, writes, .. } = self;
         // The next group with the id may be led at the same epoch.
         let is_led = |of: &Group| {
             uid.is_none_or(|uid| uid == of.ids.uid) && of.epoch().map(Epoch::number) == Some(attempt.epoch)
@@ -236,26 +313,6 @@ impl Shard {
             Ok(permit) => (permit, ProposalReply::Forwarded(forwarded.into())),
             Err(rejection) => return writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers),
         };
-        if let Some(key) = attempt.request() {
-            let status = groups[idx].apply.request_status(key);
-            let verdict = match status {
-                RequestStatus::Repeated(slot, first_index) => {
-                    mark(Mark::RequestRepeated);
-                    let committed = Committed { slot: slot.0, first_index, count: entries.len() as u32 };
-                    let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: cx.now_ns, handle: None };
-                    return writes.queue_outcome(idx, run, Ok(committed), &groups[idx], applier);
-                }
-                RequestStatus::Reused => Some(Verdict::IdReused),
-                RequestStatus::Outdated => Some(Verdict::IdOutdated),
-                RequestStatus::First | RequestStatus::Follows(_) => {
-                    obstacle_to_request(idx, status, cx, groups, peers, storage)
-                        .map(|obstacle| writes.rejection(group, attempt, obstacle, groups))
-                }
-            };
-            if let Some(verdict) = verdict {
-                return writes.send_verdict(origin, group, attempt.number, verdict, peers);
-            }
-        }
         let (submitted_ns, session) = (cx.now_ns, Some((attempt.session, attempt.sequence)));
         let request = match attempt.session {
             0 => WriteRequest::Session { request: SessionRequest::Open, submitted_ns, reply },

@@ -1,11 +1,13 @@
 //! The entries and the callback of one submit call.
 
+use crate::api::answers::RequestResponses;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch};
 use crate::api::responses::Responder;
 use crate::api::submit::{RequestId, SubmitError};
+use crate::codec::wire::forwarding::ForwardedRequest;
 use crate::shard::clients::replies::Callback;
 use crate::state::large::LargePermit;
 use crate::state::requests::RequestKey;
@@ -44,10 +46,16 @@ impl SubmitReply {
     }
 }
 
+#[derive(Clone, Copy)]
+pub(super) struct SubmittedId {
+    key: RequestKey,
+    is_clients_own: bool,
+}
+
 /// The entries of one submit call, which commit atomically; or of several calls with one entry each.
 pub(crate) struct Submission {
     pub(super) entries: Entries,
-    pub(super) id: Option<Box<RequestKey>>,
+    pub(super) id: Option<SubmittedId>,
     calls: u32,
     binding: Binding,
     pub(super) deadline_ns: u64,
@@ -77,7 +85,14 @@ impl Submission {
     }
 
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
-        Self { id: id.map(|id| RequestKey::new(id, &self.entries).into()), ..self }
+        let id =
+            id.map(|id| SubmittedId { key: RequestKey::new(id, &self.entries), is_clients_own: id.is_clients_own() });
+        Self { id, ..self }
+    }
+
+    pub(super) fn request(&self) -> Option<ForwardedRequest> {
+        let SubmittedId { key, is_clients_own } = self.id?;
+        Some(ForwardedRequest { key, entries: self.entries.len() as u32, is_clients_own })
     }
 
     pub(crate) fn with_permit(self, permit: Option<LargePermit>) -> Self {
@@ -118,6 +133,14 @@ impl Submission {
     }
 
     pub(crate) fn fail(&mut self, error: SubmitError) {
-        self.reply.take().into_iter().for_each(|reply| reply.fail(error));
+        if let Some(reply) = self.reply.take() {
+            reply.fail(error);
+        }
+    }
+
+    pub(super) fn succeed(&mut self, committed: Committed, responses: RequestResponses) {
+        if let Some(reply) = self.reply.take() {
+            reply.succeed(committed, responses.into_iter());
+        }
     }
 }

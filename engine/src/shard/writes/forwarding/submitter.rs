@@ -1,36 +1,16 @@
-//! One node's submissions to one group, retried until their outcome is known. They are batched and sequenced in a
-//! session. Those with request ids have their own, *keyed* submitter: each is a batch, which may be retried in any order.
+//! One node's submissions to one group, retried until their outcome is known.
 //!
-//! Does no I/O: the caller supplies the route to the leader, sends the attempts, and passes in the replies.
-//!
-//! Invariants:
-//! - A sequence number is reused for other entries only after a leader has confirmed that no attempt with it can take
-//!   effect, at an epoch no lower than that of any attempt.
-//! - Every submission completes exactly once.
-//! - Unless they are keyed, batches are in flight only within a session, and in sequence order.
-//! - `queued_bytes` and `in_flight_bytes` are exact sums.
+//! Plain submissions are deduplicated by a session, and those with request ids by their ids. Each kind has its own
+//! machine, because a session needs its batches in order, and requests are independent of each other. Neither machine
+//! does I/O: the caller supplies the route to the leader, sends the attempts, and passes in the replies.
 
-use std::time::Duration;
-
-use smallvec::SmallVec;
-use synod_core::Queue;
-
-use super::RESPONSE_TIMEOUT_NS;
+use super::requests::submitter::RequestSubmitter;
+use super::session_submitter::SessionSubmitter;
 use super::submission::Submission;
-use crate::api::batch::Entries;
-use crate::api::limits::{BATCH_ENTRIES_MAX, GROUP_QUEUE_BYTES_MAX, POSITIONS_MAX};
-use crate::api::outcome::{Committed, Overload, Rejection};
+use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
+use crate::api::outcome::{Overload, Rejection};
 use crate::api::submit::SubmitError;
-use crate::client::flow::{Depth, MERGED_BYTES_MAX, RETRY_NS, is_too_late};
-use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
-use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
-
-/// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
-const PARTIAL_BATCHES_MAX: usize = 2;
-const KEYED_BATCHES_MAX: usize = 64;
-
-type Responses = Vec<Option<Vec<u8>>>;
+use crate::codec::wire::forwarding::Verdict;
 
 /// How to reach a leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,563 +20,129 @@ pub(crate) struct Route {
     pub(super) epoch: u64,
 }
 
-#[derive(Default)]
-struct Batch {
-    /// The session and the first sequence number, or a request id.
-    header: (u64, u64),
-    count: u32,
-    submissions: SmallVec<[Submission; 1]>,
-    created_ns: u64,
-    /// The batches that were in flight then.
-    ahead: usize,
-    /// The number of the latest send attempt; 0 once that has failed.
-    attempt: u64,
-    /// Send attempts that may have taken effect, or still may.
-    open_attempts: u32,
-    /// When to resend the batch.
-    due_ns: u64,
-    state: BatchState,
-    /// A keyed batch's responses may come from the leader, before this node has applied it.
-    responses: Responses,
+#[allow(clippy::large_enum_variant, reason = "a box would cost each submission a cache miss")]
+pub(super) enum Machine {
+    Session(SessionSubmitter),
+    Requests(RequestSubmitter),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-enum BatchState {
-    #[default]
-    Open,
-    /// A leader reported the batch committed, at this local time.
-    Committed(Option<Position>, u64),
-    /// The local state machine is about to apply the batch.
-    Applying(Position),
-}
-
-impl Batch {
-    fn is_open(&self) -> bool {
-        self.state == BatchState::Open
-    }
-
-    /// Each submission with its position in the log, if known.
-    fn positions(&mut self) -> impl Iterator<Item = (&mut Submission, Option<Committed>)> {
-        let mut position = match self.state {
-            BatchState::Open => None,
-            BatchState::Committed(position, _) => position,
-            BatchState::Applying(position) => Some(position),
-        };
-        self.submissions.iter_mut().map(move |submission| {
-            let count = submission.entries.len() as u32;
-            let committed = position.map(|(slot, first_index)| Committed { slot, first_index, count });
-            position = position.map(|(slot, first_index)| (slot, first_index.saturating_add(count.into())));
-            (submission, committed)
-        })
-    }
-
-    /// Fails the submissions that `matches` selects: outcome unknown, or committed with the response lost.
-    pub(super) fn fail_matching(&mut self, matches: impl Fn(&Submission) -> bool) {
-        let is_open = self.is_open();
-        for (submission, committed) in self.positions().filter(|(submission, _)| matches(submission)) {
-            submission.fail(if is_open { SubmitError::Unknown } else { SubmitError::AnswerLost(committed) });
-        }
-    }
-
-    fn complete(&mut self, responses: Responses) {
-        if responses.len() != self.count as usize {
-            return self.fail_matching(|_| true);
-        }
-        let mut responses = responses.into_iter();
-        for (submission, committed) in self.positions() {
-            let own = responses.by_ref().take(submission.entries.len());
-            match submission.reply.take().zip(committed) {
-                Some((reply, committed)) => reply.succeed(committed, own),
-                None => own.for_each(drop),
-            }
-        }
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        self.submissions.iter().map(Submission::bytes).sum()
-    }
-}
-
-#[derive(Default)]
 pub(crate) struct Submitter {
     /// The group that all submissions are for.
     pub(super) uid: u128,
-    pub(super) is_keyed: bool,
     /// Its group has migrated or is gone. It takes no new submissions, and is dropped once drained.
     pub(super) is_retired: bool,
-    /// Whether the shard has a long link. Otherwise a batch's latency is due to load, and adds no depth.
-    pub(super) is_distant: bool,
-    queue: Queue<Submission>,
-    in_flight: Queue<Batch>,
-    /// Memory used by queued and by in-flight submissions.
-    queued_bytes: usize,
-    in_flight_bytes: usize,
-    depth: Depth,
-    pub(super) session: Option<u64>,
-    next_sequence: u64,
-    /// The highest leader epoch of any send attempt in this session.
-    highest_epoch: u64,
-    /// The number of the last attempt to open a session.
-    opening: u64,
-    /// The route of the last send attempt.
-    route: Option<Route>,
-    /// No new batch or session is attempted before this time.
-    paused_until_ns: u64,
-    /// The error to report if a queued submission times out.
-    timeout_error: Option<SubmitError>,
-    /// A lower bound on the deadlines of all submissions.
-    deadline_ns: u64,
-    /// The time of the last submission in the session.
-    used_ns: u64,
-    /// The connections to replicas that report the state machine's responses for the session.
-    pub(super) watching: Vec<u64>,
+    pub(super) machine: Machine,
 }
 
 impl Submitter {
-    pub(super) fn new(uid: u128, is_keyed: bool) -> Self {
-        Self { uid, is_keyed, ..Self::default() }
+    /// A submitter for this kind of submission.
+    pub(super) fn new(uid: u128, first: &Submission) -> Self {
+        let machine = match first.id {
+            None => Machine::Session(SessionSubmitter::default()),
+            Some(_) => Machine::Requests(RequestSubmitter::default()),
+        };
+        Self { uid, is_retired: false, machine }
     }
 
-    pub(crate) fn bytes(&self) -> usize {
-        self.queued_bytes + self.in_flight_bytes
+    pub(super) fn takes(&self, submission: &Submission) -> bool {
+        !self.is_retired && matches!(self.machine, Machine::Requests(_)) == submission.id.is_some()
     }
 
-    pub(crate) fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.in_flight.is_empty()
+    pub(super) fn session(&mut self) -> Option<&mut SessionSubmitter> {
+        if let Machine::Session(session) = &mut self.machine { Some(session) } else { None }
+    }
+
+    pub(super) fn requests(&mut self) -> Option<&mut RequestSubmitter> {
+        if let Machine::Requests(requests) = &mut self.machine { Some(requests) } else { None }
+    }
+
+    /// The memory of its submissions.
+    pub(super) fn bytes(&self) -> usize {
+        match &self.machine {
+            Machine::Session(session) => session.bytes(),
+            Machine::Requests(requests) => requests.bytes(),
+        }
+    }
+
+    pub(super) fn bytes_max(&self) -> usize {
+        match &self.machine {
+            Machine::Session(session) => session.bytes_max(),
+            Machine::Requests(_) => GROUP_QUEUE_BYTES_MAX,
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.bytes() == 0
+    }
+
+    /// Whether it has submissions, or a session that later ones can use.
+    pub(super) fn is_needed(&self) -> bool {
+        let has_session = matches!(&self.machine, Machine::Session(session) if session.has_or_awaits_session());
+        !self.is_idle() || has_session && !self.is_retired
     }
 
     /// For prefetching: the bytes of the oldest queued submission.
     pub(super) fn queued_entries(&self) -> Option<&[u8]> {
-        Some(&self.queue.front()?.entries.bytes)
+        if let Machine::Session(session) = &self.machine { session.queued_entries() } else { None }
     }
 
-    pub(super) fn bytes_max(&self) -> usize {
-        GROUP_QUEUE_BYTES_MAX + (self.depth.get() - POSITIONS_MAX) * MERGED_BYTES_MAX
-    }
-
-    /// Queues a submission. Discards a session unused for `idle_ns`: it may have expired, which would leave the outcome
-    /// of a retried batch unknown.
+    /// `idle_ns` is the time after which an unused session may have expired.
     #[inline]
-    pub(crate) fn push(&mut self, mut submission: Submission, now_ns: u64, idle_ns: u64) {
-        if self.is_idle() {
-            (self.deadline_ns, self.timeout_error) = (u64::MAX, None);
-            if now_ns - self.used_ns >= idle_ns {
-                self.forget_session();
-            }
+    pub(super) fn push(&mut self, submission: Submission, now_ns: u64, idle_ns: u64) {
+        match &mut self.machine {
+            Machine::Session(session) => session.push(submission, now_ns, idle_ns),
+            Machine::Requests(requests) => requests.push(submission, now_ns),
         }
-        (self.used_ns, submission.queued_ns) = (now_ns, now_ns);
-        self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
-        self.queued_bytes += submission.bytes();
-        self.queue.push_back(submission);
     }
 
-    fn forget_session(&mut self) {
-        (self.session, self.next_sequence, self.highest_epoch, self.opening, self.paused_until_ns) = (None, 1, 0, 0, 0);
-        self.watching.clear();
-    }
-
-    /// Called after the group migrated. Batches sent from the old shard may still arrive, even after newer ones.
+    /// Called after the group migrated. Attempts from the old shard may still arrive, even after newer ones.
     pub(super) fn on_migrated(&mut self) {
-        (self.route, self.opening, self.is_retired) = (None, 0, true);
-        self.highest_epoch += u64::from(!self.is_keyed || self.in_flight.iter().any(|batch| batch.open_attempts > 0));
-        self.in_flight.iter_mut().for_each(|batch| batch.attempt = 0);
-        self.watching.clear();
+        self.is_retired = true;
+        match &mut self.machine {
+            Machine::Session(session) => session.on_migrated(),
+            Machine::Requests(requests) => requests.on_migrated(),
+        }
     }
 
     /// Records that no leader is reachable, perhaps because the group `lacks_state`.
     pub(super) fn on_no_route(&mut self, lacks_state: bool) {
         let reason = if lacks_state { Overload::Machine.rejection() } else { Rejection::NotLeader { leader: None } };
-        self.timeout_error = Some(reason.into());
+        match &mut self.machine {
+            Machine::Session(session) => session.on_no_route(reason.into()),
+            Machine::Requests(requests) => requests.on_no_route(reason.into()),
+        }
     }
 
-    /// The next batch to send to the leader, copied into a `buffer`. A batch without a reply is resent after `timeout_ns`.
-    pub(super) fn next_attempt(
-        &mut self,
-        route: Route,
-        number: u64,
-        now_ns: u64,
-        timeout_ns: u64,
-        buffer: impl FnOnce() -> Entries,
-    ) -> Option<(Attempt, Entries)> {
-        if self.route.replace(route) != Some(route) {
-            (self.paused_until_ns, self.timeout_error) = (0, None);
-            self.in_flight.iter_mut().for_each(|batch| (batch.attempt, batch.due_ns) = (0, 0));
-            self.queue.iter_mut().for_each(|submission| submission.queued_ns = now_ns);
-            if is(Bug::ForwardedEntriesRepeat) && !self.is_keyed {
-                self.requeue(self.in_flight.iter().take_while(|batch| !batch.is_open()).count());
-                self.session.take_if(|_| self.in_flight.is_empty());
-            }
-        }
-        if self.session.is_none() && !self.is_keyed {
-            debug_assert!(self.in_flight.is_empty(), "batches are in flight only within a session");
-            let is_due = !self.queue.is_empty() && now_ns >= self.paused_until_ns;
-            return is_due.then(|| {
-                (self.opening, self.paused_until_ns) = (number, now_ns + timeout_ns);
-                (Attempt { number, epoch: route.epoch, session: 0, sequence: 0 }, Entries::new())
-            });
-        }
-        let i = self.due_batch(now_ns)?;
-        self.highest_epoch = self.highest_epoch.max(route.epoch);
-        let batch = &mut self.in_flight[i];
-        if batch.open_attempts > 0 {
-            mark(Mark::SubmissionRepeated);
-        }
-        let timeout_ns = timeout_ns + batch.submissions[0].entries.transfer_time().as_nanos() as u64;
-        (batch.attempt, batch.open_attempts, batch.due_ns) = (number, batch.open_attempts + 1, now_ns + timeout_ns);
-        let bytes = batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum();
-        let mut entries = buffer();
-        entries.bytes.reserve(bytes);
-        batch.submissions.iter().for_each(|submission| entries.append(&submission.entries));
-        Some((Attempt { number, epoch: route.epoch, session: batch.header.0, sequence: batch.header.1 }, entries))
-    }
-
-    /// The position of the first batch due for a retry, or else of a newly formed batch.
-    fn due_batch(&mut self, now_ns: u64) -> Option<usize> {
-        for (i, batch) in self.in_flight.iter().enumerate().filter(|(_, batch)| batch.is_open()) {
-            if batch.due_ns <= now_ns {
-                return Some(i);
-            } else if !self.is_keyed && (batch.attempt == 0 || batch.submissions[0].entries.is_large()) {
-                // This batch is backing off, or travels in fragments. Sending later batches would leave a sequence gap.
-                return None;
-            }
-        }
-        self.queue.front()?;
-        let (ahead, is_full) = (self.in_flight.len(), self.queued_bytes >= MERGED_BYTES_MAX);
-        let has_room = ahead < if self.is_keyed { KEYED_BATCHES_MAX } else { PARTIAL_BATCHES_MAX }
-            || self
-                .depth
-                .spacing_ns(ahead, is_full)
-                .is_some_and(|ns| self.in_flight[ahead - 1].created_ns + ns <= now_ns);
-        if !has_room || now_ns < self.paused_until_ns {
-            return None;
-        }
-        let span = |from: u64, to: u64| Duration::from_nanos(to.saturating_sub(from));
-        let mut first = self.queue.pop_front()?;
-        while is_too_late(span(first.queued_ns, now_ns), span(now_ns, first.deadline_ns)) {
-            self.queued_bytes -= first.bytes();
-            first.fail(self.timeout_error.unwrap_or(Overload::Wait.rejection().into()));
-            first = self.queue.pop_front()?;
-        }
-        let header =
-            first.id.as_ref().map_or_else(|| (self.session.expect("it is open"), self.next_sequence), |id| id.header());
-        let (mut count, mut bytes, is_unmergeable) =
-            (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable || self.is_keyed);
-        let mut submissions = SmallVec::from_buf([first]);
-        while let Some(next) = self.queue.front().filter(|next| !is_unmergeable && !next.is_unmergeable)
-            && count + next.entries.len() <= BATCH_ENTRIES_MAX
-            && bytes + next.entries.body_bytes() <= MERGED_BYTES_MAX
-        {
-            (count, bytes) = (count + next.entries.len(), bytes + next.entries.body_bytes());
-            submissions.extend(self.queue.pop_front());
-        }
-        self.next_sequence += count as u64;
-        let batch = Batch { header, count: count as u32, submissions, created_ns: now_ns, ahead, ..Default::default() };
-        let bytes = batch.bytes();
-        (self.queued_bytes, self.in_flight_bytes) = (self.queued_bytes - bytes, self.in_flight_bytes + bytes);
-        debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
-        debug_assert!(self.in_flight.back().is_none_or(|last| self.is_keyed || last.header < header));
-        self.in_flight.push_back(batch);
-        Some(ahead)
-    }
-
-    /// Handles the leader's reply to a forwarded batch. Ignores replies to all but the latest send attempt.
+    /// Handles the leader's verdict on a whole attempt.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) {
-        if attempt == 0 {
-            return;
-        } else if attempt == self.opening {
-            return self.on_opened(verdict, now_ns);
-        } else if matches!(verdict, Verdict::Committed(_)) {
-            self.on_progress(attempt, now_ns);
-        }
-        let Some(i) = self.in_flight.iter().position(|batch| batch.attempt == attempt && batch.is_open()) else {
-            return;
-        };
-        debug_assert!(self.in_flight[i].open_attempts > 0);
-        let is_latest_epoch = self.route.is_some_and(|route| route.epoch == self.highest_epoch);
-        let is_next = self.is_keyed || !self.in_flight.iter().take(i).any(Batch::is_open);
-        match verdict {
-            Verdict::Rejected(obstacle) if is_next && (is_latest_epoch || obstacle.closes_log()) => {
-                if self.is_keyed {
-                    self.on_request_rejected(i, obstacle.error_and_delay(), now_ns)
-                } else {
-                    self.on_rejected(i, obstacle, now_ns)
-                }
-            }
-            Verdict::IdReused if self.is_keyed => self.remove(i).submissions[0].fail(SubmitError::IdReused),
-            Verdict::IdOutdated if self.is_keyed => self.remove(i).submissions[0].fail(SubmitError::IdOutdated),
-            Verdict::Committed(position) if !self.is_keyed => {
-                self.set_state(i, BatchState::Committed(*position, now_ns))
-            }
-            Verdict::SessionExpired if !self.is_keyed && i == 0 => self.on_expired(),
-            _ => {
-                let batch = &mut self.in_flight[i];
-                batch.open_attempts -= u32::from(!matches!(verdict, Verdict::Retry | Verdict::Committed(_)));
-                (batch.attempt, batch.due_ns) = (0, now_ns + RETRY_NS);
-            }
-        }
-    }
-
-    /// Later attempts have waited behind this committed one, which is no sign of their loss.
-    fn on_progress(&mut self, attempt: u64, now_ns: u64) {
-        for later in self.in_flight.iter_mut().filter(|batch| batch.attempt > attempt) {
-            later.due_ns = later.due_ns.max(now_ns + RESPONSE_TIMEOUT_NS);
-        }
-    }
-
-    /// A keyed batch fails or backs off alone: the obstacle may not concern other clients' ids.
-    fn on_request_rejected(&mut self, i: usize, (error, pause_ns): (SubmitError, Option<u64>), now_ns: u64) {
-        let Some(pause_ns) = pause_ns else { return self.remove(i).submissions[0].fail(error) };
-        let batch = &mut self.in_flight[i];
-        (batch.attempt, batch.open_attempts, batch.due_ns) = (0, 0, now_ns + pause_ns.max(RETRY_NS));
-        self.timeout_error = Some(error);
-    }
-
-    fn on_opened(&mut self, verdict: &Verdict, now_ns: u64) {
-        assert!(self.session.is_none() && self.in_flight.is_empty());
-        (self.opening, self.paused_until_ns) = (0, now_ns + RETRY_NS);
-        match verdict {
-            Verdict::Committed(Some((id, _))) => {
-                self.forget_session();
-                self.session = Some(*id);
-            }
-            Verdict::Rejected(obstacle) => self.on_obstacle(obstacle, now_ns),
-            _ => {}
-        }
-    }
-
-    fn set_state(&mut self, i: usize, state: BatchState) {
-        (self.in_flight[i].state, self.timeout_error) = (state, None);
-        // The next batch may have failed only because of the sequence gap, so retry it now.
-        self.in_flight.get_mut(i + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
-    }
-
-    /// Handles a definite rejection: batch `i` will never take effect, and so neither will later batches.
-    fn on_rejected(&mut self, i: usize, obstacle: &Obstacle, now_ns: u64) {
-        debug_assert!(self.in_flight.iter().position(Batch::is_open) == Some(i));
-        mark(Mark::SubmissionRejected);
-        let submissions = &mut self.in_flight[i].submissions;
-        if matches!(obstacle, Obstacle::Refused(_) | Obstacle::TooLarge) && !is(Bug::SubmissionsFailTogether) {
-            *submissions = submissions.drain(..).flat_map(Submission::separate).collect();
-        }
-        match (obstacle, &mut submissions[..]) {
-            (Obstacle::Refused(positions), all) => {
-                let mut end = 0;
-                for submission in all {
-                    let refused = positions.get(positions.partition_point(|position| *position < end));
-                    end += submission.entries.len() as u32;
-                    if refused.is_some_and(|position| *position < end) {
-                        submission.fail(Rejection::Refused.into());
-                    }
-                }
-            }
-            (Obstacle::TooLarge, [only]) => only.fail(Rejection::TooLarge.into()),
-            (Obstacle::TooLarge, all) => all.iter_mut().for_each(|submission| submission.is_unmergeable = true),
-            _ => {}
-        }
-        self.requeue(i);
-        self.on_obstacle(obstacle, now_ns);
-    }
-
-    fn on_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
-        match obstacle.error_and_delay() {
-            (error, Some(pause_ns)) => (self.timeout_error, self.paused_until_ns) = (Some(error), now_ns + pause_ns),
-            (error, None) if obstacle.closes_log() || *obstacle == Obstacle::GroupDropped => {
-                self.fail_unsent(error, |_| true)
-            }
-            (_, None) => {}
-        }
-    }
-
-    /// The session expired with the first batch undecided. If that batch had only this open attempt, no batch has taken
-    /// effect, and all can be retried in a new session.
-    fn on_expired(&mut self) {
-        if self.in_flight[0].open_attempts == 1 {
-            self.requeue(0);
-        }
-        self.abandon_in_flight();
-    }
-
-    /// Returns the batches from position `i` on to the queue, and releases their sequence numbers.
-    fn requeue(&mut self, i: usize) {
-        for batch in self.in_flight.edit(|all| all.split_off(i)).into_iter().rev() {
-            self.in_flight_bytes -= batch.bytes();
-            self.next_sequence = batch.header.1;
-            for submission in batch.submissions.into_iter().rev().filter(|submission| submission.reply.is_some()) {
-                self.queued_bytes += submission.bytes();
-                self.queue.edit(|all| all.push_front(submission));
-            }
-        }
-        debug_assert_eq!(self.in_flight_bytes, self.in_flight.iter().map(Batch::bytes).sum::<usize>());
-        debug_assert_eq!(self.queued_bytes, self.queue.iter().map(Submission::bytes).sum::<usize>());
-    }
-
-    /// Fails all batches in flight. Their sequence numbers cannot be reused, so this also discards the session.
-    fn abandon_in_flight(&mut self) {
-        self.in_flight.edit(std::mem::take).into_iter().for_each(|mut batch| batch.fail_matching(|_| true));
-        self.in_flight_bytes = 0;
-        self.forget_session();
-    }
-
-    /// Called when a batch takes effect in the local log. Returns whether the batch is this submitter's.
-    pub(crate) fn on_chosen(&mut self, header: (u64, u64), position: Position) -> bool {
-        let found = self.in_flight.iter().position(|batch| batch.header == header);
-        if let Some(i) = found.filter(|_| !self.is_keyed) {
-            self.set_state(i, BatchState::Applying(position));
-        }
-        found.is_some()
-    }
-
-    /// Called when a replica has applied a batch; `responses` is empty if the responses were too large. If the batch is
-    /// in this session, completes it and returns its number of calls and its creation time.
-    pub(super) fn on_responses(
-        &mut self,
-        header: (u64, u64),
-        position: Position,
-        responses: &mut Responses,
-        now_ns: u64,
-    ) -> Option<(u32, u64)> {
-        let i = self.in_flight.iter().position(|batch| batch.header == header)?;
-        self.on_progress(self.in_flight[i].attempt, now_ns);
-        if self.is_keyed {
-            for batch in self.in_flight.iter_mut().filter(|batch| batch.header == header && batch.responses.is_empty())
-            {
-                (batch.state, batch.responses, self.timeout_error) =
-                    (BatchState::Applying(position), responses.clone(), None);
-            }
-            return None;
-        }
-        self.set_state(i, BatchState::Applying(position));
-        let batch = &mut self.in_flight[i];
-        if self.is_distant && batch.open_attempts == 1 && !batch.submissions[0].entries.is_large() {
-            self.depth.on_response(batch.ahead, Duration::from_nanos(now_ns.saturating_sub(batch.created_ns)));
-        }
-        batch.complete(std::mem::take(responses));
-        let completed = (batch.submissions.iter().map(Submission::calls).sum(), batch.created_ns);
-        self.remove(i);
-        Some(completed)
-    }
-
-    #[inline(always)]
-    fn remove(&mut self, i: usize) -> Batch {
-        let batch = if i == 0 { self.in_flight.pop_front() } else { self.in_flight.edit(|all| all.remove(i)) }
-            .expect("the position is valid");
-        self.in_flight_bytes -= batch.bytes();
-        debug_assert!(!self.in_flight.is_empty() || self.in_flight_bytes == 0);
-        batch
-    }
-
-    /// Completes the committed batches that get no further event. `applied` gives a keyed batch's cached responses, if any,
-    /// once this node has applied it. `is_lost` tells by header and commit time that a session's responses will never come.
-    pub(super) fn settle(
-        &mut self,
-        applied: impl Fn(Committed) -> Option<Responses>,
-        is_lost: impl Fn((u64, u64), u64) -> bool,
-    ) {
-        let is_keyed = self.is_keyed;
-        let ended = |(i, batch): (usize, &Batch)| match batch.state {
-            BatchState::Applying((slot, first_index)) if is_keyed => {
-                Some((i, applied(Committed { slot, first_index, count: batch.count })?))
-            }
-            BatchState::Committed(_, since_ns) if is_lost(batch.header, since_ns) => Some((i, Vec::new())),
-            _ => None,
-        };
-        while let Some((i, cached)) = (0..self.in_flight.len()).find_map(|i| ended((i, &self.in_flight[i]))) {
-            let received = std::mem::take(&mut self.in_flight[i].responses);
-            self.remove(i).complete(if received.is_empty() { cached } else { received });
-            self.watching.clear();
+        match &mut self.machine {
+            Machine::Session(session) => session.on_verdict(attempt, verdict, now_ns),
+            Machine::Requests(requests) => requests.on_verdict_of_attempt(attempt, verdict, now_ns),
         }
     }
 
     /// Fails the submissions that have timed out.
-    pub(crate) fn expire(&mut self, now_ns: u64) {
-        if now_ns < self.deadline_ns {
-            return;
+    pub(super) fn expire(&mut self, now_ns: u64) {
+        match &mut self.machine {
+            Machine::Session(session) => session.expire(now_ns),
+            Machine::Requests(requests) => requests.expire(now_ns),
         }
-        let is_late = |submission: &Submission| submission.deadline_ns <= now_ns;
-        let error = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
-        self.fail_unsent(error, is_late);
-        while let Some(mut batch) = self.take_keyed(|batch| is_late(&batch.submissions[0])) {
-            batch.fail_matching(is_late);
-        }
-        self.in_flight.iter_mut().for_each(|batch| batch.fail_matching(is_late));
-        let unfinished = || {
-            self.in_flight.iter().flat_map(|batch| &batch.submissions).filter(|submission| submission.reply.is_some())
-        };
-        self.deadline_ns =
-            unfinished().chain(self.queue.iter()).map(|submission| submission.deadline_ns).min().unwrap_or(u64::MAX);
-        if unfinished().next().is_some() {
-            return;
-        } else if self.in_flight.iter().any(Batch::is_open) {
-            return self.abandon_in_flight();
-        }
-        self.in_flight = Queue::default();
-        self.in_flight_bytes = 0;
-    }
-
-    fn take_keyed(&mut self, matches: impl Fn(&Batch) -> bool) -> Option<Batch> {
-        let i = self.in_flight.iter().position(|batch| self.is_keyed && matches(batch))?;
-        Some(self.remove(i))
     }
 
     /// Rejects the submissions that `matches` selects, unless they may take effect.
     pub(super) fn fail_unsent(&mut self, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
-        while let Some(mut batch) =
-            self.take_keyed(|of| of.is_open() && of.open_attempts == 0 && matches(&of.submissions[0]))
-        {
-            batch.submissions[0].fail(error);
+        match &mut self.machine {
+            Machine::Session(session) => session.fail_unsent(error, matches),
+            Machine::Requests(requests) => requests.fail_unsent(error, matches),
         }
-        self.queue.iter_mut().filter(|submission| matches(submission)).for_each(|submission| submission.fail(error));
-        self.queue.edit(|all| all.retain(|submission| submission.reply.is_some()));
-        self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
     }
 
     /// Fails all submissions, queued and in flight.
-    pub(crate) fn fail_all(&mut self, error: SubmitError) {
-        self.fail_unsent(error, |_| true);
-        self.abandon_in_flight();
-        assert!(self.is_idle() && self.bytes() == 0);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::submission::SubmitReply;
-    use super::*;
-    use crate::api::submit::RequestId;
-
-    #[test]
-    fn separated_calls_keep_their_queue_time() {
-        let callers = crate::api::responses::Responses::new(|| Err(SubmitError::Unknown), 2);
-        let (_waiting, mut entries) = ([callers.response(0), callers.response(1)], Entries::one(b"x").unwrap());
-        entries.append_one(b"y");
-        let mut merged = Submission::new(entries, 9, SubmitReply::Each(callers.responder(0..2)));
-        merged.queued_ns = 5;
-        assert!(merged.separate().iter().map(|call| (call.queued_ns, call.deadline_ns)).eq([(5, 9); 2]));
-    }
-
-    #[test]
-    fn at_five_times_the_capacity_requests_commit_or_are_rejected() {
-        const ROUND_NS: u64 = 20_000_000;
-        let (mut submitter, (sender, outcomes)) = (Submitter::new(0, true), std::sync::mpsc::channel());
-        let (route, mut numbers, mut sent) = (Route { peer: None, epoch: 1 }, 1.., Vec::new());
-        for now_ns in (0..=100).map(|round| round * ROUND_NS) {
-            submitter.expire(now_ns);
-            for Attempt { session, sequence, .. } in sent.drain(..) {
-                submitter.on_responses((session, sequence), (1, 1), &mut vec![None], now_ns);
-            }
-            submitter.settle(|_| Some(Vec::new()), |_, _| false);
-            for client in numbers.by_ref().take(5 * KEYED_BATCHES_MAX) {
-                let (sender, id) = (sender.clone(), RequestId { client: u128::from(client), sequence: 0 });
-                let reply = SubmitReply::One(Box::new(move |outcome| drop(sender.send(outcome))));
-                let submission = Submission::new(Entries::one(b"x").unwrap(), now_ns + 20 * ROUND_NS, reply);
-                submitter.push(submission.with_id(Some(id)), now_ns, u64::MAX);
-            }
-            sent.extend(numbers.by_ref().map_while(|number| {
-                Some(submitter.next_attempt(route, number, now_ns, RESPONSE_TIMEOUT_NS, Entries::new)?.0)
-            }));
+    pub(super) fn fail_all(&mut self, error: SubmitError) {
+        match &mut self.machine {
+            Machine::Session(session) => session.fail_all(error),
+            Machine::Requests(requests) => requests.fail_all(error),
         }
-        let (committed, failed): (Vec<_>, Vec<_>) = outcomes.try_iter().partition(Result::is_ok);
-        assert_eq!(committed.len(), 100 * KEYED_BATCHES_MAX);
-        assert!(failed.iter().all(|outcome| *outcome == Err(Overload::Wait.rejection().into())));
+        assert!(self.is_idle());
     }
 }

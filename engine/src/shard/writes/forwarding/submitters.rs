@@ -159,7 +159,7 @@ mod tests {
         for group in groups.iter().chain(&groups) {
             let submission = Submission::new(Entries::one(b"x").unwrap(), 1, SubmitReply::One(Box::new(drop)));
             all.update(*group, |submitters| {
-                submitters.resize_with(1, Submitter::default);
+                submitters.resize_with(1, || Submitter::new(0, &submission));
                 submitters[0].push(submission, 0, 1);
             });
         }

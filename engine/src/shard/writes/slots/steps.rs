@@ -251,7 +251,7 @@ impl Shard {
         let queue = &mut self.writes.queues[idx];
         let batch = queue.open.pop_front().expect("the queue is not empty");
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
-        let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
+        let OpenBatch { entries, runs, session, opened_ns, large: _, requests } = batch;
         let group = &mut self.groups[idx];
         let (count, bytes) = (entries.len() as u32, entries.body_bytes());
         queue.open_bytes -= bytes - 4;
@@ -259,13 +259,23 @@ impl Shard {
         let (client, sequence) = session.unwrap_or((0, 0));
         let compress = || self.writes.proposals.compressor.compress(&entries, &mut queue.backoff);
         let compressed = (pass.compresses && !is_command(client)).then(compress).flatten();
-        let (bytes, crc, location) = match compressed {
+        let mut location = match compressed {
             Some((buffer, bytes)) => {
                 self.writes.recycle(entries);
-                (bytes, body_crc(&[&buffer[..bytes]]), PayloadLocation::Shared(buffer, 0..bytes))
+                PayloadLocation::Shared(buffer, 0..bytes)
             }
-            None => (bytes, entries.with_parts(body_crc), PayloadLocation::Closed(entries)),
+            None => PayloadLocation::Closed(entries),
         };
+        if let Some(block) = requests {
+            if block.has_several() {
+                mark(Mark::RequestsShareSlot);
+            }
+            let body = location.with_parts(&[], |parts| block.before(parts));
+            let range = 0..body.len();
+            location = PayloadLocation::Shared(Rc::new(body), range);
+        }
+        let (bytes, crc) =
+            location.with_parts(&[], |parts| (parts.iter().map(|part| part.len()).sum::<usize>(), body_crc(parts)));
         let header = BatchHeader { entries: count, bytes: bytes as u32, crc, client, sequence, part: None };
         let local_runs = runs.iter().filter(|run| matches!(run.reply, ProposalReply::Local(_)));
         pass.local_entries += local_runs.map(|run| u64::from(run.count)).sum::<u64>();

@@ -1,0 +1,219 @@
+//! Tells submitters what became of their requests.
+
+use super::super::serving::{cached_responses, obstacle_of};
+use super::super::{SubmitterOrigin, send_forwarding, send_forwarding_with};
+use crate::api::answers::RequestResponses;
+use crate::api::batch::Entries;
+use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
+use crate::api::outcome::{Committed, GroupId, Outcome, ProposeError};
+use crate::codec::wire::forwarding::{
+    AppliedRequest, ForwardMessage, Verdict, append_answers, pack_answers, packed_bytes, position,
+};
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::writes::Writes;
+use crate::state::group_idx::GroupIdx;
+use crate::state::requests::RequestKey;
+use crate::state::requests::block::BatchedRequest;
+
+/// The submitter of an attempt.
+#[derive(Clone, Copy)]
+pub(crate) struct Sender {
+    pub(in crate::shard::writes) origin: SubmitterOrigin,
+    pub(in crate::shard::writes) group: GroupId,
+    /// `None` from release 0.1.0, until the leader has looked at the attempt.
+    pub(in crate::shard::writes) uid: Option<u128>,
+    pub(in crate::shard::writes) attempt: u64,
+    pub(in crate::shard::writes) epoch: u64,
+    /// For an attempt in the form of release 252f41d and earlier: the key by which the sender knows its one request.
+    pub(in crate::shard::writes) lone_key: Option<RequestKey>,
+}
+
+/// How a replica comes to reply to some requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// It has proposed them. Their positions count from the proposal's first entry.
+    Proposed(GroupIdx),
+    /// Another leader has proposed them, and this node's submitter waits for the responses.
+    Watched,
+    /// They are retries, whose responses may be cached.
+    Repeated,
+}
+
+/// Requests whose submitter gets a reply once the state machine has applied them.
+pub(crate) struct RequestReply {
+    pub(super) sender: Sender,
+    pub(super) occasion: Occasion,
+    pub(super) requests: Vec<(RequestKey, Committed)>,
+}
+
+impl RequestReply {
+    /// Whether the requests count as this node's proposals.
+    pub(crate) fn is_proposal(&self) -> bool {
+        matches!(self.occasion, Occasion::Proposed(_))
+    }
+}
+
+/// A request that has taken effect, with its responses unless they are lost.
+type Applied = (RequestKey, Committed, Option<RequestResponses>);
+
+impl Writes {
+    /// Called when another leader's requests take effect. Returns the reply if this node's submitter waits for any.
+    pub(crate) fn watch_requests(
+        &mut self,
+        group: &Group,
+        batch: Committed,
+        requests: impl Iterator<Item = BatchedRequest>,
+    ) -> Option<Box<RequestReply>> {
+        let own = self.forwarding.submitters.of(group.ids.id).filter(|submitter| submitter.uid == group.ids.uid);
+        let submitters = Vec::from_iter(own.filter_map(|submitter| submitter.requests()));
+        if submitters.is_empty() {
+            return None;
+        }
+        let mut watched = Vec::new();
+        for request in requests.filter(|request| submitters.iter().any(|submitter| submitter.awaits(request.key))) {
+            let committed = Committed { count: request.entries, ..batch.entry(request.offset) };
+            mark(Mark::SubmissionWatched);
+            group.delivery.responses.expect(committed.first_index, committed.count);
+            watched.push((request.key, committed));
+        }
+        let (origin, uid) = (SubmitterOrigin::Here, Some(group.ids.uid));
+        let sender = Sender { origin, group: group.ids.id, uid, attempt: 0, epoch: 0, lone_key: None };
+        (!watched.is_empty()).then(|| Box::new(RequestReply { sender, occasion: Occasion::Watched, requests: watched }))
+    }
+
+    /// Reports the outcome of some requests to their submitter.
+    pub(crate) fn finish_requests(
+        &mut self,
+        reply: RequestReply,
+        outcome: Outcome,
+        cx: &Context,
+        groups: &Groups,
+        peers: &mut Peers,
+    ) {
+        let RequestReply { sender, occasion, mut requests } = reply;
+        if let Occasion::Proposed(idx) = occasion {
+            requests.iter().for_each(|(key, _)| self.forwarding.deduplication.on_outcome(idx, *key));
+            let proposal = match outcome {
+                Ok(proposal) => proposal,
+                Err(error) => {
+                    let verdict = verdict_on(error, sender, groups, peers);
+                    let verdicts = requests.iter().map(|(key, _)| (key.client(), verdict.clone())).collect();
+                    return self.send_request_verdicts(sender, verdicts, peers);
+                }
+            };
+            for (_, committed) in &mut requests {
+                committed.slot = proposal.slot;
+                committed.first_index += proposal.first_index;
+            }
+        }
+        let local = groups.find(sender.group).map(|idx| &groups[idx]).filter(|local| Some(local.ids.uid) == sender.uid);
+        let responses = |committed| match (local?, occasion) {
+            (local, Occasion::Repeated) => cached_responses(local, committed, cx),
+            (local, Occasion::Proposed(_) | Occasion::Watched) => {
+                let responses = local.delivery.responses.take_all(committed);
+                (!local.has_skipped(committed)).then_some(responses)
+            }
+        };
+        let applied = requests.into_iter().map(|(key, committed)| (key, committed, responses(committed)));
+        match sender.origin {
+            SubmitterOrigin::Here => self.complete_requests(sender, applied.collect(), cx.now_ns),
+            SubmitterOrigin::Peer(connection) => self.send_applied(sender, connection, applied, peers),
+        }
+    }
+
+    fn complete_requests(&mut self, sender: Sender, mut applied: Vec<Applied>, now_ns: u64) {
+        let mut completed = self.forwarding.completed;
+        self.forwarding.notify_requests((sender.group, sender.uid), |submitter| {
+            for (key, committed, responses) in &mut applied {
+                if !submitter.awaits(*key) {
+                    continue;
+                }
+                match responses.take() {
+                    Some(responses) => completed.add(1, submitter.on_applied_here(*key, *committed, responses, now_ns)),
+                    None => submitter.on_committed(*key, position(*committed), None, now_ns),
+                }
+            }
+        });
+        self.forwarding.completed = completed;
+    }
+
+    fn send_applied(
+        &mut self,
+        sender: Sender,
+        connection: u64,
+        applied: impl Iterator<Item = Applied>,
+        peers: &mut Peers,
+    ) {
+        let Some(lone_key) = sender.lone_key else { return self.queue_applied(sender, connection, applied) };
+        let (session, sequence) = lone_key.header();
+        for (_, committed, responses) in applied {
+            if let Some((peer, uid)) = sender.origin.peer(peers).zip(sender.uid) {
+                let message = ForwardMessage::Applied { session, sequence, position: position(committed) };
+                let responses = pack_answers(&responses.unwrap_or_default());
+                send_forwarding_with(peer, (sender.group, uid), &message, &responses, peers);
+            }
+        }
+    }
+
+    /// Queues as many messages as the responses need, so that no request's size concerns another.
+    fn queue_applied(&mut self, sender: Sender, connection: u64, applied: impl Iterator<Item = Applied>) {
+        let mut queue = |requests, responses: Entries| {
+            let message = ForwardMessage::RequestsApplied { requests };
+            self.forwarding.fragments.push(connection, (sender.group, sender.uid), &message, &responses);
+        };
+        let (mut requests, mut packed) = (Vec::new(), Entries::new());
+        for (key, committed, responses) in applied {
+            let responses = responses.filter(|all| packed_bytes(all) <= LARGE_ENTRY_BYTES_MAX).unwrap_or_default();
+            let fits = packed.body_bytes() + packed_bytes(&responses) <= ENTRY_BYTES_MAX
+                && packed.len() + responses.len() <= BATCH_ENTRIES_MAX;
+            if !fits && !requests.is_empty() {
+                queue(std::mem::take(&mut requests), std::mem::take(&mut packed));
+            }
+            requests.push(AppliedRequest { key, position: position(committed), responses: responses.len() as u32 });
+            append_answers(&mut packed, &responses);
+        }
+        queue(requests, packed);
+    }
+
+    /// Sends verdicts, each with the client whose request it is on.
+    pub(super) fn send_request_verdicts(
+        &mut self,
+        sender: Sender,
+        mut verdicts: Vec<(u64, Verdict)>,
+        peers: &mut Peers,
+    ) {
+        let Sender { origin, group, attempt, .. } = sender;
+        if verdicts.is_empty() {
+            return;
+        }
+        match origin.peer(peers) {
+            // The submitter may be in its step, in which no event reaches it.
+            None if origin == SubmitterOrigin::Here => {
+                self.forwarding.request_verdicts.push((group, attempt, verdicts))
+            }
+            None => {}
+            Some(peer) if sender.lone_key.is_some() => {
+                let verdict = match verdicts.remove(0) {
+                    (_, Verdict::Busy(_)) => Verdict::Retry,
+                    (_, verdict) => verdict,
+                };
+                send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, peers);
+            }
+            Some(peer) => send_forwarding(peer, group, &ForwardMessage::RequestVerdicts { attempt, verdicts }, peers),
+        }
+    }
+}
+
+/// The verdict on new requests whose proposal has failed. While they were undecided, no other attempt was admitted.
+pub(super) fn verdict_on(error: ProposeError, sender: Sender, groups: &Groups, peers: &Peers) -> Verdict {
+    let ProposeError::Rejected(rejection) = error else { return Verdict::Retry };
+    match obstacle_of(rejection, sender.group, sender.origin, &[0], groups, peers) {
+        Some(obstacle) if groups.leader_epoch(sender.group) == Some(sender.epoch) => Verdict::Rejected(obstacle),
+        Some(obstacle) => Verdict::Busy(obstacle),
+        None => Verdict::NotLeader,
+    }
+}

@@ -1,0 +1,313 @@
+//! The steps of requests that span components: sending a submitter's attempts, proposing them on the leader, and
+//! handling the peers' messages about them.
+
+use std::ops::Range;
+
+use super::super::serving::{cached_responses, has_applied};
+use super::super::submitter::Route;
+use super::super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin};
+use super::RequestAttempt;
+use super::deduplication::admit_lone;
+use super::replies::{Occasion, RequestReply, Sender, verdict_on};
+use super::submitter::{RequestSubmitter, Sending};
+use super::upkeep::serve_page;
+use crate::api::batch::Entries;
+use crate::api::limits::BATCH_BYTES_MAX;
+use crate::api::outcome::{Committed, Epoch, GroupId, Overload, Rejection};
+use crate::codec::wire::Malformed;
+use crate::codec::wire::condition::Release;
+use crate::codec::wire::forwarding::{AppliedRequest, ForwardedRequest, GroupName, Obstacle, Verdict, unpack_answers};
+use crate::marks::{Mark, mark};
+use crate::shard::Shard;
+use crate::shard::group::Group;
+use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
+use crate::shard::writes::deferred::awaits_rewrite_hook;
+use crate::state::group_idx::GroupIdx;
+use crate::state::large::LargePermit;
+use crate::state::requests::block::{self, OpenBlock};
+use crate::state::requests::pages::Page;
+use crate::state::requests::{RequestKey, RequestStatus};
+
+/// What the leader does with a request.
+enum Decision {
+    /// Proposes these entries together with other requests.
+    Share(Entries),
+    /// Proposes these entries in a slot of their own, under this key.
+    Alone(RequestKey, Entries),
+    Repeated(Committed),
+    Answer(Verdict),
+}
+
+/// New requests that enter a batch together.
+#[derive(Default)]
+struct NewRequests {
+    entries: Entries,
+    block: OpenBlock,
+    positions: Vec<(RequestKey, Committed)>,
+}
+
+impl NewRequests {
+    fn has_room(&self, entries: &Entries, entries_max: usize) -> bool {
+        let bytes = entries.bytes.len() + self.block.bytes() + block::REQUEST_BYTES;
+        self.entries.has_room(entries.len(), bytes, entries_max)
+    }
+
+    fn push(&mut self, key: RequestKey, entries: &Entries) {
+        let count = entries.len() as u32;
+        self.positions.push((key, Committed { slot: 0, first_index: self.entries.len() as u64, count }));
+        self.block.push(key, count);
+        self.entries.append(entries);
+    }
+}
+
+/// An attempt that the leader is deciding.
+struct Deciding {
+    idx: GroupIdx,
+    sender: Sender,
+    submitted_ns: u64,
+    shares_slots: bool,
+    /// Why the leader admits no new request now.
+    rejection: Option<Rejection>,
+}
+
+impl Deciding {
+    fn run(&self, occasion: Occasion, requests: Vec<(RequestKey, Committed)>, count: usize) -> ProposalRun {
+        let reply = ProposalReply::Requests(Box::new(RequestReply { sender: self.sender, occasion, requests }));
+        ProposalRun { reply, tag: 0, count: count as u32, submitted_ns: self.submitted_ns, handle: None }
+    }
+}
+
+impl Shard {
+    /// Completes the committed requests that this node has applied. `local` is its replica, unless that is a witness.
+    pub(in crate::shard::writes) fn settle_requests(&self, local: Option<&Group>, submitter: &mut RequestSubmitter) {
+        submitter.settle(
+            |committed| local.is_none_or(|local| has_applied(local, committed, &self.applier)),
+            |committed| cached_responses(local?, committed, &self.cx),
+        );
+    }
+
+    /// Sends the requests that are due to their leader.
+    pub(in crate::shard::writes) fn send_requests(
+        &mut self,
+        (group, uid): (GroupId, u128),
+        route: Route,
+        submitter: &mut RequestSubmitter,
+    ) {
+        let leader_shares = route.peer.is_none_or(|(peer, _)| self.peers.both_run(peer, Release::SharedRequests));
+        let sending = Sending {
+            route,
+            shares_slots: leader_shares && self.shares_slots(self.groups.find(group)),
+            timeout_ns: self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS),
+        };
+        while self.has_room_for_attempt(route)
+            && let Some(attempt) = submitter.next_attempt(sending, self.writes.forwarding.number + 1, self.cx.now_ns)
+        {
+            self.writes.forwarding.number += 1;
+            match route.peer {
+                Some(to) => {
+                    let (message, entries) = attempt.into_message(leader_shares);
+                    self.send_attempt(to, (group, uid), &message, &entries);
+                }
+                None => self.on_requests(SubmitterOrigin::Here, (group, Some(uid)), attempt, None),
+            }
+        }
+    }
+
+    /// Whether requests to a group can share a slot. A replica of an earlier release could not read it.
+    pub(crate) fn shares_slots(&self, idx: Option<GroupIdx>) -> bool {
+        idx.is_some_and(|idx| self.groups[idx].apply.has_shared_requests()) || self.peers.support_shared_requests()
+    }
+
+    /// Takes an attempt on the leader. `lone_key` is set if it has come in the form of an earlier release.
+    pub(in crate::shard::writes) fn on_requests(
+        &mut self,
+        origin: SubmitterOrigin,
+        (group, uid): GroupName,
+        attempt: RequestAttempt,
+        lone_key: Option<RequestKey>,
+    ) {
+        let sender = Sender { origin, group, uid, attempt: attempt.number, epoch: attempt.epoch, lone_key };
+        self.writes.scheduler.on_proposals(if origin == SubmitterOrigin::Here {
+            1
+        } else {
+            attempt.requests.len() as u32
+        });
+        match self.writes.large.budget.admit(&attempt.entries) {
+            Ok(permit) => {
+                let submitted_ns = self.cx.now_ns;
+                self.on_write(
+                    group,
+                    WriteRequest::Requests {
+                        sender: Box::new(sender),
+                        attempt: Box::new(attempt),
+                        submitted_ns,
+                        permit,
+                    },
+                );
+            }
+            Err(_) => self.answer_all(sender, &attempt, &busy(Overload::Large)),
+        }
+    }
+
+    fn answer_all(&mut self, sender: Sender, attempt: &RequestAttempt, verdict: &Verdict) {
+        let verdicts = attempt.requests.iter().map(|request| (request.key.client(), verdict.clone())).collect();
+        self.writes.send_request_verdicts(sender, verdicts, &mut self.peers);
+    }
+
+    /// Proposes the new requests of an attempt, and replies to the others.
+    pub(in crate::shard::writes) fn propose_requests(
+        &mut self,
+        sender: Sender,
+        attempt: RequestAttempt,
+        submitted_ns: u64,
+        mut permit: Option<LargePermit>,
+    ) {
+        let deciding = match self.begin_deciding(sender, submitted_ns) {
+            Ok(deciding) => deciding,
+            Err(verdict) => return self.answer_all(sender, &attempt, &verdict),
+        };
+        let idx = deciding.idx;
+        let (mut new, mut repeated, mut verdicts) = (NewRequests::default(), Vec::new(), Vec::new());
+        for (request, entries) in attempt.into_requests() {
+            match self.decide(&deciding, request, entries) {
+                Decision::Share(entries) => {
+                    if !new.has_room(&entries, self.writes.admission.batch_entries_max) {
+                        self.propose_shared(&deciding, std::mem::take(&mut new));
+                    }
+                    self.writes.forwarding.deduplication.on_proposed(idx, request.key);
+                    new.push(request.key, &entries);
+                }
+                Decision::Alone(stored, entries) => {
+                    self.writes.forwarding.deduplication.on_proposed(idx, request.key);
+                    let position = Committed { slot: 0, first_index: 0, count: entries.len() as u32 };
+                    let run = deciding.run(Occasion::Proposed(idx), vec![(request.key, position)], entries.len());
+                    let proposed = self.propose_rewritten(idx, entries, Some(stored.header()), run, permit.take());
+                    self.report_rejection(proposed);
+                }
+                Decision::Repeated(committed) => repeated.push((request.key, committed)),
+                Decision::Answer(verdict) => verdicts.push((request.key.client(), verdict)),
+            }
+        }
+        if !new.entries.is_empty() {
+            self.propose_shared(&deciding, new);
+        }
+        if let Some(&(_, first)) = repeated.first() {
+            mark(Mark::RequestRepeated);
+            let run = deciding.run(Occasion::Repeated, repeated, 0);
+            self.writes.queue_outcome(idx, run, Ok(first), &self.groups[idx], &self.applier);
+        }
+        self.writes.send_request_verdicts(deciding.sender, verdicts, &mut self.peers);
+    }
+
+    /// Fails with the verdict on all requests if this node cannot tell which of them are new.
+    fn begin_deciding(&mut self, sender: Sender, submitted_ns: u64) -> Result<Deciding, Verdict> {
+        // The next group with the id may be led at the same epoch.
+        let is_led = |of: &Group| {
+            sender.uid.is_none_or(|uid| uid == of.ids.uid) && of.epoch().map(Epoch::number) == Some(sender.epoch)
+        };
+        let idx = self.groups.find(sender.group).filter(|idx| is_led(&self.groups[*idx])).ok_or(Verdict::NotLeader)?;
+        let group = &self.groups[idx];
+        if !group.knows_all_requests() {
+            self.writes.forwarding.upkeep.schedule(group);
+            return Err(busy(Overload::Wait));
+        }
+        // The attempt has found no room among the deferred ones, or waited too long. An earlier one may still be there.
+        if awaits_rewrite_hook(sender.group, &self.cx, &self.groups) {
+            return Err(busy(Overload::Machine));
+        }
+        Ok(Deciding {
+            idx,
+            sender: Sender { uid: Some(group.ids.uid), ..sender },
+            submitted_ns,
+            shares_slots: self.shares_slots(Some(idx)),
+            rejection: group.check_writer(None, 1).and_then(|()| self.admit(idx, 0, submitted_ns)).err(),
+        })
+    }
+
+    fn decide(&mut self, deciding: &Deciding, request: ForwardedRequest, entries: Entries) -> Decision {
+        let Self { cx, groups, peers, storage, writes, .. } = self;
+        let (idx, key) = (deciding.idx, request.key);
+        let is_first = match groups[idx].request_status(key, &entries) {
+            RequestStatus::Repeated(slot, first_index) => {
+                return Decision::Repeated(Committed { slot: slot.0, first_index, count: request.entries });
+            }
+            RequestStatus::Reused => return Decision::Answer(Verdict::IdReused),
+            RequestStatus::Outdated => return Decision::Answer(Verdict::IdOutdated),
+            RequestStatus::Follows(_) => false,
+            RequestStatus::First => true,
+        };
+        if writes.forwarding.deduplication.is_undecided(idx, key) {
+            return Decision::Answer(busy(Overload::Wait));
+        }
+        let rewritten = match deciding.rejection {
+            Some(rejection) => Err(rejection),
+            None if groups[idx].delivery.rewrites_proposals => {
+                groups[idx].rewrite_entries(&entries, &mut writes.reasons)
+            }
+            None => Ok(None),
+        };
+        let stored = if deciding.shares_slots { key } else { key.with_crc(&entries) };
+        let entries = match rewritten {
+            Ok(rewritten) => rewritten.unwrap_or(entries),
+            Err(rejection) => return Decision::Answer(verdict_on(rejection.into(), deciding.sender, groups, peers)),
+        };
+        let admitted = if !deciding.shares_slots || writes.large.split_limits.splits(&entries) {
+            admit_lone(idx, key, cx, groups, peers, storage).map(|()| Decision::Alone(stored, entries))
+        } else if is_first {
+            writes
+                .forwarding
+                .deduplication
+                .admit_client(idx, request, cx, groups, storage)
+                .map(|()| Decision::Share(entries))
+        } else {
+            Ok(Decision::Share(entries))
+        };
+        admitted.unwrap_or_else(|obstacle| Decision::Answer(Verdict::Rejected(obstacle)))
+    }
+
+    fn propose_shared(&mut self, deciding: &Deciding, NewRequests { entries, block, positions }: NewRequests) {
+        debug_assert!(positions.len() == 1 || entries.body_bytes() + block.bytes() <= BATCH_BYTES_MAX);
+        let run = deciding.run(Occasion::Proposed(deciding.idx), positions, entries.len());
+        match self.admit(deciding.idx, entries.body_bytes(), deciding.submitted_ns) {
+            Ok(()) => self.writes.queue_requests(deciding.idx, entries, block, run, &mut self.cx),
+            Err(rejection) => self.report_rejection(Err((run, rejection))),
+        }
+    }
+
+    /// Handles the leader's report of requests that have taken effect.
+    pub(in crate::shard::writes) fn on_requests_applied(
+        &mut self,
+        name: GroupName,
+        requests: &[AppliedRequest],
+        packed: &Entries,
+    ) {
+        let now_ns = self.cx.now_ns;
+        self.writes.forwarding.notify_requests(name, |submitter| {
+            let mut responses = unpack_answers(packed).into_iter();
+            for request in requests {
+                let own = responses.by_ref().take(request.responses as usize).collect();
+                submitter.on_committed(request.key, request.position, Some(own), now_ns);
+            }
+        });
+    }
+
+    pub(in crate::shard::writes) fn on_page_wanted(&mut self, idx: GroupIdx, peer: usize, indexes: Range<u64>) {
+        serve_page(&self.groups[idx], peer, indexes, &mut self.peers);
+    }
+
+    pub(in crate::shard::writes) fn on_page(
+        &mut self,
+        idx: GroupIdx,
+        indexes: Range<u64>,
+        body: &[u8],
+    ) -> Result<(), Malformed> {
+        let Self { cx, groups, peers, storage, writes, .. } = self;
+        let page = Page::decode(indexes, body).ok_or(Malformed("a page of requests"))?;
+        writes.forwarding.upkeep.on_page(idx, page, cx, groups, peers, storage);
+        Ok(())
+    }
+}
+
+fn busy(what: Overload) -> Verdict {
+    Verdict::Busy(Obstacle::Overloaded(what as u8, what.retry_after_ms()))
+}

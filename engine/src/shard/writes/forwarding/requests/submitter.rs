@@ -1,0 +1,554 @@
+//! A node's requests to one group. They travel together, but each is retried and completed by itself, in any order.
+//!
+//! Invariants:
+//! - A client has one call that is sent or about to be. Its other calls wait behind that one, in order.
+//! - A call is rejected only if none of its attempts can take effect.
+//! - Every call completes exactly once.
+//! - `bytes` and `in_flight` are exact sums.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use super::super::RESPONSE_TIMEOUT_NS;
+use super::super::submission::Submission;
+use super::super::submitter::Route;
+use super::RequestAttempt;
+use crate::api::answers::RequestResponses;
+use crate::api::batch::Entries;
+use crate::api::limits::{BATCH_ENTRIES_MAX, WINDOW_BYTES};
+use crate::api::outcome::{Committed, Overload};
+use crate::api::submit::SubmitError;
+use crate::client::flow::{MERGED_BYTES_MAX, RETRY_NS, is_too_late};
+use crate::codec::wire::forwarding::{ForwardedRequest, Obstacle, Position, Verdict};
+use crate::marks::{Mark, mark};
+use crate::state::requests::RequestKey;
+
+/// So many calls may always be in flight: a window of slots, if each call takes its own.
+const CALLS_MIN: usize = 64;
+/// A search for due calls visits all of them, so it runs at most this often.
+const SEARCH_INTERVAL_NS: u64 = 1_000_000;
+
+#[derive(PartialEq, Eq)]
+enum Stage {
+    Queued,
+    /// Sent in this attempt, and resent when it is due.
+    Sent {
+        attempt: u64,
+        due_ns: u64,
+    },
+    Paused {
+        due_ns: u64,
+    },
+    /// The call waits until this node has applied it, with the leader's responses if there are any.
+    Committed(Position, Option<RequestResponses>),
+}
+
+struct Call {
+    submission: Submission,
+    request: ForwardedRequest,
+    /// Orders calls, since a hash table's order would differ between runs of the simulator.
+    number: u64,
+    stage: Stage,
+    /// Attempts that may have taken effect, or still may.
+    open_attempts: u32,
+    sent_ns: u64,
+    /// Why the last attempt had no effect.
+    obstacle: Option<SubmitError>,
+    /// The client's later calls.
+    later: VecDeque<Submission>,
+}
+
+impl Call {
+    fn committed(&self) -> Option<Committed> {
+        let Stage::Committed((slot, first_index), _) = self.stage else { return None };
+        Some(Committed { slot, first_index, count: self.request.entries })
+    }
+
+    /// The attempt whose verdict the call waits for.
+    fn attempt(&self) -> Option<u64> {
+        if let Stage::Sent { attempt, .. } = self.stage { Some(attempt) } else { None }
+    }
+
+    fn is_without_effect(&self) -> bool {
+        self.open_attempts == 0 && self.committed().is_none()
+    }
+
+    /// The error for a call that ends now. `rejection` applies if it has no effect.
+    fn error(&self, rejection: SubmitError) -> SubmitError {
+        match self.committed() {
+            Some(committed) => SubmitError::AnswerLost(Some(committed)),
+            None if self.open_attempts > 0 => SubmitError::Unknown,
+            None => rejection,
+        }
+    }
+
+    /// When the call, or one behind it, times out or is sent again.
+    fn due_ns(&self) -> u64 {
+        let resend_ns = match self.stage {
+            Stage::Sent { due_ns, .. } | Stage::Paused { due_ns } => due_ns,
+            Stage::Queued | Stage::Committed(..) => u64::MAX,
+        };
+        self.later.iter().chain([&self.submission]).map(Submission::deadline_ns).fold(resend_ns, u64::min)
+    }
+}
+
+/// The calls that are sent, and have no verdict yet.
+#[derive(Default)]
+struct InFlight {
+    calls: usize,
+    bytes: usize,
+}
+
+impl InFlight {
+    fn remove(&mut self, call: &Call) {
+        if call.attempt().is_some() {
+            self.calls -= 1;
+            self.bytes -= call.submission.bytes();
+        }
+    }
+
+    fn set_stage(&mut self, call: &mut Call, stage: Stage) {
+        self.remove(call);
+        if matches!(stage, Stage::Sent { .. }) {
+            self.calls += 1;
+            self.bytes += call.submission.bytes();
+        }
+        call.stage = stage;
+    }
+
+    fn has_room(&self, shares_slots: bool) -> bool {
+        self.calls < CALLS_MIN || shares_slots && self.bytes < WINDOW_BYTES as usize
+    }
+}
+
+/// The last attempt that has had a success. Later ones have waited behind it, which is no sign of their loss.
+#[derive(Default)]
+struct Progress {
+    attempt: u64,
+    /// They are not resent before this time.
+    due_ns: u64,
+}
+
+impl Progress {
+    fn note(&mut self, committed: &Call, now_ns: u64) {
+        if let Some(attempt) = committed.attempt() {
+            *self = Self { attempt, due_ns: now_ns + RESPONSE_TIMEOUT_NS };
+        }
+    }
+}
+
+/// The terms of the next attempt.
+#[derive(Clone, Copy)]
+pub(crate) struct Sending {
+    pub(crate) route: Route,
+    /// Whether all nodes can put several requests into a slot.
+    pub(crate) shares_slots: bool,
+    /// A request without a reply is resent after this time.
+    pub(crate) timeout_ns: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct RequestSubmitter {
+    /// By the hash of the client's id, which users choose.
+    calls: HashMap<u64, Box<Call>, foldhash::fast::RandomState>,
+    /// The clients whose call is queued, and those whose call is committed. A call may have left that stage since.
+    queued: VecDeque<u64>,
+    committed: Vec<u64>,
+    last_number: u64,
+    bytes: usize,
+    in_flight: InFlight,
+    /// The route of the last attempt.
+    route: Option<Route>,
+    /// The highest leader epoch of any attempt.
+    highest_epoch: u64,
+    progress: Progress,
+    /// Why no attempt is possible.
+    no_route: Option<SubmitError>,
+    /// No call is due before this time.
+    search_ns: u64,
+}
+
+impl RequestSubmitter {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn push(&mut self, mut submission: Submission, now_ns: u64) {
+        if self.calls.is_empty() {
+            self.search_ns = u64::MAX;
+            self.no_route = None;
+        }
+        submission.queued_ns = now_ns;
+        self.search_ns = self.search_ns.min(submission.deadline_ns);
+        self.bytes += submission.bytes();
+        self.enqueue(submission, VecDeque::new());
+    }
+
+    fn enqueue(&mut self, submission: Submission, later: VecDeque<Submission>) {
+        let request = submission.request().expect("the submission has an id");
+        match self.calls.entry(request.key.client()) {
+            Entry::Occupied(mut earlier) => earlier.get_mut().later.push_back(submission),
+            Entry::Vacant(place) => {
+                self.last_number += 1;
+                self.queued.push_back(*place.key());
+                place.insert(Box::new(Call {
+                    submission,
+                    request,
+                    number: self.last_number,
+                    stage: Stage::Queued,
+                    open_attempts: 0,
+                    sent_ns: 0,
+                    obstacle: None,
+                    later,
+                }));
+            }
+        }
+    }
+
+    /// Takes a client's call out, and queues the one behind it.
+    fn remove(&mut self, client: u64) -> Box<Call> {
+        let mut call = self.calls.remove(&client).expect("the client has a call");
+        self.in_flight.remove(&call);
+        self.bytes -= call.submission.bytes();
+        if let Some(next) = call.later.pop_front() {
+            self.enqueue(next, std::mem::take(&mut call.later));
+        }
+        debug_assert_eq!(self.calls.is_empty(), self.bytes == 0);
+        call
+    }
+
+    fn fail(&mut self, client: u64, error: SubmitError) {
+        self.remove(client).submission.fail(error);
+    }
+
+    /// The clients whose call `matches` selects, oldest call first.
+    fn clients_where(&self, matches: impl Fn(&Call) -> bool) -> Vec<u64> {
+        let matching = self.calls.iter().filter(|(_, call)| matches(call));
+        let mut found = Vec::from_iter(matching.map(|(client, call)| (call.number, *client)));
+        found.sort_unstable();
+        found.into_iter().map(|(_, client)| client).collect()
+    }
+
+    fn requeue(&mut self, client: u64) {
+        let call = self.calls.get_mut(&client).expect("the client has a call");
+        self.in_flight.set_stage(call, Stage::Queued);
+        self.queued.push_back(client);
+    }
+
+    pub(crate) fn on_migrated(&mut self) {
+        self.route = None;
+        // At this epoch, a rejection says nothing about the attempts of the old shard.
+        self.highest_epoch += 1;
+        self.progress = Progress::default();
+        self.requeue_all();
+    }
+
+    fn requeue_all(&mut self) {
+        self.queued.clear();
+        self.clients_where(|call| call.committed().is_none()).into_iter().for_each(|client| self.requeue(client));
+    }
+
+    pub(crate) fn on_no_route(&mut self, reason: SubmitError) {
+        self.no_route = Some(reason);
+    }
+
+    /// The error for a call that has had no effect when it times out.
+    fn timeout_error(&self, obstacle: Option<SubmitError>) -> SubmitError {
+        self.no_route.or(obstacle).unwrap_or(Overload::Wait.rejection().into())
+    }
+
+    /// The next requests to send to the leader.
+    pub(crate) fn next_attempt(&mut self, sending: Sending, number: u64, now_ns: u64) -> Option<RequestAttempt> {
+        self.no_route = None;
+        if self.route.replace(sending.route) != Some(sending.route) {
+            self.requeue_all();
+            self.calls.values_mut().for_each(|call| call.submission.queued_ns = now_ns);
+        }
+        let mut attempt =
+            RequestAttempt { number, epoch: sending.route.epoch, requests: Vec::new(), entries: Entries::new() };
+        while self.in_flight.has_room(sending.shares_slots)
+            && let Some(&client) = self.queued.front()
+        {
+            let Some(call) = self.calls.get_mut(&client).filter(|call| call.stage == Stage::Queued) else {
+                self.queued.pop_front();
+                continue;
+            };
+            let Submission { entries, queued_ns, deadline_ns, .. } = &call.submission;
+            let fits = sending.shares_slots
+                && attempt.entries.body_bytes() + entries.body_bytes() <= MERGED_BYTES_MAX
+                && attempt.entries.len() + entries.len() <= BATCH_ENTRIES_MAX;
+            if !fits && !attempt.requests.is_empty() {
+                break;
+            }
+            self.queued.pop_front();
+            let [waited, left] = [now_ns.saturating_sub(*queued_ns), deadline_ns.saturating_sub(now_ns)];
+            if call.open_attempts > 0 {
+                mark(Mark::SubmissionRepeated);
+            } else if is_too_late(Duration::from_nanos(waited), Duration::from_nanos(left)) {
+                let obstacle = call.obstacle;
+                self.fail(client, self.timeout_error(obstacle));
+                continue;
+            }
+            attempt.requests.push(call.request);
+            attempt.entries.append(entries);
+            let due_ns = now_ns + sending.timeout_ns + entries.transfer_time().as_nanos() as u64;
+            self.search_ns = self.search_ns.min(due_ns);
+            call.open_attempts += 1;
+            call.sent_ns = now_ns;
+            self.in_flight.set_stage(call, Stage::Sent { attempt: number, due_ns });
+        }
+        if attempt.requests.is_empty() {
+            return None;
+        }
+        self.highest_epoch = self.highest_epoch.max(sending.route.epoch);
+        Some(attempt)
+    }
+
+    /// Handles a verdict on all requests of an attempt.
+    pub(crate) fn on_verdict_of_attempt(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) {
+        for client in self.clients_where(|call| call.attempt() == Some(attempt)) {
+            self.on_verdict(attempt, client, verdict, now_ns);
+        }
+    }
+
+    /// Handles a verdict on one request. Ignores those on all but its latest attempt.
+    pub(crate) fn on_verdict(&mut self, attempt: u64, client: u64, verdict: &Verdict, now_ns: u64) {
+        let Some(call) = self.calls.get_mut(&client).filter(|call| call.attempt() == Some(attempt)) else { return };
+        let is_latest_epoch = self.route.is_some_and(|route| route.epoch == self.highest_epoch);
+        let obstacle = match verdict {
+            Verdict::IdReused => return self.fail(client, SubmitError::IdReused),
+            Verdict::IdOutdated => return self.fail(client, SubmitError::IdOutdated),
+            Verdict::Rejected(obstacle) if is_latest_epoch || obstacle.closes_log() => {
+                call.open_attempts = 0;
+                Some(obstacle)
+            }
+            Verdict::Rejected(obstacle) | Verdict::Busy(obstacle) => {
+                call.open_attempts -= 1;
+                Some(obstacle)
+            }
+            Verdict::NotLeader | Verdict::SessionExpired => {
+                call.open_attempts -= 1;
+                None
+            }
+            Verdict::Retry | Verdict::Committed(_) => None,
+        };
+        let (error, pause_ns) = obstacle.map(Obstacle::error_and_delay).unzip();
+        let pause_ns = pause_ns.flatten();
+        // Waiting for room among the ids would fill the queue that retries and known clients need.
+        let is_final = pause_ns.is_none() || obstacle.is_some_and(Obstacle::is_full_index);
+        if let Some(error) = error
+            && is_final
+            && call.open_attempts == 0
+        {
+            return self.fail(client, error);
+        }
+        call.obstacle = error.or(call.obstacle);
+        let due_ns = now_ns + pause_ns.unwrap_or(0).max(RETRY_NS);
+        self.search_ns = self.search_ns.min(due_ns);
+        self.in_flight.set_stage(call, Stage::Paused { due_ns });
+    }
+
+    /// Whether a call waits for the request that is stored with this key.
+    pub(crate) fn awaits(&self, stored: RequestKey) -> bool {
+        let call = self.calls.get(&stored.client());
+        call.is_some_and(|call| call.request.key.is_stored_as(stored, &call.submission.entries))
+    }
+
+    /// Completes a call with the responses of this node's replica. The call must [wait](Self::awaits). Returns when the call was sent.
+    pub(crate) fn on_applied_here(
+        &mut self,
+        stored: RequestKey,
+        committed: Committed,
+        responses: RequestResponses,
+        now_ns: u64,
+    ) -> u64 {
+        let mut call = self.remove(stored.client());
+        self.progress.note(&call, now_ns);
+        call.submission.succeed(committed, responses);
+        call.sent_ns
+    }
+
+    /// Records that a request has taken effect. The call ends once it is [settled](Self::settle).
+    pub(crate) fn on_committed(
+        &mut self,
+        stored: RequestKey,
+        position: Position,
+        responses: Option<RequestResponses>,
+        now_ns: u64,
+    ) {
+        if !self.awaits(stored) {
+            return;
+        }
+        let call = self.calls.get_mut(&stored.client()).expect("the call waits");
+        self.progress.note(call, now_ns);
+        if !matches!(call.stage, Stage::Committed(_, Some(_))) {
+            let responses = responses.filter(|responses| responses.len() == call.request.entries as usize);
+            self.in_flight.set_stage(call, Stage::Committed(position, responses));
+            self.committed.push(stored.client());
+        }
+    }
+
+    /// Completes the committed calls that `is_applied` here. Without the leader's responses, they get the `cached` ones.
+    pub(crate) fn settle(
+        &mut self,
+        is_applied: impl Fn(Committed) -> bool,
+        cached: impl Fn(Committed) -> Option<RequestResponses>,
+    ) {
+        for client in std::mem::take(&mut self.committed) {
+            let Some(call) = self.calls.get_mut(&client) else { continue };
+            let Some(committed) = call.committed() else { continue };
+            if !is_applied(committed) {
+                self.committed.push(client);
+                continue;
+            }
+            let received = if let Stage::Committed(_, responses) = &mut call.stage { responses.take() } else { None };
+            match received.or_else(|| cached(committed)) {
+                Some(responses) => self.remove(client).submission.succeed(committed, responses),
+                None => self.fail(client, SubmitError::AnswerLost(Some(committed))),
+            }
+        }
+    }
+
+    /// Fails the calls that have timed out, and queues those that are due for another attempt.
+    pub(crate) fn expire(&mut self, now_ns: u64) {
+        if now_ns < self.search_ns {
+            return;
+        }
+        let is_late = |submission: &Submission| submission.deadline_ns <= now_ns;
+        for client in self.clients_where(|call| call.due_ns() <= now_ns) {
+            let error = self.timeout_error(self.calls[&client].obstacle);
+            self.fail_later(client, error, is_late);
+            let call = self.calls.get_mut(&client).expect("the client has a call");
+            if is_late(&call.submission) {
+                let error = call.error(error);
+                self.fail(client, error);
+                continue;
+            }
+            match &mut call.stage {
+                Stage::Sent { attempt, due_ns }
+                    if *attempt >= self.progress.attempt && now_ns < self.progress.due_ns =>
+                {
+                    *due_ns = self.progress.due_ns.max(*due_ns);
+                }
+                Stage::Sent { due_ns, .. } | Stage::Paused { due_ns } if *due_ns <= now_ns => self.requeue(client),
+                _ => {}
+            }
+        }
+        let due_ns = self.calls.values().map(|call| call.due_ns()).min();
+        self.search_ns = due_ns.unwrap_or(u64::MAX).max(now_ns + SEARCH_INTERVAL_NS);
+    }
+
+    /// Rejects the calls that wait behind a client's call, if `matches` selects them.
+    fn fail_later(&mut self, client: u64, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
+        self.calls.get_mut(&client).expect("the client has a call").later.retain_mut(|submission| {
+            let fails = matches(submission);
+            if fails {
+                self.bytes -= submission.bytes();
+                submission.fail(error);
+            }
+            !fails
+        });
+    }
+
+    pub(crate) fn fail_unsent(&mut self, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
+        for client in self.clients_where(|call| call.later.iter().chain([&call.submission]).any(&matches)) {
+            self.fail_later(client, error, &matches);
+            let call = &self.calls[&client];
+            if call.is_without_effect() && matches(&call.submission) {
+                self.fail(client, error);
+            }
+        }
+    }
+
+    pub(crate) fn fail_all(&mut self, error: SubmitError) {
+        for client in self.clients_where(|_| true) {
+            self.fail_later(client, error, |_| true);
+            self.fail(client, self.calls[&client].error(error));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Receiver, Sender, channel};
+
+    use smallvec::smallvec;
+
+    use super::super::super::submission::SubmitReply;
+    use super::*;
+    use crate::api::outcome::{Executed, Rejection};
+    use crate::api::submit::RequestId;
+
+    type Outcome = Result<Executed, SubmitError>;
+
+    const ROUND_NS: u64 = 20_000_000;
+    const AT: Committed = Committed { slot: 1, first_index: 1, count: 1 };
+
+    struct Calls(RequestSubmitter, Sender<Outcome>, Receiver<Outcome>);
+
+    impl Calls {
+        fn new() -> Self {
+            let (sender, outcomes) = channel();
+            Self(RequestSubmitter::default(), sender, outcomes)
+        }
+
+        fn push(&mut self, client: u64, sequence: u32, now_ns: u64) {
+            let sender = self.1.clone();
+            let reply = SubmitReply::One(Box::new(move |outcome| drop(sender.send(outcome))));
+            let submission = Submission::new(Entries::one(b"x").unwrap(), now_ns + 20 * ROUND_NS, reply);
+            self.0.push(submission.with_id(Some(RequestId { client: client.into(), sequence })), now_ns);
+        }
+
+        fn send(&mut self, epoch: u64, shares_slots: bool, number: u64, now_ns: u64) -> Option<RequestAttempt> {
+            let sending = Sending { route: Route { peer: None, epoch }, shares_slots, timeout_ns: RESPONSE_TIMEOUT_NS };
+            self.0.next_attempt(sending, number, now_ns)
+        }
+    }
+
+    #[test]
+    fn at_five_times_the_capacity_requests_commit_or_are_rejected() {
+        let (mut calls, mut numbers, mut sent) = (Calls::new(), 1.., Vec::<RequestAttempt>::new());
+        for now_ns in (0..=100).map(|round| round * ROUND_NS) {
+            calls.0.expire(now_ns);
+            for request in sent.drain(..).flat_map(|attempt| attempt.requests) {
+                calls.0.on_applied_here(request.key, AT, smallvec![None], now_ns);
+            }
+            numbers.by_ref().take(5 * CALLS_MIN).for_each(|client| calls.push(client, 0, now_ns));
+            sent.extend(numbers.by_ref().map_while(|number| calls.send(1, false, number, now_ns)));
+        }
+        let (committed, failed): (Vec<_>, Vec<_>) = calls.2.try_iter().partition(Result::is_ok);
+        assert_eq!(committed.len(), 100 * CALLS_MIN);
+        assert!(failed.iter().all(|outcome| *outcome == Err(Overload::Wait.rejection().into())));
+    }
+
+    #[test]
+    fn clients_share_an_attempt_and_each_has_one_call_in_it() {
+        let mut calls = Calls::new();
+        (0..1000).for_each(|client| calls.push(client, 1, 0));
+        calls.push(0, 2, 0);
+        let first = calls.send(1, true, 1, 0).unwrap();
+        assert!(first.requests.len() == 1000 && calls.send(1, true, 2, 0).is_none());
+        calls.0.on_applied_here(first.requests[0].key, AT, smallvec![None], 0);
+        assert_eq!(calls.send(1, true, 2, 0).unwrap().requests.len(), 1);
+    }
+
+    #[test]
+    fn a_rejection_is_final_only_if_no_other_attempt_can_take_effect() {
+        let refused = Obstacle::Refused(Vec::new());
+        for (epochs, verdict, is_final) in [
+            ([1, 2], Verdict::Rejected(refused.clone()), true),
+            ([2, 1], Verdict::Rejected(refused.clone()), false),
+            ([1, 2], Verdict::Busy(refused), false),
+        ] {
+            let mut calls = Calls::new();
+            calls.push(7, 1, 0);
+            calls.send(epochs[0], true, 1, 0).unwrap();
+            calls.send(epochs[1], true, 2, 0).unwrap();
+            calls.0.on_verdict_of_attempt(2, &verdict, 0);
+            calls.0.expire(20 * ROUND_NS);
+            let expected = if is_final { Rejection::Refused.into() } else { SubmitError::Unknown };
+            assert_eq!(Vec::from_iter(calls.2.try_iter()), [Err(expected)]);
+        }
+    }
+}
