@@ -33,6 +33,9 @@ Examples:
       for 10 seconds
   synod-bench local --groups 1 --window 1 --json one.json
       the latency of one entry at a time, and the report as JSON
+  synod-bench local --client async-once --groups 64
+      4,096 tokio tasks that await AsyncClient::submit_once, as a database's
+      would; submit-at-leader runs the same tasks with Handle::submit
   synod-bench local --rate 20000 --seconds 20 --kill-leader-after 8
       20,000 entries/s from a separate client; after 8 seconds the leader is
       killed and restarted
@@ -250,7 +253,7 @@ impl LocalArgs {
             ..plan.conditions
         };
         if ENTRY_BYTES_MAX < conditions.payload as usize
-            && matches!(conditions.client, Client::Process | Client::Submit | Client::SubmitAtLeader)
+            && !matches!(conditions.client, Client::Inside | Client::Tasks | Client::Bare)
         {
             return Err(UsageError::PayloadFromOutside { given: conditions.payload });
         }
@@ -278,10 +281,8 @@ impl LocalArgs {
             return Err(UsageError::KillOutsideTheRun { after, seconds });
         }
         match self.client {
-            Some(Client::Inside | Client::Tasks | Client::SubmitAtLeader | Client::Submit | Client::Bare) => {
-                Err(UsageError::KillTheLoad)
-            }
             Some(Client::Process) | None => Ok(Client::Process),
+            Some(_) => Err(UsageError::KillTheLoad),
         }
     }
 }
@@ -445,6 +446,6 @@ mod tests {
         for part in ["What the numbers mean", "Examples:", "--kill-leader-after <SECONDS>", "exit status is 1"] {
             assert!(help.contains(part), "{part} is missing in: {help}");
         }
-        assert_eq!(help.matches("\n  synod-bench local").count(), 4);
+        assert_eq!(help.matches("\n  synod-bench local").count(), 5);
     }
 }

@@ -275,6 +275,21 @@ keyword_enum! {
         Submit => "submit",
         /// In the leader's process: tokio tasks that await `submit`.
         SubmitAtLeader => "submit-at-leader",
+        /// Like `submit-at-leader`, with `submit_once`: each task is one client, with rising sequence numbers.
+        #[serde(rename = "once-at-leader")]
+        OnceAtLeader => "once-at-leader",
+        /// Like `submit-at-leader`, with `submit_once` and a fresh idempotency key for each call.
+        #[serde(rename = "key-at-leader")]
+        KeyAtLeader => "key-at-leader",
+        /// Like `submit-at-leader`, but the tasks await `AsyncClient::submit`, over TCP.
+        #[serde(rename = "async-submit")]
+        AsyncSubmit => "async-submit",
+        /// Like `once-at-leader`, with `AsyncClient::submit_once`.
+        #[serde(rename = "async-once")]
+        AsyncOnce => "async-once",
+        /// Like `key-at-leader`, with `AsyncClient::submit_once`.
+        #[serde(rename = "async-key")]
+        AsyncKey => "async-key",
         /// Like `tasks`, but through a bare channel instead of `propose`, with a message each way for each entry.
         Bare => "bare",
     }

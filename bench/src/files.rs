@@ -17,6 +17,8 @@ use crate::{hgrm, html, output};
 
 /// The file that marks a directory as a run directory.
 pub const MARKER: &str = "synod-bench.marker";
+/// The cluster file of `local`, in its run directory.
+pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
 
 const MARKER_TEXT: &str = "\
 synod-bench run directory, version 1

@@ -64,7 +64,8 @@ pub struct LoadPlan {
     pub seed: u64,
     /// For a load inside a replica: the groups with which this replica begins. Each group is in one replica's plan.
     pub own_groups: BTreeSet<u64>,
-    /// Where the loads of [`Client::Inside`] hand a group over to its next leader. Without it, a group waits for this node.
+    /// The run's directory. It has the cluster file, and there the loads of [`Client::Inside`] hand a group over to its next
+    /// leader. Without it, a group waits for this node.
     pub shared_dir: Option<PathBuf>,
 }
 

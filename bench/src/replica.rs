@@ -16,7 +16,7 @@ use crate::histogram::LatencyHistogram;
 use crate::load::InsideLoad;
 use crate::measure::unix_seconds;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
-use crate::task_load::{Api, TaskLoad};
+use crate::task_load::{Api, Ids, TaskLoad};
 use crate::verify::Acknowledged;
 use crate::watch::Observers;
 
@@ -51,6 +51,11 @@ impl Load {
             Client::Tasks => Api::Propose,
             Client::Bare => Api::Bare,
             Client::SubmitAtLeader | Client::Submit => Api::Submit,
+            Client::OnceAtLeader => Api::SubmitOnce(Ids::PerTask),
+            Client::KeyAtLeader => Api::SubmitOnce(Ids::PerCall),
+            Client::AsyncSubmit => Api::AsyncSubmit,
+            Client::AsyncOnce => Api::AsyncSubmitOnce(Ids::PerTask),
+            Client::AsyncKey => Api::AsyncSubmitOnce(Ids::PerCall),
         };
         TaskLoad::new(handle, plan, api).map(Self::Tasks)
     }

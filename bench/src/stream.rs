@@ -4,7 +4,7 @@
 //! reason than backpressure.
 
 use crate::account::Ending;
-use crate::verify::{Acknowledged, Stamp};
+use crate::verify::{Acknowledged, Order, Stamp};
 use crate::workload::{EntrySource, SamplesError, Workload};
 
 /// The outcome of proposed entries.
@@ -46,6 +46,17 @@ impl Stream {
     pub fn new(group: u64, origin: u32) -> Self {
         let next = Stamp { producer: u64::from(origin) << 32, sequence: 1 };
         Self { group, next, in_flight: 0, outcomes: Acknowledged::new() }
+    }
+
+    /// This stream, for entries that need not be applied in the order of their sequence numbers.
+    #[must_use]
+    pub fn with_order(self, order: Order) -> Self {
+        Self { outcomes: Acknowledged::with_order(order), ..self }
+    }
+
+    /// See [`Acknowledged::note_order_violation`].
+    pub const fn note_order_violation(&mut self) {
+        self.outcomes.note_order_violation();
     }
 
     /// The next entry's producer and sequence number.

@@ -1,21 +1,25 @@
 //! In-process load as a database would generate it: tokio tasks that each await one entry at a time.
 //!
-//! A shard's tasks share one thread and propose under one lock, so each group gets its entries in sequence order. A group's
-//! tasks stay in their process when its leader changes.
+//! A shard's tasks share one thread and make their calls under one lock, whichever [`Api`] they call. A group's tasks stay
+//! in their process when its leader changes.
 
+mod api;
 mod calls;
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use synod::{GroupId, Handle, ProposeError, SubmitError, now_ns};
+use synod::client::{AsyncClient, Connector};
+use synod::{GroupId, Handle, now_ns};
 use tokio::runtime::Runtime;
 
-use self::calls::{CallId, Calls};
+pub use self::api::{Api, Ids};
+use self::calls::{Call, CallId, Calls, Outcome};
 use crate::account::{Ledger, Timing};
 use crate::bare_channel::BareChannel;
 use crate::conditions::Load;
+use crate::files::CLUSTER_FILE;
 use crate::load::wait_for_outcomes;
 use crate::messages::LoadPlan;
 use crate::pace::Schedule;
@@ -24,18 +28,6 @@ use crate::verify::Acknowledged;
 
 /// How long a task of a closed loop waits after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The API that the tasks call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Api {
-    /// `Handle::propose`.
-    Propose,
-    /// A bare channel to a `Producer` on the shard.
-    Bare,
-    /// `Handle::submit`.
-    Submit,
-}
 
 /// A node's load generator, made of tokio tasks.
 pub struct TaskLoad {
@@ -44,15 +36,13 @@ pub struct TaskLoad {
     api: Api,
     /// For each shard, until the load starts.
     payloads: Vec<Payloads>,
-    shards: Vec<(Runtime, Arc<ShardTasks>)>,
+    shards: Vec<ShardTasks>,
 }
 
-/// The state shared by the tasks of one shard.
+/// The tasks of one shard's groups.
 struct ShardTasks {
-    handle: Handle,
-    /// For [`Api::Bare`].
-    bare: Option<BareChannel>,
-    calls: Mutex<Calls>,
+    runtime: Runtime,
+    calls: Arc<Mutex<Calls>>,
 }
 
 impl TaskLoad {
@@ -68,39 +58,59 @@ impl TaskLoad {
     /// Starts the tasks.
     ///
     /// # Errors
-    /// When a thread cannot be started, or the node is stopping.
+    /// When a thread cannot be started, the cluster file is unreadable, or the node is stopping.
     pub fn start(&mut self, timing: &Timing) -> io::Result<()> {
-        let (plan, scope) = (&self.plan, timing.scope(self.plan.load));
-        for (shard, payloads) in (0..).zip(self.payloads.drain(..)) {
-            let groups = Vec::from_iter(plan.groups_of(shard).filter(|group| plan.is_own(*group)));
+        let scope = timing.scope(self.plan.load);
+        for (shard, payloads) in (0..).zip(std::mem::take(&mut self.payloads)) {
+            let groups = Vec::from_iter(self.plan.groups_of(shard).filter(|group| self.plan.is_own(*group)));
             let Some(&first) = groups.first() else { continue };
-            let bare = match self.api {
-                Api::Bare => {
-                    Some(BareChannel::open(&self.handle, first, plan.groups as usize).map_err(io::Error::other)?)
-                }
-                Api::Propose | Api::Submit => None,
-            };
-            let calls = Mutex::new(Calls::new(plan, &groups, payloads, scope));
-            let tasks = Arc::new(ShardTasks { handle: self.handle.clone(), bare, calls });
-            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build()?;
-            match self.api {
-                Api::Propose => tasks.spawn(&runtime, plan.load, ShardTasks::propose),
-                Api::Bare => tasks.spawn(&runtime, plan.load, ShardTasks::propose_bare),
-                Api::Submit => tasks.spawn(&runtime, plan.load, ShardTasks::submit),
-            }?;
-            self.shards.push((runtime, tasks));
+            let calls = Calls::new(&self.plan, &groups, payloads, scope, self.api.order());
+            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+            let tasks = ShardTasks { runtime, calls: Arc::new(Mutex::new(calls)) };
+            self.spawn(&tasks, first)?;
+            self.shards.push(tasks);
         }
         Ok(())
     }
 
+    /// Starts the tasks of the shard that has `group`.
+    fn spawn(&self, tasks: &ShardTasks, group: GroupId) -> io::Result<()> {
+        let (handle, load) = (self.handle.clone(), self.plan.load);
+        match self.api {
+            Api::Propose => tasks.spawn(load, move |call| api::propose(&handle, call)),
+            Api::Bare => {
+                let channel = BareChannel::open(&handle, group, self.plan.groups as usize).map_err(io::Error::other)?;
+                tasks.spawn(load, move |call| api::propose_bare(&channel, call))
+            }
+            Api::Submit => tasks.spawn(load, move |call| api::submit(&handle, call)),
+            Api::SubmitOnce(ids) => tasks.spawn(load, move |call| api::submit_once(&handle, ids, call)),
+            Api::AsyncSubmit => {
+                let client = self.client(&tasks.runtime)?;
+                tasks.spawn(load, move |call| api::async_submit(&client, call))
+            }
+            Api::AsyncSubmitOnce(ids) => {
+                let client = self.client(&tasks.runtime)?;
+                tasks.spawn(load, move |call| api::async_submit_once(&client, ids, call))
+            }
+        }
+    }
+
+    /// A client whose connections run on the tasks' thread.
+    fn client(&self, runtime: &Runtime) -> io::Result<Arc<AsyncClient>> {
+        let dir = self.plan.shared_dir.as_ref().ok_or_else(|| io::Error::other("the load has no cluster file"))?;
+        let connector = Connector::read(&dir.join(CLUSTER_FILE)).map_err(io::Error::other)?;
+        let _context = runtime.enter();
+        Ok(Arc::new(AsyncClient::on_tokio(connector)?.with_timeout(api::SUBMIT_TIMEOUT)))
+    }
+
     fn calls(&self) -> impl Iterator<Item = MutexGuard<'_, Calls>> {
-        self.shards.iter().map(|(_, tasks)| tasks.calls())
+        self.shards.iter().map(|tasks| lock(&tasks.calls))
     }
 
     fn sum(&self, of_shard: fn(&mut Calls) -> Ledger) -> Ledger {
         let mut sum = Ledger::default();
-        for (_, tasks) in &self.shards {
-            let ledger = of_shard(&mut tasks.calls());
+        for tasks in &self.shards {
+            let ledger = of_shard(&mut lock(&tasks.calls));
             sum.merge(&ledger);
         }
         sum
@@ -126,105 +136,79 @@ impl TaskLoad {
     }
 }
 
-fn proposed<T>(outcome: Result<T, ProposeError>) -> Completion {
-    match outcome {
-        Ok(_) => Completion::Committed,
-        Err(ProposeError::Unknown) => Completion::Unknown,
-        Err(_) => Completion::Refused,
-    }
+fn lock(calls: &Mutex<Calls>) -> MutexGuard<'_, Calls> {
+    calls.lock().expect("no holder panics")
 }
-
-fn submitted<T>(outcome: Result<T, SubmitError>) -> Completion {
-    match outcome {
-        Ok(_) | Err(SubmitError::AnswerLost(_)) => Completion::Committed,
-        Err(SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_)) => Completion::Refused,
-        Err(_) => Completion::Unknown,
-    }
-}
-
-/// Makes a call at once. The future only waits for its outcome.
-type Call<F> = fn(&ShardTasks, GroupId, &[u8]) -> F;
 
 impl ShardTasks {
-    fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock().expect("no holder panics")
-    }
-
-    fn propose(&self, group: GroupId, entry: &[u8]) -> impl Future<Output = Completion> + use<> {
-        let outcome = self.handle.propose(group, entry);
-        async { proposed(outcome.await) }
-    }
-
-    fn propose_bare(&self, group: GroupId, entry: &[u8]) -> impl Future<Output = Completion> + use<> {
-        let outcome = self.bare.as_ref().expect("this load has a channel").propose(group, entry);
-        async { proposed(outcome.await) }
-    }
-
-    fn submit(&self, group: GroupId, entry: &[u8]) -> impl Future<Output = Completion> + use<> {
-        let outcome = self.handle.submit(group, entry, SUBMIT_TIMEOUT);
-        async { submitted(outcome.await) }
-    }
-
-    fn spawn<F>(self: &Arc<Self>, runtime: &Runtime, load: Load, call: Call<F>) -> io::Result<()>
+    /// `make` is called under the lock, so a call that takes its entry at once keeps the entries' order.
+    fn spawn<F>(&self, load: Load, make: impl Fn(Call<'_>) -> F + Send + Sync + 'static) -> io::Result<()>
     where
-        F: Future<Output = Completion> + Send + 'static,
+        F: Future<Output = Outcome> + Send + 'static,
     {
         if let Load::Closed { window } = load {
-            let ids = self.calls().fill_windows(window, now_ns());
+            let ids = lock(&self.calls).fill_windows(window, now_ns());
+            let make = Arc::new(make);
             for id in ids {
-                runtime.spawn(Arc::clone(self).repeat(id, call));
+                let (calls, make) = (Arc::clone(&self.calls), Arc::clone(&make));
+                self.runtime.spawn(async move { repeat(&calls, id, &*make).await });
             }
             return Ok(());
         }
-        let schedule = self.calls().schedule().expect("an open loop has a schedule");
-        let (tasks, runtime) = (Arc::clone(self), runtime.handle().clone());
+        let schedule = lock(&self.calls).schedule().expect("an open loop has a schedule");
+        let (calls, runtime) = (Arc::clone(&self.calls), self.runtime.handle().clone());
         // On a thread, because tokio's timers would be up to a millisecond late.
-        std::thread::Builder::new().spawn(move || tasks.follow(schedule, &runtime, call)).map(drop)
+        std::thread::Builder::new().spawn(move || follow(&calls, schedule, &runtime, make)).map(drop)
     }
+}
 
-    /// A task of a closed loop.
-    async fn repeat<F: Future<Output = Completion>>(self: Arc<Self>, id: CallId, call: Call<F>) {
-        let mut has_committed = false;
-        loop {
-            let outcome = {
-                let mut calls = self.calls();
-                // Recorded here, so that a task takes the lock once per entry.
-                if has_committed {
-                    calls.complete(id, Completion::Committed, now_ns());
-                }
-                let Some((group, entry)) = calls.begin(id) else { return };
-                call(&self, group, entry)
-            };
-            let completion = outcome.await;
-            has_committed = completion == Completion::Committed;
-            if !has_committed {
-                self.calls().complete(id, completion, now_ns());
-                tokio::time::sleep(RETRY_DELAY).await;
+/// A task of a closed loop.
+async fn repeat<F: Future<Output = Outcome>>(calls: &Mutex<Calls>, id: CallId, make: impl Fn(Call<'_>) -> F) {
+    let mut committed = None;
+    loop {
+        let outcome = {
+            let mut calls = lock(calls);
+            // Recorded here, so that a task takes the lock once per entry.
+            if let Some(outcome) = committed.take() {
+                calls.complete(id, outcome, now_ns());
             }
+            let Some(call) = calls.begin(id) else { return };
+            make(call)
+        };
+        let outcome = outcome.await;
+        if outcome.completion == Completion::Committed {
+            committed = Some(outcome);
+        } else {
+            lock(calls).complete(id, outcome, now_ns());
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+}
 
-    /// Makes the calls of an open loop, and spawns a task to await each.
-    fn follow<F>(self: Arc<Self>, schedule: Schedule, runtime: &tokio::runtime::Handle, call: Call<F>)
-    where
-        F: Future<Output = Completion> + Send + 'static,
-    {
-        crate::pace::sleep_precisely();
-        let own_groups = self.calls().own_groups();
-        for number in 0.. {
-            let Some(due_ns) = schedule.due_ns(number) else { return };
-            let Some(&idx) = own_groups.get(&schedule.group_of(number)) else { continue };
-            std::thread::sleep(Duration::from_nanos(due_ns.saturating_sub(now_ns())));
-            let mut calls = self.calls();
-            let id = calls.add_scheduled(idx, due_ns);
-            let Some((group, entry)) = calls.begin(id) else { return };
-            let outcome = call(&self, group, entry);
-            drop(calls);
-            let tasks = Arc::clone(&self);
-            runtime.spawn(async move {
-                let completion = outcome.await;
-                tasks.calls().complete(id, completion, now_ns());
-            });
-        }
+/// Makes the calls of an open loop, and spawns a task to await each.
+fn follow<F>(
+    shared: &Arc<Mutex<Calls>>,
+    schedule: Schedule,
+    runtime: &tokio::runtime::Handle,
+    make: impl Fn(Call<'_>) -> F,
+) where
+    F: Future<Output = Outcome> + Send + 'static,
+{
+    crate::pace::sleep_precisely();
+    let own_groups = lock(shared).own_groups();
+    for number in 0.. {
+        let Some(due_ns) = schedule.due_ns(number) else { return };
+        let Some(&idx) = own_groups.get(&schedule.group_of(number)) else { continue };
+        std::thread::sleep(Duration::from_nanos(due_ns.saturating_sub(now_ns())));
+        let mut calls = lock(shared);
+        let id = calls.add_scheduled(idx, due_ns);
+        let Some(call) = calls.begin(id) else { return };
+        let outcome = make(call);
+        drop(calls);
+        let shared = Arc::clone(shared);
+        runtime.spawn(async move {
+            let outcome = outcome.await;
+            lock(&shared).complete(id, outcome, now_ns());
+        });
     }
 }

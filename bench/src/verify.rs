@@ -12,7 +12,7 @@ mod observer;
 mod positions;
 mod verdict;
 
-pub use acknowledged::Acknowledged;
+pub use acknowledged::{Acknowledged, Order};
 pub use observer::{Observer, PRODUCERS_MAX, ProducerLog, RUNS_MAX};
 pub use positions::Positions;
 pub use verdict::{DETAILS_MAX, GroupEvidence, ReplicaEvidence, Verdict, verdict};

@@ -76,6 +76,20 @@ fn tasks_propose_at_the_leader_or_submit_at_a_follower() {
 }
 
 #[test]
+fn tasks_use_request_ids_and_the_async_client() {
+    for (client, load) in [
+        ("once-at-leader", "--window 8"),
+        ("key-at-leader", "--rate 200"),
+        ("async-submit", "--window 8 --tls"),
+        ("async-once", "--rate 200 --leaders spread"),
+        ("async-key", "--window 2"),
+    ] {
+        let (report, _) = run(&format!("--seconds 0.5 --groups 2 --client {client} {load}"));
+        assert_eq!(report["client"].as_str(), Some(client));
+    }
+}
+
+#[test]
 fn classes_have_results_of_their_own_with_every_client() {
     for client in ["inside", "tasks", "process"] {
         let classes = "--class payload=64KiB,window=2 --class groups=2,rate=300";

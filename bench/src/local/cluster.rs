@@ -15,7 +15,7 @@ use super::delay::DelayProxy;
 use super::process::{Process, ProcessError};
 use crate::account::Timing;
 use crate::conditions::{Client, Conditions, Disk, Leaders, SyncMode};
-use crate::files::RunDir;
+use crate::files::{CLUSTER_FILE, RunDir};
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
 use crate::verify::Acknowledged;
 use crate::workload::{Class, Workload};
@@ -104,7 +104,7 @@ impl Cluster {
     pub(super) fn start(dir: &RunDir, conditions: &Conditions) -> Result<Self, ClusterError> {
         let mut configs = configs(dir, conditions)?;
         let segments = configs[0].spare_segments;
-        let cluster_file = dir.path().join("cluster.toml");
+        let cluster_file = dir.path().join(CLUSTER_FILE);
         let client = Principal::Client(Access::Admin);
         let tls = conditions.tls.then(|| issue_cert(dir, &configs[0], client)).transpose()?;
         write_toml(&cluster_file, &ClusterConfig::new(configs[0].cluster(), tls))?;
@@ -195,7 +195,7 @@ impl Cluster {
     ) -> Result<(), ClusterError> {
         self.wait_until_ready(groups, &mut alive)?;
         let failed = |error: &dyn std::error::Error| ClusterError::Place(error.to_string());
-        let mut client = Connector::read(&self.dir.join("cluster.toml")).map_err(|error| failed(&error))?.client();
+        let mut client = Connector::read(&self.dir.join(CLUSTER_FILE)).map_err(|error| failed(&error))?.client();
         let start = Instant::now();
         for group in 1..=groups.into() {
             client

@@ -55,6 +55,11 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
         Client::Bare => "tasks use a bare channel inside the leader",
         Client::SubmitAtLeader => "tasks submit inside the leader",
         Client::Submit => "tasks submit inside a follower",
+        Client::OnceAtLeader => "tasks submit with request ids inside the leader",
+        Client::KeyAtLeader => "tasks submit with fresh keys inside the leader",
+        Client::AsyncSubmit => "tasks submit through the async client",
+        Client::AsyncOnce => "tasks submit with request ids through the async client",
+        Client::AsyncKey => "tasks submit with fresh keys through the async client",
     };
     let machine = if run.state_machine == Machine::Threads { ", apply threads" } else { "" };
     let leaders = match run.leaders {

@@ -8,11 +8,41 @@ use crate::account::{Ending, Ledger, Scope};
 use crate::messages::LoadPlan;
 use crate::pace::Schedule;
 use crate::stream::{Completion, Payloads, Stream};
-use crate::verify::{Acknowledged, Stamp};
+use crate::verify::{Acknowledged, Order, Stamp};
 
 /// Identifies an entry that is due. In a closed loop, the entry's successor has the same id.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CallId(usize);
+
+/// An entry that a task is to send now.
+pub(super) struct Call<'a> {
+    pub(super) group: GroupId,
+    pub(super) entry: &'a [u8],
+    /// Unique among the entries in flight. In an open loop, the next entry takes the id of a task that has ended.
+    pub(super) task: u64,
+    /// Counts the task's calls, from 1.
+    pub(super) number: u64,
+}
+
+/// How a [`Call`] has ended.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Outcome {
+    pub(super) completion: Completion,
+    /// The index of a committed entry, if it was reported.
+    pub(super) index: Option<u64>,
+}
+
+impl From<Completion> for Outcome {
+    fn from(completion: Completion) -> Self {
+        Self { completion, index: None }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Task {
+    calls: u64,
+    pending: Option<Pending>,
+}
 
 /// An entry that is due, and has not ended.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +52,8 @@ struct Pending {
     due_ns: u64,
     /// `None` until the entry is in flight.
     stamp: Option<Stamp>,
+    /// The group's highest acknowledged index when the call began.
+    after_index: u64,
 }
 
 struct Group {
@@ -30,14 +62,16 @@ struct Group {
     offset: u64,
     /// Open loop: how many entries were taken from the schedule.
     scheduled: u64,
+    /// The highest index that was acknowledged.
+    acknowledged_index: u64,
 }
 
 pub(super) struct Calls {
     scope: Scope,
     schedule: Option<Schedule>,
     groups: Vec<Group>,
-    /// By [`CallId`]. Not in the tasks, because the account is closed while they still wait.
-    pending: Vec<Option<Pending>>,
+    /// By [`CallId`]. Not in tokio's tasks, because the account is closed while they still wait.
+    tasks: Vec<Task>,
     free_ids: Vec<CallId>,
     payloads: Payloads,
     ledger: Ledger,
@@ -45,8 +79,13 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(plan: &LoadPlan, groups: &[GroupId], payloads: Payloads, scope: Scope) -> Self {
-        let group = |&id| Group { stream: Stream::new(id, plan.origin), offset: id - plan.first_group, scheduled: 0 };
+    pub(super) fn new(plan: &LoadPlan, groups: &[GroupId], payloads: Payloads, scope: Scope, order: Order) -> Self {
+        let group = |&id| Group {
+            stream: Stream::new(id, plan.origin).with_order(order),
+            offset: id - plan.first_group,
+            scheduled: 0,
+            acknowledged_index: 0,
+        };
         let groups = Vec::from_iter(groups.iter().map(group));
         let schedule = Schedule::new(plan.load, scope, plan.group_count());
         let mut ledger = Ledger::default();
@@ -55,7 +94,7 @@ impl Calls {
                 schedule.of_group(group.offset).add_due(&mut ledger);
             }
         }
-        Self { scope, schedule, groups, pending: Vec::new(), free_ids: Vec::new(), payloads, ledger, is_closed: false }
+        Self { scope, schedule, groups, tasks: Vec::new(), free_ids: Vec::new(), payloads, ledger, is_closed: false }
     }
 
     pub(super) const fn schedule(&self) -> Option<Schedule> {
@@ -86,39 +125,50 @@ impl Calls {
 
     fn add(&mut self, idx: usize, due_ns: u64) -> CallId {
         let id = self.free_ids.pop().unwrap_or_else(|| {
-            self.pending.push(None);
-            CallId(self.pending.len() - 1)
+            self.tasks.push(Task::default());
+            CallId(self.tasks.len() - 1)
         });
-        self.pending[id.0] = Some(Pending { idx, due_ns, stamp: None });
+        self.tasks[id.0].pending = Some(Pending { idx, due_ns, stamp: None, after_index: 0 });
         id
     }
 
-    /// Puts an entry in flight, and returns its group and its payload. `None` once the load is over.
+    /// Puts an entry in flight. `None` once the load is over.
     #[inline]
-    pub(super) fn begin(&mut self, id: CallId) -> Option<(GroupId, &[u8])> {
+    pub(super) fn begin(&mut self, id: CallId) -> Option<Call<'_>> {
         if self.is_closed {
             return None;
         }
-        let pending = self.pending[id.0].as_mut()?;
-        let stream = &mut self.groups[pending.idx].stream;
-        let stamp = stream.issue(1);
+        let task = &mut self.tasks[id.0];
+        let pending = task.pending.as_mut()?;
+        let group = &mut self.groups[pending.idx];
+        let stamp = group.stream.issue(1);
         pending.stamp = Some(stamp);
-        Some((stream.group, self.payloads.entry(stamp)))
+        pending.after_index = group.acknowledged_index;
+        task.calls += 1;
+        let entry = self.payloads.entry(stamp);
+        Some(Call { group: group.stream.group, entry, task: id.0 as u64, number: task.calls })
     }
 
     /// Ends an entry. In a closed loop, its successor is due at once.
     #[inline]
-    pub(super) fn complete(&mut self, id: CallId, completion: Completion, now_ns: u64) {
-        let Some(Pending { idx, due_ns, stamp: Some(stamp) }) = self.pending[id.0].take() else {
+    pub(super) fn complete(&mut self, id: CallId, outcome: Outcome, now_ns: u64) {
+        let Some(Pending { idx, due_ns, stamp: Some(stamp), after_index }) = self.tasks[id.0].pending.take() else {
             unreachable!("only an entry in flight completes");
         };
-        self.groups[idx].stream.complete(stamp, 1, completion);
-        self.ledger.record(&self.scope, completion.ending(), due_ns, now_ns, 1);
+        let group = &mut self.groups[idx];
+        group.stream.complete(stamp, 1, outcome.completion);
+        if let Some(index) = outcome.index {
+            if index <= after_index {
+                group.stream.note_order_violation();
+            }
+            group.acknowledged_index = group.acknowledged_index.max(index);
+        }
+        self.ledger.record(&self.scope, outcome.completion.ending(), due_ns, now_ns, 1);
         if self.schedule.is_some() {
             self.free_ids.push(id);
         } else if now_ns < self.scope.end_ns {
             self.ledger.add_due(&self.scope, now_ns, 1);
-            self.pending[id.0] = Some(Pending { idx, due_ns: now_ns, stamp: None });
+            self.tasks[id.0].pending = Some(Pending { idx, due_ns: now_ns, stamp: None, after_index: 0 });
         }
     }
 
@@ -130,7 +180,7 @@ impl Calls {
     /// Lets no further entry begin, and returns the last records.
     pub(super) fn close(&mut self, now_ns: u64) -> Ledger {
         self.is_closed = true;
-        for pending in self.pending.iter().flatten() {
+        for pending in self.tasks.iter().filter_map(|task| task.pending) {
             self.ledger.record(&self.scope, Ending::Unfinished, pending.due_ns, now_ns, 1);
         }
         if let Some(schedule) = self.schedule {
@@ -149,7 +199,7 @@ impl Calls {
     pub(super) fn outcomes(&self) -> Vec<(GroupId, Acknowledged)> {
         let mut all =
             Vec::from_iter(self.groups.iter().map(|Group { stream, .. }| (stream.group, stream.outcomes().clone())));
-        for pending in self.pending.iter().flatten() {
+        for pending in self.tasks.iter().filter_map(|task| task.pending) {
             if let Some(Stamp { producer, sequence }) = pending.stamp {
                 all[pending.idx].1.unknown(producer, sequence, 1);
             }

@@ -14,6 +14,21 @@ use crate::runs::RunSet;
 #[serde(deny_unknown_fields)]
 pub struct Acknowledged {
     producers: BTreeMap<u64, Outcomes>,
+    order: Order,
+}
+
+/// The order in which a load's entries must be in the log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    /// A producer's entries follow their sequence numbers. The replicas check that.
+    #[default]
+    Sequence,
+    /// Concurrent calls take effect in any order, but an entry follows all that were acknowledged before its call. The load
+    /// checks that by their indexes.
+    RealTime {
+        /// The entries that did not.
+        violations: u64,
+    },
 }
 
 /// The outcomes of one producer's proposals.
@@ -31,6 +46,26 @@ impl Acknowledged {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// No outcomes yet, of entries that have this order.
+    #[must_use]
+    pub fn with_order(order: Order) -> Self {
+        Self { order, ..Self::default() }
+    }
+
+    /// The entries' order.
+    #[must_use]
+    pub const fn order(&self) -> Order {
+        self.order
+    }
+
+    /// Records an entry that lies before one that was acknowledged before its call. With [`Order::Sequence`], the replicas
+    /// count that entry.
+    pub const fn note_order_violation(&mut self) {
+        if let Order::RealTime { violations } = &mut self.order {
+            *violations += 1;
+        }
     }
 
     /// Records `count` proposals from sequence number `first` on as committed. Constant time if they arrive in order.
@@ -64,6 +99,11 @@ impl Acknowledged {
 
     /// Adds another load generator's outcomes for the same group.
     pub fn absorb(&mut self, other: &Self) {
+        match (&mut self.order, other.order) {
+            (Order::RealTime { violations }, Order::RealTime { violations: theirs }) => *violations += theirs,
+            (Order::RealTime { .. }, Order::Sequence) => {}
+            (Order::Sequence, theirs) => self.order = theirs,
+        }
         for (&producer, theirs) in &other.producers {
             for run in theirs.acknowledged.runs() {
                 self.acknowledge(producer, run.first, run.count());

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Acknowledged, Observer};
+use super::{Acknowledged, Observer, Order};
 use crate::format::thousands;
 use crate::runs::RunSet;
 
@@ -54,7 +54,8 @@ pub struct Verdict {
     pub lost: u64,
     /// Entries applied more than once, on the replica with the most duplicates.
     pub duplicated: u64,
-    /// Entries applied after a later entry from the same producer, on the replica with the most of them.
+    /// Entries applied after a later entry from the same producer, on the replica with the most of them; or those that
+    /// break [`Order::RealTime`].
     pub reordered: u64,
     /// Applied entries that were never proposed, or were rejected.
     pub alien: u64,
@@ -189,13 +190,19 @@ impl VerdictBuilder {
     fn counts(&mut self, group: &GroupEvidence<'_>) {
         let most = |count: fn(&Observer) -> u64| group.replicas.iter().map(|r| count(r.observer)).max().unwrap_or(0);
         let duplicates = most(Observer::duplicates);
-        let reorderings = most(|observer| observer.reorderings() - observer.duplicates());
+        let (reorderings, reordered) = match group.acknowledged.order() {
+            Order::Sequence => (
+                most(|observer| observer.reorderings() - observer.duplicates()),
+                "applied behind a later one of their producer",
+            ),
+            Order::RealTime { violations } => (violations, "placed before one that was acknowledged before their call"),
+        };
         let malformed = most(Observer::malformed);
         let untracked = most(Observer::untracked);
         let acked_twice = group.acknowledged.producers().values().map(|outcomes| outcomes.repeated).sum();
         for (count, what) in [
             (duplicates, "applied again"),
-            (reorderings, "applied behind a later one of their producer"),
+            (reorderings, reordered),
             (malformed, "without a stamp of this load"),
             (untracked, "too scattered to be verified"),
             (acked_twice, "acknowledged twice"),
@@ -321,6 +328,16 @@ mod tests {
         assert!(verdict.is_clean(), "{verdict:?}");
         assert_eq!((verdict.acked, verdict.unknown, verdict.unknown_applied), (3, 2, 1));
         assert_eq!(verdict.details, Vec::<String>::new());
+    }
+
+    #[test]
+    fn concurrent_calls_are_judged_by_the_order_that_the_load_saw() {
+        for violations in [0, 2] {
+            let mut all = outcomes();
+            all.absorb(&Acknowledged::with_order(Order::RealTime { violations }));
+            let verdict = judge(&all, &[&[(1, 3), (1, 1), (1, 2)][..]; 3]);
+            assert_eq!((verdict.reordered, verdict.is_clean()), (violations, violations == 0));
+        }
     }
 
     #[test]

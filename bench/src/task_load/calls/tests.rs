@@ -1,4 +1,4 @@
-//! The account of the tasks' load through stalls.
+//! The account of the tasks' load through stalls, and the order of its calls.
 
 use super::*;
 use crate::account::arithmetic::{self, Driven};
@@ -17,7 +17,13 @@ impl Tasks {
     fn new(load: Load) -> Self {
         let plan = arithmetic::plan(load);
         let groups = Vec::from_iter(plan.groups_of(0));
-        let mut calls = Calls::new(&plan, &groups, plan.payloads().unwrap(), arithmetic::scope(load));
+        let mut calls = Calls::new(
+            &plan,
+            &groups,
+            plan.payloads().unwrap(),
+            arithmetic::scope(load),
+            Order::RealTime { violations: 0 },
+        );
         let ready = match load {
             Load::Closed { window } => calls.fill_windows(window, 0),
             Load::Open { .. } => Vec::new(),
@@ -39,7 +45,7 @@ impl Driven for Tasks {
 
     fn commit(&mut self, now_ns: u64) {
         for id in self.in_flight.drain(..) {
-            self.calls.complete(id, Completion::Committed, now_ns);
+            self.calls.complete(id, Completion::Committed.into(), now_ns);
             if self.calls.schedule().is_none() {
                 self.ready.push(id);
             }
@@ -56,4 +62,18 @@ impl Driven for Tasks {
 #[test]
 fn stalls_count_as_arithmetic_says() {
     arithmetic::check_stalls(Tasks::new);
+}
+
+#[test]
+fn an_entry_may_overtake_only_those_in_flight() {
+    let Tasks { mut calls, ready, .. } = Tasks::new(Load::Closed { window: 2 });
+    let (first, second) = (ready[0], ready[1]);
+    let at = |index| Outcome { completion: Completion::Committed, index: Some(index) };
+    assert!(calls.begin(first).is_some() && calls.begin(second).is_some());
+    calls.complete(first, at(3), 0);
+    calls.complete(second, at(1), 0);
+    assert_eq!(calls.outcomes()[0].1.order(), Order::RealTime { violations: 0 });
+    assert_eq!(calls.begin(second).unwrap().number, 2);
+    calls.complete(second, at(2), 0);
+    assert_eq!(calls.outcomes()[0].1.order(), Order::RealTime { violations: 1 });
 }
