@@ -137,8 +137,9 @@ impl Client {
     /// # Errors
     /// If a catalog has no leader in time, or its leader runs an older release.
     pub fn claim_cluster(&mut self, claim: Option<Claim>) -> Result<bool, ClientError> {
+        let deadline = self.begin_call(self.timeout);
         for catalog in (0..self.catalog_count()?).map(catalog_group) {
-            let is_done = self.begin_call(self.timeout).retry(|_| {
+            let is_done = deadline.retry(|_| {
                 let request = AdminRequest::Claim(claim);
                 match self
                     .leader(catalog)

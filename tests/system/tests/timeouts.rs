@@ -1,26 +1,34 @@
 //! Every call ends by its timeout, although a state machine, a shard or a whole node does not respond.
 
+mod table;
+
+use std::any::type_name;
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt;
-use synod::client::protocol::Request;
-use synod::client::{AsyncClient, Client};
-use synod::config::Retention;
-use synod::placement::{PlacementCommand, PlacementError, Replicas};
+use synod::backup::{Beginning, Restore, Source};
+use synod::client::{AsyncClient, Client, Connector};
+use synod::config::Bootstrap;
+use synod::log::Log;
 use synod::{
-    CommittedBatch, Consistency, Entries, GroupError, Handle, MachineError, MembershipChange, MembershipError, Options,
-    ReadError, RequestId, StateMachine, SubmitError, TransferError,
+    Checkpoint, CommittedBatch, Config, Consistency, GroupId, Handle, MachineError, MachineFactory, Member, Options,
+    StateMachine,
 };
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 
+use self::table::Case;
+
 const TIMEOUT: Duration = Duration::from_millis(200);
 /// Generous for `TIMEOUT`, but shorter than the fixed timeouts of a client's single steps.
 const BOUND: Duration = Duration::from_millis(4500);
-const ID: RequestId = RequestId { client: 1, sequence: 1 };
+/// The groups with a [`Ballast`].
+const DOWNLOADED: GroupId = 3;
+const RESTORED: GroupId = 4;
+const BEGINNING: Beginning = Beginning { token: 7, first_index: 5, has_checkpoint: true };
 
 struct Empty;
 
@@ -34,10 +42,38 @@ impl StateMachine for Empty {
     }
 }
 
+/// Its checkpoint is larger than the part that a download fetches ahead.
+struct Ballast;
+
+impl StateMachine for Ballast {
+    fn durable_index(&self) -> u64 {
+        0
+    }
+
+    fn apply(&mut self, _: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn takes_checkpoints(&self) -> bool {
+        true
+    }
+
+    fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
+        Ok(Box::new(vec![7; 8 << 20]))
+    }
+
+    fn restore(&mut self, _: u64, input: &mut dyn Read) -> Result<(), MachineError> {
+        Ok(input.read_to_end(&mut Vec::new()).map(drop)?)
+    }
+}
+
 pub(crate) fn start(nodes: u64, apply_threads: usize) -> Cluster {
-    let mut cluster = Cluster::prepare(nodes as usize, |config| config.groups = 2);
-    let options =
-        Options { machines: Some(Arc::new(|_| Ok(Some(Box::new(Empty))))), apply_threads, ..Options::default() };
+    let mut cluster = Cluster::prepare(nodes as usize, |config| config.groups = RESTORED);
+    let machines: MachineFactory = Arc::new(|group| match group {
+        DOWNLOADED | RESTORED => Ok(Some(Box::new(Ballast))),
+        _ => Ok(Some(Box::new(Empty))),
+    });
+    let options = Options { machines: Some(machines), apply_threads, ..Options::default() };
     (1..=nodes).for_each(|node| cluster.start_with(node, options.clone()));
     cluster.leader(1);
     cluster
@@ -55,95 +91,83 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
-/// A call's source text, and the call, which returns whether it had the expected outcome.
-type Case<T> = (&'static str, fn(&mut T) -> bool);
-
-macro_rules! cases {
-    ($caller:ident: $($call:expr,)+) => { &[$((stringify!($call), |$caller| $call)),+] };
+/// Repeats a step of a test's preparation: on a busy host it may not fit into [`TIMEOUT`].
+fn insist<T, E: std::fmt::Display>(mut step: impl FnMut() -> Result<T, E>) -> T {
+    let mut value = None;
+    wait_until("a step before the fault", || {
+        value = step().inspect_err(|error| eprintln!("{error}")).ok();
+        value.is_some()
+    });
+    value.unwrap()
 }
 
-/// Creates a caller per case, injects the fault, and makes all calls at once.
-fn check<T: Send + 'static, F>(caller: impl Fn() -> T, fault: impl FnOnce() -> F, cases: &[Case<T>]) {
-    let callers = Vec::from_iter(cases.iter().map(|_| caller()));
-    let (_fault, (report, reports)) = (fault(), channel());
-    for (&(name, call), mut caller) in cases.iter().zip(callers) {
-        let report = report.clone();
-        std::thread::spawn(move || report.send((name, call(&mut caller))));
+/// Calls that are prepared while the cluster is healthy, each with a caller of its own.
+#[derive(Default)]
+struct Calls(Vec<Call>);
+
+struct Call {
+    name: String,
+    has_expected_outcome: Box<dyn FnOnce() -> bool + Send>,
+}
+
+impl Calls {
+    fn add<T: Send + 'static>(&mut self, cases: &[Case<T>], caller: impl Fn() -> T) {
+        for &Case { text, call } in cases {
+            let (name, caller) = (format!("{}: {text}", type_name::<T>()), caller());
+            self.0.push(Call { name, has_expected_outcome: Box::new(move || call(caller)) });
+        }
     }
-    let (begin, mut open) = (Instant::now(), Vec::from_iter(cases.iter().map(|(name, _)| *name)));
-    while !open.is_empty() {
-        let ended = reports.recv_timeout(BOUND.saturating_sub(begin.elapsed()));
-        let (name, is_expected) = ended.unwrap_or_else(|_| panic!("these calls outlast their timeouts: {open:#?}"));
-        assert!(is_expected, "{name}");
-        open.retain(|other| *other != name);
+
+    /// Adds the calls of the logs that `open` returns, of their writers and of their restores.
+    fn add_logs(&mut self, open: impl Fn(GroupId) -> Log) {
+        let log = |group| open(group).with_timeout(TIMEOUT);
+        self.add(table::LOG, || log(1));
+        self.add(table::KNOWN_LOG, || (log(2), block_on(open(2).bounds()).unwrap()));
+        self.add(table::WRITER, || insist(|| block_on(log(1).writer())));
+        let restore = || insist(|| block_on(log(RESTORED).begin(BEGINNING)));
+        self.add(table::RESTORE, restore);
+        let uploading: &Restore = Box::leak(Box::new(restore()));
+        self.add(table::UPLOAD, || insist(|| block_on(uploading.upload(None))));
+    }
+
+    /// Adds the calls that need no connection before the fault. Blocking clients connect to the nodes `connected`.
+    fn add_clients(&mut self, file: &synod::Cluster, connected: &[u64], async_client: impl Fn() -> AsyncClient) {
+        self.add(table::CLIENT, || client(file, connected, TIMEOUT));
+        self.add(table::APPENDER, || client(file, connected, TIMEOUT).appender(1, 5, 1));
+        self.add(table::ASYNC_CLIENT, || async_client().with_timeout(TIMEOUT));
+        self.add(table::SOURCE, || Source::new(&async_client().with_timeout(TIMEOUT), 1, 1));
+    }
+
+    fn add_connected_clients(&mut self, file: &synod::Cluster) {
+        let connected = AsyncClient::new(file.clone()).unwrap();
+        block_on(connected.submit(1, b"x")).unwrap();
+        self.add_logs(|group| connected.open_log(group));
+        self.add_clients(file, &[1, 2, 3], || connected.clone());
+        let connector = Connector::from(file.clone());
+        self.add(table::NODE_CLIENT, || insist(|| connector.connect(file.members[0], 1, PATIENCE)));
+    }
+
+    /// Makes all calls at once.
+    fn check(self, bound: Duration) {
+        let (report, reports) = channel();
+        let mut open = Vec::from_iter(self.0.iter().map(|call| call.name.clone()));
+        for Call { name, has_expected_outcome } in self.0 {
+            let report = report.clone();
+            std::thread::spawn(move || report.send((name, has_expected_outcome())));
+        }
+        let (begin, mut unexpected) = (Instant::now(), Vec::new());
+        while !open.is_empty()
+            && let Ok((name, is_expected)) = reports.recv_timeout(bound.saturating_sub(begin.elapsed()))
+        {
+            open.swap_remove(open.iter().position(|other| *other == name).unwrap());
+            if !is_expected {
+                unexpected.push(name);
+            }
+        }
+        assert!(open.is_empty(), "these calls outlast their timeouts: {open:#?}");
+        assert!(unexpected.is_empty(), "these calls have other outcomes: {unexpected:#?}");
     }
 }
-
-fn entry(bytes: usize) -> Entries {
-    Entries::one(&vec![7; bytes]).unwrap()
-}
-
-fn create() -> PlacementCommand {
-    PlacementCommand::Create { group: 8, replicas: Replicas::Nodes(vec![1]), phase_2: 0 }
-}
-
-const HANDLE_CALLS: &[Case<Handle>] = cases! { node:
-    node.submit(1, b"x", TIMEOUT).wait() == Err(SubmitError::Unknown),
-    block_on(node.submit(1, b"x", TIMEOUT)) == Err(SubmitError::Unknown),
-    node.submit_once(1, ID, b"x", TIMEOUT).wait_timeout(PATIENCE).ok() == Some(Err(SubmitError::Unknown)),
-    node.submit_batch(1, entry(1), TIMEOUT).wait() == Err(SubmitError::Unknown),
-    node.submit_batch_once(1, ID, entry(1), TIMEOUT).wait() == Err(SubmitError::Unknown),
-    node.read_index(1, Consistency::Linearizable, TIMEOUT).wait() == Err(ReadError::TimedOut),
-    block_on(node.query(2, Consistency::Stale, TIMEOUT, |_: &Empty| ())) == Err(ReadError::TimedOut),
-    node.subscribe(1, 1).next(TIMEOUT).is_ok_and(|read| read.entries.is_empty()),
-    node.wait_leader(1, TIMEOUT).is_none(),
-    block_on(node.wait_leader_async(1, TIMEOUT)).is_none(),
-    node.transfer_leadership(1, 2, TIMEOUT).wait() == Err(TransferError::TimedOut),
-    node.create_group(9, TIMEOUT).wait() == Err(GroupError::Unknown),
-    node.drop_group(9, TIMEOUT).wait() == Err(GroupError::Unknown),
-    node.migrate_group(2, 0, TIMEOUT).wait() == Err(GroupError::Unknown),
-    node.place_replicas(create(), TIMEOUT).wait() == Err(PlacementError::Unknown),
-    node.change_membership(1, 0, MembershipChange::Add(2), TIMEOUT).wait() == Err(MembershipError::Unknown),
-    node.trim_log(1, 1, TIMEOUT).wait().is_err(),
-};
-
-const CLIENT_CALLS: &[Case<Client>] = cases! { client:
-    client.leader(1).is_err(),
-    client.open_session(1).is_err(),
-    client.close_session(1, 5).is_err(),
-    client.append(1, 5, 1, &entry(1)).is_err(),
-    client.append(1, 5, 1, &entry(8 << 20)).is_err(),
-    client.call(1, &Request::Append { group: 1, session: None, entries: entry(8 << 20) }, TIMEOUT).is_err(),
-    { let mut appender = client.appender(1, 5, 1); appender.append(&entry(1)).and_then(|_| appender.flush()).is_err() },
-    client.read(1, 1, 1, TIMEOUT).is_err(),
-    client.read_index(1, 1, Consistency::Linearizable, TIMEOUT).is_err(),
-    client.trim(1, 1, 1, TIMEOUT).is_err(),
-    client.set_retention(1, Retention::UntilTrimmed).is_err(),
-    client.membership(1).is_err(),
-    client.change_membership(1, 0, MembershipChange::Remove(3)).is_err(),
-    { client.set_timeout(PATIENCE); client.transfer_leadership(1, 2, TIMEOUT).is_err() },
-    client.create_group(9, 0).is_err(),
-    client.drop_group(9).is_err(),
-    client.migrate_group(2, 0).is_err(),
-    client.place_replicas(&create()).is_err(),
-    client.locate(1).is_err(),
-    client.current_layout().is_err(),
-    client.forget(3).is_err(),
-    client.info(1, TIMEOUT).is_err(),
-    client.info(77, TIMEOUT).is_err(),
-    client.logs(1, TIMEOUT).is_err(),
-    client.health(1, TIMEOUT).is_err(),
-    client.set_cursor(1, 1, "reader", 1, TIMEOUT).is_err(),
-};
-
-const ASYNC_CALLS: &[Case<AsyncClient>] = cases! { client:
-    block_on(client.submit(1, b"x")).is_err(),
-    block_on(client.submit_batch(1, entry(1 << 20))).is_err(),
-    block_on(client.submit_once(1, ID, b"x")).is_err(),
-    block_on(client.read_index(1, Consistency::Linearizable)).is_err(),
-    block_on(client.read(1, 1, Consistency::Stale)).is_err(),
-    block_on(client.subscribe(1, 1).next()).unwrap().is_err(),
-};
 
 /// The cluster as seen through a relay to each node.
 pub(crate) fn relayed(cluster: &Cluster) -> (synod::Cluster, Vec<Relay>) {
@@ -164,21 +188,45 @@ fn client(cluster: &synod::Cluster, connected: &[u64], timeout: Duration) -> Cli
 
 #[test]
 fn calls_of_a_handle_end_while_its_shard_is_blocked() {
-    let cluster = start(1, 0);
-    check(|| cluster.node(1), || block(&cluster.node(1)), HANDLE_CALLS);
+    let cluster = start(2, 0);
+    let (node, mut calls) = (cluster.node(1), Calls::default());
+    // A dropped request would fail its caller at once.
+    let (keep, _kept) = channel();
+    cluster.node(2).on_call(move |call| drop(keep.send(call)));
+    calls.add_logs(|group| node.open_log(group));
+    calls.add(table::HANDLE, || node.clone());
+    calls.add(table::SUBSCRIPTION, || node.subscribe(2, 1));
+    let _blocked = block(&node);
+    calls.check(BOUND);
+}
+
+#[test]
+fn reads_and_downloads_end_while_the_shard_is_blocked() {
+    // The pieces that a download fetches before the fault must fit into its timeout.
+    const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+    let (cluster, mut calls) = (start(1, 0), Calls::default());
+    let (node, client) = (cluster.node(1), AsyncClient::new(cluster.configs[0].cluster()).unwrap());
+    node.submit(DOWNLOADED, b"x", PATIENCE).wait().unwrap();
+    for log in [node.open_log(DOWNLOADED), client.open_log(DOWNLOADED)] {
+        calls.add(table::DOWNLOAD, || insist(|| block_on(log.with_timeout(LONG_TIMEOUT).fetch_checkpoint())));
+    }
+    calls.add(table::HANDLE_READ, || node.clone());
+    let _blocked = block(&node);
+    calls.check(LONG_TIMEOUT * 5 / 2);
 }
 
 #[test]
 fn a_query_ends_and_never_runs_while_the_apply_threads_are_busy() {
     static HAS_RUN: AtomicBool = AtomicBool::new(false);
-    let cluster = start(1, 1);
-    let (node, cases): (_, &[Case<Handle>]) = (
-        cluster.node(1),
-        cases! { node:
-            node.query(2, Consistency::Stale, TIMEOUT, |_: &Empty| HAS_RUN.store(true, Ordering::SeqCst)).wait().is_err(),
-        },
-    );
-    check(|| node.clone(), || block(&node), cases);
+    let (cluster, mut calls) = (start(1, 1), Calls::default());
+    let node = cluster.node(1);
+    let call = |node: Handle| {
+        node.query(2, Consistency::Stale, TIMEOUT, |_: &Empty| HAS_RUN.store(true, Ordering::SeqCst)).wait().is_err()
+    };
+    calls.add(&[Case { text: "query", call }], || node.clone());
+    let blocked = block(&node);
+    calls.check(BOUND);
+    drop(blocked);
     assert_eq!(
         node.query(2, Consistency::Stale, PATIENCE, |_: &Empty| HAS_RUN.load(Ordering::SeqCst)).wait(),
         Ok(false)
@@ -187,21 +235,35 @@ fn a_query_ends_and_never_runs_while_the_apply_threads_are_busy() {
 
 #[test]
 fn calls_of_clients_end_while_all_shards_are_blocked() {
-    let cluster = start(3, 0);
-    let (file, fault) = (cluster.configs[0].cluster(), || Vec::from_iter(cluster.handles().iter().map(block)));
-    let connected = AsyncClient::new(file.clone()).unwrap();
-    block_on(connected.submit(1, b"x")).unwrap();
-    check(|| connected.with_timeout(TIMEOUT), fault, ASYNC_CALLS);
-    check(|| client(&file, &[1, 2, 3], TIMEOUT), fault, CLIENT_CALLS);
+    let (cluster, mut calls) = (start(3, 0), Calls::default());
+    calls.add_connected_clients(&cluster.configs[0].cluster());
+    let _blocked = Vec::from_iter(cluster.handles().iter().map(block));
+    calls.check(BOUND);
 }
 
 #[test]
-fn calls_of_clients_end_while_all_nodes_are_frozen() {
-    let cluster = start(3, 0);
+fn calls_of_clients_end_when_all_nodes_freeze() {
+    let (cluster, mut calls) = (start(3, 0), Calls::default());
     let (file, relays) = relayed(&cluster);
-    let fault = || relays.iter().for_each(|relay| relay.stand_still(true));
-    check(|| client(&file, &[], TIMEOUT), fault, CLIENT_CALLS);
-    check(|| AsyncClient::new(file.clone()).unwrap().with_timeout(TIMEOUT), fault, ASYNC_CALLS);
+    calls.add_connected_clients(&file);
+    relays.iter().for_each(|relay| relay.stand_still(true));
+    calls.check(BOUND);
+}
+
+#[test]
+fn calls_that_must_connect_end_while_all_nodes_are_frozen() {
+    let (cluster, mut calls) = (start(3, 0), Calls::default());
+    let (file, relays) = relayed(&cluster);
+    let async_client = || AsyncClient::new(file.clone()).unwrap();
+    calls.add_clients(&file, &[], async_client);
+    calls.add(table::LOG, || async_client().open_log(1).with_timeout(TIMEOUT));
+    calls.add(table::CONNECTOR, || Connector::from(file.clone()));
+    let (volume, mut members) = (tempfile::tempdir().unwrap(), file.members.clone());
+    members[2] = Member { node: 3, address: free_addresses(1)[0] };
+    let config = Config { dir: volume.path().into(), members, ..cluster.configs[2].clone() };
+    calls.add(table::EMPTY_NODE, || (Bootstrap::default().allow_root_disk(true), config.clone()));
+    relays.iter().for_each(|relay| relay.stand_still(true));
+    calls.check(BOUND);
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod guest;
 mod package;
 mod released;
 mod service;
+mod timeouts;
 
 use std::path::Path;
 

@@ -16,16 +16,13 @@ int cpus() {
 }
 
 const int all_cpus = cpus();
-std::function<void()> while_writing, while_applying;
+std::function<void()> while_writing;
 
 struct Counter : synod::StateMachine {
     explicit Counter(unsigned features) : StateMachine(features) { assert(cpus() == all_cpus); }
     ~Counter() override { assert(count.use_count() == 1); }
 
-    void apply(const synod::Batch &batch) override {
-        if (while_applying) while_applying();
-        *count += batch.size();
-    }
+    void apply(const synod::Batch &batch) override { *count += batch.size(); }
     Response query(std::string_view) const override { return std::to_string(*count) + origin; }
 
     WriteCheckpoint background_checkpoint() override {
@@ -89,25 +86,9 @@ void test(const std::string &host, size_t apply_threads) {
     assert(error && strstr(error->message, "the disk is full"));
     synod_error_free(error);
 
-    if (apply_threads == 0) {
-        std::promise<void> is_blocked, may_return;
-        while_applying = [&] { is_blocked.set_value(), may_return.get_future().wait(); };
-        auto blocking = node.submit(3, "");
-        is_blocked.get_future().wait();
-        synod_result *members;
-        error = synod_members(node.raw(), 3, 50, &members);
-        assert(error && "a blocked shard does not outlast the timeout");
-        synod_error_free(error);
-        may_return.set_value();
-        blocking.get();
-        while_applying = nullptr;
-    } else {
-        node.submit(3, "").get();
-    }
-
     node.stop();
     node = synod::Handle::start_node(config, options);
-    for (uint64_t group : {1, 2, 3, 100}) assert(node.query(group, "").get().response == (group == 3 ? "3 from 1" : "1"));
+    for (uint64_t group : {1, 2, 3, 100}) assert(node.query(group, "").get().response == (group == 3 ? "2 from 1" : "1"));
 }
 
 int main(int, char **argv) {
