@@ -143,8 +143,8 @@ mod tests {
 
     #[test]
     fn format_1_has_these_bytes() {
-        let body = [9, 3, 4, 5, 6, 7, 1, 2, 0, 1, 8, 30, 1, 2, 2, 1, 11, 12];
-        let golden = [&[34, 0, 0, 0][..], &sealed::seal(*b"SYNODSUP", 1, &body), &[0; 4058]].concat();
+        let mut golden = include_bytes!("../../tests/golden/superblock-1.bin").to_vec();
+        golden.resize(PAGE_BYTES, 0);
         assert_eq!(specimen().encode(), golden);
         assert_eq!(Superblock::decode(&golden), Some(specimen()));
     }

@@ -35,14 +35,16 @@ pub(crate) struct Releases {
     /// 4b983c3.
     third: PathBuf,
     /// 3e7a3fe.
+    fourth: PathBuf,
+    /// 252f41d.
     previous: PathBuf,
 }
 
 pub(crate) fn releases() -> Releases {
     let dir = PathBuf::from(std::env::var_os("SYNOD_RELEASED").expect("set SYNOD_RELEASED=$(.ci/released)"));
-    let [bb8ef8d, second, third, previous] =
-        ["bb8ef8d", "3b0b169", "4b983c3", "3e7a3fe"].map(|commit| dir.join(format!("synod-{commit}")));
-    Releases { bb8ef8d, second, third, previous }
+    let [bb8ef8d, second, third, fourth, previous] =
+        ["bb8ef8d", "3b0b169", "4b983c3", "3e7a3fe", "252f41d"].map(|commit| dir.join(format!("synod-{commit}")));
+    Releases { bb8ef8d, second, third, fourth, previous }
 }
 
 fn this_release() -> &'static Path {

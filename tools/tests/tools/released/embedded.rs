@@ -89,6 +89,7 @@ fn request_ids_and_the_files_of_a_checkpoint_are_all_there() {
 fn requests_take_effect_once_across_an_upgrade_and_a_rollback() {
     let releases = releases();
     check_requests(&releases.third);
+    check_requests(&releases.fourth);
     check_requests(&releases.previous);
 }
 

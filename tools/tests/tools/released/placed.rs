@@ -1,8 +1,9 @@
 //! Four killed nodes of a release, with TLS and groups placed on three nodes each.
 //!
 //! Group 2 is trimmed, the logs are compacted, group 3 has a large entry, group 9 has moved and has a named reader, group 10
-//! is empty, and group 11 was dropped. With 3e7a3fe, batches are compressed, group 1 is sealed, group 2 is truncated and
-//! fenced, and the directory `archive` claims all groups.
+//! is empty, and group 11 was dropped. Since 3e7a3fe, batches are compressed, group 1 is sealed, group 2 is truncated and
+//! fenced, and the directory `archive` claims all groups. With 252f41d, the nodes have superblocks and two shards, and
+//! group 9 has migrated away from its catalog, so its nodes have a roster.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -60,6 +61,16 @@ fn compressed_batches_fences_seals_claims_and_the_archive_are_all_there() {
     check_writers_and_archive(&cluster);
 }
 
+#[test]
+fn superblocks_and_groups_on_a_roster_are_all_there() {
+    let cluster = start("252f41d", this_release());
+    let shown = output(&["meta", "show", arg(&cluster.node_dir(2))]);
+    assert!(shown.contains("synod.roster version 1") && shown.contains("group 9 to shard 0"), "{shown}");
+    check_logs(&cluster);
+    check_none_set_aside(&cluster);
+    check_writers_and_archive(&cluster);
+}
+
 fn check_writers_and_archive(cluster: &TestCluster) {
     cluster.append_all(1, b"late\n").check_failure(&["sealed"]);
     cluster.append_all(2, b"late\n").check_failure(&["writer"]);
@@ -89,7 +100,13 @@ fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
 #[test]
 #[ignore = "needs the earlier releases"]
 fn nodes_of_3e7a3fe_are_upgraded_one_by_one_and_rolled_back_again() {
-    check_writers_and_archive(&upgrade_and_roll_back("3e7a3fe", &releases().previous));
+    check_writers_and_archive(&upgrade_and_roll_back("3e7a3fe", &releases().fourth));
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn nodes_of_252f41d_are_upgraded_one_by_one_and_rolled_back_again() {
+    check_writers_and_archive(&upgrade_and_roll_back("252f41d", &releases().previous));
 }
 
 fn upgrade_and_roll_back(commit: &str, released: &Path) -> TestCluster {

@@ -29,8 +29,10 @@ const SECOND: Fixture =
 /// checkpoint of version 5, and group 2 in an entry of version 2. Each then got a key that expires in 2090.
 const THIRD: Fixture =
     Fixture { archive: "store-4b983c3.tar.xz", keys: 386, digest: "aa085c0a093cd067f91a49f6e82c5c28", token: 420 };
-const PREVIOUS: Fixture =
+const FOURTH: Fixture =
     Fixture { archive: "store-3e7a3fe.tar.xz", keys: 384, digest: "69e51971e5edf4e784a4bc44e50eec3e", token: 420 };
+const PREVIOUS: Fixture =
+    Fixture { archive: "store-252f41d.tar.xz", keys: 384, digest: "1c54a80dd27785ed975468d52b7d770c", token: 420 };
 
 struct Store {
     fixture: Fixture,
@@ -200,6 +202,7 @@ fn open(fixture: Fixture) -> Store {
 #[test]
 fn keys_locks_and_backups_are_all_there() {
     open(SECOND);
+    open(FOURTH);
     open(PREVIOUS);
     let store = open(THIRD);
     let backup = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store-4b983c3.backup");
@@ -222,6 +225,12 @@ fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
 #[test]
 #[ignore = "needs the earlier releases"]
 fn nodes_of_3e7a3fe_are_upgraded_one_by_one_and_rolled_back_again() {
+    upgrade_and_roll_back(FOURTH, &releases().fourth);
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn nodes_of_252f41d_are_upgraded_one_by_one_and_rolled_back_again() {
     upgrade_and_roll_back(PREVIOUS, &releases().previous);
 }
 
@@ -262,6 +271,12 @@ fn release_4b983c3_restores_the_checkpoints_and_backups_of_this_one() {
 #[test]
 #[ignore = "needs the earlier releases"]
 fn release_3e7a3fe_restores_the_checkpoints_and_backups_of_this_one() {
+    roll_back_to_backup(FOURTH, &releases().fourth);
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn release_252f41d_restores_the_checkpoints_and_backups_of_this_one() {
     roll_back_to_backup(PREVIOUS, &releases().previous);
 }
 
