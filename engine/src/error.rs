@@ -72,6 +72,8 @@ classify!(SubmitError {
     Self::IdReused => ErrorKind::IdReused,
     Self::Fenced => ErrorKind::Fenced,
     Self::Sealed => ErrorKind::Sealed,
+    Self::EmptyBatch => ErrorKind::Invalid,
+    Self::ZeroTimeout => ErrorKind::Unavailable,
 } effect: Self::Unknown | Self::IdOutdated | Self::AnswerLost(_));
 
 classify!(ProposeError {

@@ -170,8 +170,8 @@ pub enum Rejection {
         /// The suggested retry delay, in milliseconds.
         retry_after_ms: u32,
     },
-    /// An entry or a batch exceeds its limit.
-    #[error("an entry is larger than 64 MiB, or a batch of several larger than 512 KiB")]
+    /// An entry or a batch exceeds its limit. Or a proposed batch is empty, which has no variant of its own.
+    #[error("an entry is larger than 64 MiB, or a batch is empty or larger than 512 KiB")]
     TooLarge,
     /// There is no such group.
     #[error("there is no such group on this node")]

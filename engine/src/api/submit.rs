@@ -70,6 +70,12 @@ pub enum SubmitError {
     /// The entry never takes effect: the log is [sealed](crate::log::Log::seal).
     #[error("the log is sealed, and takes no more entries")]
     Sealed,
+    /// The batch has no entry.
+    #[error("the batch is empty: it needs at least one entry")]
+    EmptyBatch,
+    /// The entry never takes effect: the call's timeout was zero.
+    #[error("timed out before the entry was sent: the timeout is zero")]
+    ZeroTimeout,
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Handle, Pending, answered, nanoseconds};
-use crate::api::batch::Entries;
+use crate::api::batch::{Entries, TooLarge};
 use crate::api::limits::MAIL_BYTES_UNCOUNTED;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Rejection};
 use crate::api::shard_map::Target;
@@ -33,7 +33,7 @@ impl Handle {
     }
 
     /// Like [`Handle::submit`], for entries that take effect atomically, in order, at consecutive indexes. An empty
-    /// batch is rejected as [`Rejection::TooLarge`].
+    /// batch fails with [`SubmitError::EmptyBatch`].
     pub fn submit_batch(
         &self,
         group: GroupId,
@@ -82,11 +82,14 @@ impl Handle {
         entry: &[u8],
         timeout: Duration,
     ) -> Pending<Result<Executed, SubmitError>> {
-        if entry.len() <= MAIL_BYTES_UNCOUNTED {
+        if entry.len() <= MAIL_BYTES_UNCOUNTED && !timeout.is_zero() {
             let time_ns = now_ns().saturating_add(nanoseconds(timeout));
             return self.call_batched(ShortCall { group, entry, time_ns, id });
         }
-        self.submit_with(group, id, Entries::one(entry).unwrap_or_default(), timeout, SubmitReply::One)
+        match Entries::one(entry) {
+            Ok(entries) => self.submit_with(group, id, entries, timeout, SubmitReply::One),
+            Err(TooLarge) => answered(Err(Rejection::TooLarge.into())),
+        }
     }
 
     fn submit_with<T: Send + 'static>(
@@ -97,8 +100,14 @@ impl Handle {
         timeout: Duration,
         reply_by: impl FnOnce(Callback<Result<T, SubmitError>>) -> SubmitReply,
     ) -> Pending<Result<T, SubmitError>> {
+        if entries.is_empty() {
+            return answered(Err(SubmitError::EmptyBatch));
+        }
         if !fits(&entries) {
             return answered(Err(Rejection::TooLarge.into()));
+        }
+        if timeout.is_zero() {
+            return answered(Err(SubmitError::ZeroTimeout));
         }
         let permit = match self.large.admit_submitted(&entries) {
             Ok(permit) => permit,

@@ -34,6 +34,9 @@ pub(crate) fn submit_response(outcome: Result<ExecutedBatch, SubmitError>) -> Re
         Err(SubmitError::NeedsUpgrade(node)) => SubmitResponse::NeedsUpgrade(node),
         Err(SubmitError::Fenced) => return Response::V1(FENCED),
         Err(SubmitError::Sealed) => return Response::V1(SEALED),
+        Err(error @ (SubmitError::EmptyBatch | SubmitError::ZeroTimeout)) => {
+            return Response::V1(ReplyV1::Failed { text: error.to_string() });
+        }
         Err(SubmitError::IdReused) => SubmitResponse::IdReused,
         Err(SubmitError::IdOutdated) => SubmitResponse::IdOutdated,
     })
