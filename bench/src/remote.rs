@@ -1,7 +1,7 @@
 //! `synod-bench run`: loads a running cluster in groups of its own, verifies them, drops them, and reports.
 //!
 //! Invariants: only groups that this run created are written to or dropped; no other group's entries are put at risk without
-//! the user's consent; the report states only settings that the nodes reported.
+//! the user's consent; the end of the load waits for no query; the report states only settings that the nodes reported.
 
 mod groups;
 mod nodes;
@@ -14,6 +14,7 @@ pub use windows::AtRisk;
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::thread::{Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use synod::client::{ClientError, Connector, ErrorKind};
@@ -35,7 +36,6 @@ use groups::OwnGroups;
 use nodes::{Nodes, Statistics};
 use verification::Verifier;
 use watcher::Watcher;
-use windows::Windows;
 
 /// The timeout of a query to one node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -67,18 +67,15 @@ pub enum RemoteError {
         /// The cause.
         source: ClientError,
     },
-    /// The run could cost another group its entries.
+    /// The run could cost other groups their entries.
+    #[error("{}", refusal(.0))]
+    ShortensWindows(AtRisk),
+    /// A node is down, and groups are not known to be empty.
     #[error(
-        "{0}. No group was created. Give that group the retention `until_trimmed` (see `synod help group`), use fewer --groups, \
-         or accept the loss with --accept-shorter-windows"
+        "cannot tell whether the run would cost {0} entries: a node is down, and could return during the run. Start it, or add \
+         --accept-shorter-windows"
     )]
-    ShortensWindow(AtRisk),
-    /// A group's only replicas are on nodes that are down.
-    #[error(
-        "cannot tell whether the run would cost group {0} entries: its nodes are down, and could return during the run. Start \
-         them, or add --accept-shorter-windows"
-    )]
-    WindowUnseen(GroupId),
+    WindowsUnseen(AtRisk),
     /// A node did not list its groups' logs.
     #[error(
         "cannot tell whether the run would cost other groups entries: {0}. To run anyway, add --accept-shorter-windows"
@@ -108,6 +105,13 @@ pub enum RemoteError {
     StillRunning(u64),
 }
 
+fn refusal(groups: &AtRisk) -> String {
+    format!(
+        "{groups} could lose entries, because the run's groups shorten all retention windows. Keep the entries with `synod \
+         group keep until_trimmed --group GROUP`, or accept the loss with --accept-shorter-windows"
+    )
+}
+
 fn remedy(error: &ClientError) -> &'static str {
     match error.kind() {
         ErrorKind::Denied => "; the benchmark creates and drops groups, so give it a certificate with the role `admin`",
@@ -124,21 +128,24 @@ pub fn run(plan: &Plan, remote: &Remote, command: String) -> Result<Outcome, Rem
     let nodes = Nodes::connect(&remote.cluster)?;
     let _dir = RunDir::open(&plan.dir)?;
     prepare_reports(&plan.outputs)?;
-    let mut windows = (!remote.accept_shorter_windows).then(|| Windows::new(&nodes));
-    if let Some(windows) = &mut windows {
-        windows.check(&nodes, plan.conditions.groups.into())?;
+    if !remote.accept_shorter_windows {
+        windows::check(&nodes)?;
     }
     let report = Report::unmeasured(plan.conditions.clone(), Durability::Unknown, Host::here(), command);
     let mut run = Measurement::new(plan, report);
     nodes.describe(&mut run);
     run.interrupt.catch();
-    let guard = windows.map(|windows| windows.guard(run.interrupt.clone()));
     let mut groups = OwnGroups::choose(&nodes, &remote.cluster)?;
-    let verdict = groups.create(&nodes, &mut run).and_then(|survey| match survey {
+    let interrupt = run.interrupt.clone();
+    let give_way = |at_risk| {
+        interrupt.raise(refusal(&at_risk));
+        groups.drop_early();
+    };
+    let mut work = || match groups.create(&nodes, &mut run)? {
         Some(survey) => load(&mut run, remote, &nodes, groups.ids(), &survey),
         None => Ok(None),
-    });
-    drop(guard);
+    };
+    let verdict = if remote.accept_shorter_windows { work() } else { windows::guard(&nodes.all, give_way, work) };
     let dropped = groups.drop_all(|elapsed| run.idle(Stage::CleanUp, elapsed));
     if let Err(error) = &dropped {
         run.fail(error);
@@ -173,25 +180,43 @@ fn load(
     }
     let start_verifier = || Verifier::start(&nodes.all, &groups, survey, cpus, payload);
     let verifier = (remote.verify == Verify::During).then(start_verifier);
+    let generator = measure(run, nodes, &groups, prepared);
+    if run.interrupt.is_set() {
+        return Ok(None);
+    }
+    let outcomes = generator.map(Generator::outcomes).unwrap_or_default();
+    Ok(verifier.unwrap_or_else(start_verifier).finish(&outcomes, run))
+}
+
+/// Runs the load and closes it. Other threads query the nodes, since a node may hang.
+fn measure(run: &mut Measurement<'_>, nodes: &Nodes, groups: &[GroupId], prepared: Prepared) -> Option<Generator> {
     let watcher = Watcher::start(nodes.cluster.clone());
-    let mut target = Loaded { nodes, prepared: Some(prepared), generator: None, before: None };
-    let Ok(()) = run.run(&mut target);
-    if let Some(before) = target.before.take() {
-        nodes.statistics().report_since(&before, run);
-        run.report.conditions.leaders = leaders(&Survey::take(&mut nodes.all.client()), &groups);
-        let mut events = watcher.stop();
+    std::thread::scope(|scope| {
+        let mut target = Loaded { scope, nodes, prepared: Some(prepared), generator: None, before: None };
+        let Ok(()) = run.run(&mut target);
+        let Some(before) = target.before.take() else {
+            // The measured time has not begun, so there are no results.
+            return None;
+        };
+        let after = scope.spawn(|| nodes.statistics());
+        let survey = scope.spawn(|| Survey::take(&mut nodes.all.client()));
+        let events = scope.spawn(|| watcher.stop());
+        let Ok(()) = run.close(&mut target);
+
+        join(after).report_since(&join(before), run);
+        run.report.conditions.leaders = leaders(&join(survey), groups);
+        let mut events = join(events);
         events.retain(|event| event.kind != EventKind::Election || groups.binary_search(&event.group).is_ok());
         let start = run.report.started_unix_seconds.unwrap_or(0.0);
         let elections = events.iter().filter(|event| event.kind == EventKind::Election && start <= event.unix_seconds);
         run.report.elections = Some(elections.count() as u64);
         run.node_events(events);
-    }
-    let Ok(()) = run.close(&mut target);
-    if run.interrupt.is_set() {
-        return Ok(None);
-    }
-    let outcomes = target.generator.map(Generator::outcomes).unwrap_or_default();
-    Ok(verifier.unwrap_or_else(start_verifier).finish(&outcomes, run))
+        target.generator
+    })
+}
+
+fn join<T>(query: ScopedJoinHandle<'_, T>) -> T {
+    query.join().expect("no query panics")
 }
 
 /// How the groups' leaders are placed. Asked after the load, since new groups may still move to their preferred leaders.
@@ -213,16 +238,17 @@ fn wait_for_start(run: &mut Measurement<'_>, start_at: Option<f64>) -> Result<bo
 }
 
 /// The cluster while the load runs.
-struct Loaded<'a> {
-    nodes: &'a Nodes,
+struct Loaded<'scope, 'env> {
+    scope: &'scope Scope<'scope, 'env>,
+    nodes: &'env Nodes,
     /// The load before its start, and after it.
     prepared: Option<Prepared>,
     generator: Option<Generator>,
     /// The nodes' statistics at the start of the measurement.
-    before: Option<Statistics>,
+    before: Option<ScopedJoinHandle<'scope, Statistics>>,
 }
 
-impl Target for Loaded<'_> {
+impl Target for Loaded<'_, '_> {
     type Error = std::convert::Infallible;
 
     fn start(&mut self, timing: Timing) -> Result<(), Self::Error> {
@@ -231,7 +257,8 @@ impl Target for Loaded<'_> {
     }
 
     fn begin(&mut self) -> Result<(), Self::Error> {
-        self.before = Some(self.nodes.statistics());
+        let nodes = self.nodes;
+        self.before = Some(self.scope.spawn(|| nodes.statistics()));
         Ok(())
     }
 

@@ -134,11 +134,17 @@ impl Cluster {
         serde_json::from_str(&std::fs::read_to_string(self.path(dir).join("report.json")).unwrap()).unwrap()
     }
 
-    /// Waits until node 1 has exactly these dynamic groups.
+    fn append(&self, group: u64) {
+        let mut client = self.client();
+        let session = client.open_session(group).unwrap();
+        client.append(group, session, 1, &Entries::one(b"mine").unwrap()).unwrap();
+    }
+
+    /// Waits until node 2 has exactly these dynamic groups.
     fn expect_groups(&self, expected: &[u64]) {
         let (mut client, start) = (self.client(), Instant::now());
         loop {
-            let groups: Vec<_> = client.dynamic_groups(1, TIMEOUT).unwrap().iter().map(|made| made.group).collect();
+            let groups: Vec<_> = client.dynamic_groups(2, TIMEOUT).unwrap().iter().map(|made| made.group).collect();
             if groups == expected {
                 return;
             }
@@ -166,8 +172,7 @@ fn a_workload_file_runs_over_tls_and_leaves_other_groups_alone() {
     let cluster = Cluster::start(true, |config| (config.shards, config.groups) = (2, 2));
     let mut client = cluster.client();
     client.create_group(9, 0).unwrap();
-    let session = client.open_session(9).unwrap();
-    client.append(9, session, 1, &Entries::one(b"mine").unwrap()).unwrap();
+    cluster.append(9);
     let workload = "\u{feff}groups = 3\r\nrate = 400\r\nsizes = \"uniform:64..2KiB\"\r\narrivals = \"poisson\"\r\nburst = 4\r\n\
                     zipf = 1\r\nreads = \"50%\"\r\ntailers = 2\r\ncatch_up_readers = 1\r\ncatch_up_lag = \"100 ms\"\r\n";
     std::fs::write(cluster.path("load.toml"), workload).unwrap();
@@ -252,7 +257,7 @@ fn a_node_that_is_down_is_named_and_a_cluster_that_is_down_is_an_error() {
     cluster.client().create_group_on(9, 0, &Replicas::Nodes(vec![3])).unwrap();
     cluster.nodes.pop();
     let text = ends_with(1, cluster.spawn("run --groups 1 --dir out"));
-    assert!(text.contains("would cost group 9 entries: its nodes are down"), "{text}");
+    assert!(text.contains("would cost group 9 entries: a node is down"), "{text}");
     let text =
         ends_with(0, cluster.spawn("run --groups 1 --seconds 0.3 --warmup 0 --dir out --accept-shorter-windows"));
     assert!(text.contains("neither measured nor verified") && text.contains("on 2 replicas that agree"), "{text}");
@@ -281,29 +286,53 @@ fn a_node_that_returns_during_the_run_may_lead_its_groups() {
 
 #[test]
 fn a_run_that_could_cost_another_group_its_entries_needs_consent() {
-    let cluster = Cluster::start(false, |config| (config.retain_mib, config.keep) = (32, Retention::Window));
-    let mut client = cluster.client();
-    let session = client.open_session(1).unwrap();
-    let mut append =
-        |sequence, bytes| client.append(1, session, sequence, &Entries::one(&vec![7; bytes]).unwrap()).unwrap();
-    append(1, 10);
-    // The group's one small entry is safe, until the group grows.
-    let (child, _) = cluster.spawn_endless("--groups 7");
-    append(2, 900_000);
+    let mut cluster = Cluster::start(false, |config| config.keep = Retention::Window);
+    let (child, _) = cluster.spawn_endless("--groups 2");
+    cluster.append(1);
     let text = ends_with(1, child);
     assert!(text.contains("interrupted after") && text.contains("group 1 could lose entries"), "{text}");
     cluster.expect_groups(&[]);
 
-    let short = "run --dir out --warmup 0 --seconds 0.3 --rate 100";
-    let text = ends_with(1, cluster.spawn(&format!("{short} --groups 7")));
-    assert!(text.contains("window to at most 4.0 MiB") && !text.contains("creating groups"), "{text}");
-    ends_with(0, cluster.spawn(&format!("{short} --groups 1")));
-    ends_with(0, cluster.spawn(&format!("{short} --groups 7 --accept-shorter-windows")));
+    let short = "run --dir out --warmup 0 --seconds 0.3 --rate 100 --groups 1";
+    let text = ends_with(1, cluster.spawn(short));
+    assert!(text.contains("group 1 could lose entries") && !text.contains("creating groups"), "{text}");
+    ends_with(0, cluster.spawn(&format!("{short} --accept-shorter-windows")));
+    let mut client = cluster.client();
     client.set_retention(1, Retention::UntilTrimmed).unwrap();
     synod_sim::wait_until("all nodes have the policy", || {
         (1..=3).all(|node| client.logs(node, TIMEOUT).unwrap()[0].keep == Some(Retention::UntilTrimmed))
     });
-    ends_with(0, cluster.spawn(&format!("{short} --groups 7")));
+    ends_with(0, cluster.spawn(short));
+
+    cluster.nodes.pop();
+    let text = ends_with(1, cluster.spawn(short));
+    assert!(text.contains("would cost group 1 entries: a node is down"), "{text}");
+}
+
+#[test]
+fn the_groups_of_a_node_that_returns_during_the_run_are_guarded() {
+    let mut cluster = Cluster::start(false, |config| config.keep = Retention::Window);
+    drop(cluster.nodes.remove(0));
+    let (child, _) = cluster.spawn_endless("--groups 1");
+    cluster.nodes.push(Node::start(cluster.config.clone(), Options::default()).unwrap());
+    let mut client = cluster.client();
+    synod_sim::wait_until("node 1 takes a group", || client.create_group_on(9, 0, &Replicas::Nodes(vec![1])).is_ok());
+    cluster.append(9);
+    let text = ends_with(1, child);
+    assert!(text.contains("group 9 could lose entries"), "{text}");
+}
+
+#[test]
+fn a_run_gives_way_to_another_group_while_a_node_hangs() {
+    let mut cluster = Cluster::start(false, |config| config.keep = Retention::Window);
+    let (child, _) = cluster.spawn_endless("--groups 2");
+    drop(cluster.nodes.remove(0));
+    // Like a frozen node, it completes connections and never responds.
+    let _hung = TcpListener::bind(cluster.config.members[0].address).unwrap();
+    cluster.append(1);
+    let text = ends_with(1, child);
+    assert!(text.contains("group 1 could lose entries") && text.contains("node 1 did not respond"), "{text}");
+    cluster.expect_groups(&[]);
 }
 
 #[test]

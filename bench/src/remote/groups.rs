@@ -32,6 +32,8 @@ const RUNS: std::ops::Range<u64> = 1_000_000..10_000_000;
 /// The most admin commands in flight.
 const COMMANDS_IN_FLIGHT: usize = 8;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
+/// A client waits at a node that hangs for a share of its timeout, so the first attempt of a drop gets little time.
+const DROP_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 /// `cleanup` drops only groups that got no entry for this long.
@@ -71,7 +73,7 @@ impl OwnGroups {
     }
 
     fn new(nodes: &Nodes, file: &Path, run: u64, ids: BTreeSet<GroupId>) -> Self {
-        Self { cluster: nodes.cluster.clone(), run, ids: ids.into(), cleanup_command: cleanup_command(file, run) }
+        Self { cluster: nodes.all.clone(), run, ids: ids.into(), cleanup_command: cleanup_command(file, run) }
     }
 
     /// The groups, ascending.
@@ -80,7 +82,7 @@ impl OwnGroups {
     }
 
     /// Creates the groups, and waits for their leaders and replicas. Returns `None` after an interrupt.
-    pub(super) fn create(&mut self, nodes: &Nodes, run: &mut Measurement<'_>) -> Result<Option<Survey>, RemoteError> {
+    pub(super) fn create(&self, nodes: &Nodes, run: &mut Measurement<'_>) -> Result<Option<Survey>, RemoteError> {
         let (conditions, interrupt) = (&run.plan.conditions, run.interrupt.clone());
         let ids: Vec<_> = (FIRST_ID + self.run * IDS_PER_RUN..).take(conditions.groups as usize).collect();
         run.live.note(&format!("run {}: creating groups {} to {}", self.run, ids[0], ids[ids.len() - 1]));
@@ -103,6 +105,10 @@ impl OwnGroups {
         };
         let start = Instant::now();
         let created = self.for_each(&ids, create, |elapsed| run.idle(Stage::Start, elapsed));
+        if interrupt.is_set() {
+            // A command may have failed because its group was dropped early.
+            return Ok(None);
+        }
         created.map_err(|source| RemoteError::Request { doing: "create the groups".to_owned(), source })?;
 
         let (mut client, deadline) = (nodes.all.client(), Instant::now() + READY_TIMEOUT);
@@ -118,13 +124,16 @@ impl OwnGroups {
         Ok(None)
     }
 
+    /// Drops the groups while the run may still use them. [`Self::drop_all`] must follow, and reports those that are left.
+    pub(super) fn drop_early(&self) {
+        let _ = self.for_each(&self.ids(), drop_group, |_| ());
+    }
+
     /// Drops the groups. Calls `alive` while it waits.
     pub(super) fn drop_all(&mut self, alive: impl FnMut(Duration)) -> Result<(), RemoteError> {
         let drop_one = |client: &mut Client, group| {
-            match client.drop_group(group) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                _ => self.ids.lock().expect("no holder panics").remove(&group),
-            };
+            drop_group(client, group)?;
+            self.ids.lock().expect("no holder panics").remove(&group);
             Ok(())
         };
         let dropped = self.for_each(&self.ids(), drop_one, alive);
@@ -162,6 +171,21 @@ impl Drop for OwnGroups {
     fn drop(&mut self) {
         if let Err(error) = self.drop_all(|_| ()) {
             output::error(error);
+        }
+    }
+}
+
+/// Drops a group if it exists. The attempts' timeouts double, and add up to about `COMMAND_TIMEOUT`.
+fn drop_group(client: &mut Client, group: GroupId) -> Result<(), ClientError> {
+    let mut timeout = DROP_TIMEOUT_MIN;
+    loop {
+        client.set_timeout(timeout);
+        timeout *= 2;
+        match client.drop_group(group) {
+            Ok(_) => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) if COMMAND_TIMEOUT < timeout => return Err(error),
+            Err(_) => {}
         }
     }
 }

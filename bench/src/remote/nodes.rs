@@ -66,11 +66,6 @@ impl Nodes {
         self.down.is_empty()
     }
 
-    /// Each responding node, and its number of shards.
-    pub(super) fn shard_counts(&self) -> impl Iterator<Item = (NodeId, u32)> {
-        self.shards.iter().map(|(node, shards)| (*node, *shards))
-    }
-
     /// Puts the nodes' settings into the report, and says which are unknown.
     pub(super) fn describe(&self, run: &mut Measurement<'_>) {
         let (mut client, statistics) = (self.cluster.client(), self.statistics());

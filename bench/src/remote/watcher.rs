@@ -1,7 +1,7 @@
 //! Notices the nodes' elections and checkpoints by polling their groups' status, which every release reports.
 
 use std::collections::HashMap;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -37,6 +37,11 @@ impl Watcher {
     }
 }
 
+/// The time between two listings of a node that has so many groups.
+pub(super) fn pause(groups: usize) -> Duration {
+    PAUSE_MIN.max(PAUSE_PER_GROUP * groups as u32)
+}
+
 fn watch(cluster: &Connector, node: NodeId, stopped: &Receiver<()>) -> Vec<NodeEvent> {
     let (mut client, mut events, mut is_last) = (cluster.client(), Vec::new(), false);
     // By group: the node's process, its elections, and its newest checkpoint.
@@ -54,11 +59,13 @@ fn watch(cluster: &Connector, node: NodeId, stopped: &Receiver<()>) -> Vec<NodeE
                 let room = EVENTS_MAX - events.len();
                 events.extend(kinds.take(room).map(|kind| NodeEvent { unix_seconds, kind, node, group: group.group }));
             }
+        } else {
+            // A node that hangs is not waited for a second time.
+            is_last = stopped.try_recv() == Err(TryRecvError::Disconnected);
         }
         if is_last {
             return events;
         }
-        let pause = PAUSE_MIN.max(PAUSE_PER_GROUP * known.len() as u32);
-        is_last = stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+        is_last = stopped.recv_timeout(pause(known.len())) != Err(RecvTimeoutError::Timeout);
     }
 }

@@ -1,168 +1,170 @@
 //! Keeps a run from costing other groups their entries.
 //!
-//! Each group of a shard gets an equal share of `retain_mib` as its retention window, so the run's groups shorten all other
-//! windows. The run's entries then fill the WAL, and the nodes delete the entries that lie beyond their windows.
+//! The groups of a shard share its room for retention windows, so the run's groups shorten all other windows. By how much
+//! depends on settings that differ between nodes and can change, so no number of entries counts as safe.
+//!
+//! Invariant: the run's groups exist only while no other group is known to have entries that depend on its window. The
+//! groups of other runs do not count: several generators may load one cluster, and each reports its own trimmed entries.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::time::Duration;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex, Weak};
 
 use synod::client::log_requests::LogInfo;
-use synod::client::{Client, ClientError};
+use synod::client::protocol::GroupInfoV1;
+use synod::client::{Client, ClientError, Connector};
 use synod::config::Retention;
 use synod::{GroupId, NodeId};
 
 use super::groups::run_of;
 use super::nodes::Nodes;
+use super::watcher::pause;
 use super::{QUERY_TIMEOUT, RemoteError};
-use crate::format::mebibytes;
-use crate::generator::Survey;
-use crate::measure::Interrupt;
 
-/// A group is at risk if it uses more than this part of its shortened window. The margin is for the entries that it writes
-/// before the run has noticed and ended, and for windows that `wal_mib_max` or `index_mib` limit further.
-const WINDOW_PART: u64 = 8;
-/// The smallest `retain_mib` that a node can have. It is assumed for a node that does not report its own.
-const RETAIN_MIB_MIN: u64 = 4;
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// A listing costs a node time in proportion to its groups, so the pause grows with them.
-const PAUSE_PER_GROUP: Duration = Duration::from_millis(1);
+/// The most groups that a message names.
+const NAMED_MAX: usize = 8;
 
-/// A group that could lose entries to the run.
-#[derive(Debug, Clone, Copy)]
-pub struct AtRisk {
-    group: GroupId,
-    node: NodeId,
-    bytes: u64,
-    /// `None` if the node does not report its `retain_mib`.
-    window_bytes: Option<u64>,
-}
+/// Groups that could lose entries to the run.
+#[derive(Debug, Clone)]
+pub struct AtRisk(BTreeSet<GroupId>);
 
 impl fmt::Display for AtRisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { group, node, bytes, window_bytes } = *self;
-        write!(f, "group {group} could lose entries: it has {} on node {node}, ", mebibytes(bytes))?;
-        write!(f, "and the run shortens its retention window")?;
-        if let Some(window) = window_bytes {
-            write!(f, " to at most {}", mebibytes(window))?;
+        let named: Vec<_> = self.0.iter().take(NAMED_MAX).map(GroupId::to_string).collect();
+        let noun = if named.len() == 1 { "group" } else { "groups" };
+        write!(f, "{noun} {}", named.join(", "))?;
+        match self.0.len() - named.len() {
+            0 => Ok(()),
+            more => write!(f, " and {more} more"),
         }
-        write!(f, " (a group is safe while it uses 1/{WINDOW_PART} of that)")
     }
 }
 
-/// The settings of a node that determine its windows.
-#[derive(Clone, Copy)]
-struct Settings {
+/// Refuses a run unless the other groups are known to have nothing to lose.
+pub(super) fn check(nodes: &Nodes) -> Result<(), RemoteError> {
+    let mut client = nodes.cluster.client();
+    let (mut at_risk, mut replicas) = (BTreeSet::new(), Vec::new());
+    for member in &nodes.cluster.members {
+        let listed = client.info(member.node, QUERY_TIMEOUT).map_err(RemoteError::WindowsUnknown)?.groups;
+        at_risk.extend(groups_at_risk(&mut client, member.node, &listed).map_err(RemoteError::WindowsUnknown)?);
+        replicas.extend(listed);
+    }
+    if !at_risk.is_empty() {
+        return Err(RemoteError::ShortensWindows(AtRisk(at_risk)));
+    }
+    if nodes.are_all_up() {
+        return Ok(());
+    }
+    // A node that is down may have another default policy, so only an empty group is safe there.
+    let mut unknown = match client.layout(nodes.cluster.members[0].node, QUERY_TIMEOUT) {
+        Ok(layout) => layout.groups.iter().filter(|placed| !placed.is_dropped()).map(|placed| placed.group).collect(),
+        // Without placement, every node has every group.
+        Err(error) if error.is_older_release() => BTreeSet::new(),
+        Err(error) => return Err(RemoteError::WindowsUnknown(error)),
+    };
+    for replica in replicas.iter().filter(|replica| !replica.witness) {
+        unknown.remove(&replica.group);
+    }
+    unknown.retain(|group| run_of(*group).is_none());
+    unknown.extend(other_groups_with_entries(&replicas));
+    if unknown.is_empty() { Ok(()) } else { Err(RemoteError::WindowsUnseen(AtRisk(unknown))) }
+}
+
+/// Does `work` while it watches all nodes. Another thread calls `on_risk` as soon as a group is at risk, even while `work`
+/// waits for a node.
+pub(super) fn guard<T>(cluster: &Connector, on_risk: impl FnOnce(AtRisk) + Send, work: impl FnOnce() -> T) -> T {
+    let (risks, found) = channel();
+    std::thread::scope(|scope| {
+        // Dropping the guard closes the channel, also after a panic in `work`.
+        let guard = Arc::new(Guard { cluster: cluster.clone(), watched: Mutex::default(), risks });
+        for member in &cluster.members {
+            guard.watch(member.node);
+        }
+        scope.spawn(move || found.recv().map(on_risk));
+        work()
+    })
+}
+
+/// Has a thread for each node, so that a node that hangs delays no other. Nothing waits for these threads.
+struct Guard {
+    cluster: Connector,
+    watched: Mutex<BTreeSet<NodeId>>,
+    risks: Sender<AtRisk>,
+}
+
+impl Guard {
+    fn watch(self: &Arc<Self>, node: NodeId) {
+        if self.watched.lock().expect("no holder panics").insert(node) {
+            let (guard, client) = (Arc::downgrade(self), self.cluster.client());
+            std::thread::spawn(move || watch(&guard, client, node));
+        }
+    }
+}
+
+/// Polls a node until the guard is gone. A node that does not respond is asked again, since it may return.
+fn watch(guard: &Weak<Guard>, mut client: Client, node: NodeId) {
+    loop {
+        let replicas = client.info(node, QUERY_TIMEOUT).map(|info| info.groups).unwrap_or_default();
+        let at_risk = groups_at_risk(&mut client, node, &replicas).unwrap_or_default();
+        if !at_risk.is_empty() {
+            if let Some(guard) = guard.upgrade() {
+                // Only the first risk is received.
+                let _ = guard.risks.send(AtRisk(at_risk));
+            }
+            return;
+        }
+        // Nodes may join during the run.
+        let peers = client.peers(node, QUERY_TIMEOUT).unwrap_or_default();
+        let Some(guard) = guard.upgrade() else { return };
+        for peer in peers {
+            guard.watch(peer.node);
+        }
+        drop(guard);
+        std::thread::sleep(pause(replicas.len()));
+    }
+}
+
+/// The groups among a node's `replicas` whose entries depend on their window.
+fn groups_at_risk(
+    client: &mut Client,
     node: NodeId,
-    shards: u32,
-    /// `None` if the node does not report it.
-    retain_mib: Option<u64>,
+    replicas: &[GroupInfoV1],
+) -> Result<BTreeSet<GroupId>, ClientError> {
+    let mut groups = other_groups_with_entries(replicas);
+    if groups.is_empty() {
+        return Ok(groups);
+    }
+    let logs = match client.logs(node, QUERY_TIMEOUT) {
+        // Without their policies, all groups count.
+        Err(error) if error.is_older_release() => Vec::new(),
+        logs => logs?,
+    };
+    for log in logs.iter().filter(|log| !depends_on_window(log)) {
+        groups.remove(&log.group);
+    }
+    Ok(groups)
 }
 
-/// The retention windows on a cluster's nodes.
-pub(super) struct Windows {
-    client: Client,
-    nodes: Vec<Settings>,
-    /// The replicas that the last round of searches has listed.
-    listed: usize,
+fn other_groups_with_entries(replicas: &[GroupInfoV1]) -> BTreeSet<GroupId> {
+    let with_entries = replicas.iter().filter(|replica| !replica.witness && replica.first_index < replica.next_index);
+    with_entries.map(|replica| replica.group).filter(|group| run_of(*group).is_none()).collect()
 }
 
-impl Windows {
-    pub(super) fn new(nodes: &Nodes) -> Self {
-        let mut client = nodes.cluster.client();
-        let settings = |(node, shards)| {
-            let statistics = client.statistics(node, QUERY_TIMEOUT).unwrap_or_default();
-            Settings { node, shards, retain_mib: statistics.first().map(|shard| shard.retain_mib) }
-        };
-        Self { nodes: nodes.shard_counts().map(settings).collect(), client, listed: 0 }
-    }
-
-    /// Refuses a run whose new groups would put another group at risk.
-    pub(super) fn check(&mut self, nodes: &Nodes, new_groups: u64) -> Result<(), RemoteError> {
-        if !nodes.are_all_up()
-            && let Some(group) = self.unseen_group().map_err(RemoteError::WindowsUnknown)?
-        {
-            return Err(RemoteError::WindowUnseen(group));
-        }
-        for node in self.nodes.clone() {
-            if let Some(risk) = self.search(node, new_groups).map_err(RemoteError::WindowsUnknown)? {
-                return Err(RemoteError::ShortensWindow(risk));
-            }
-        }
-        Ok(())
-    }
-
-    /// A group whose entries no responding node has.
-    fn unseen_group(&mut self) -> Result<Option<GroupId>, ClientError> {
-        let layout = match self.client.layout(self.nodes[0].node, QUERY_TIMEOUT) {
-            // Without placement, every node has every group.
-            Err(error) if error.is_older_release() => return Ok(None),
-            layout => layout?,
-        };
-        let survey = Survey::take(&mut self.client);
-        let mut groups = layout.groups.iter().map(|placed| placed.group);
-        Ok(groups.find(|group| run_of(*group).is_none() && survey.replicas(*group).is_empty()))
-    }
-
-    /// Interrupts the run as soon as a group is at risk, as when that group grows. Ends when the sender is dropped.
-    pub(super) fn guard(mut self, interrupt: Interrupt) -> Sender<()> {
-        let (running, stopped) = channel();
-        std::thread::spawn(move || {
-            while stopped.recv_timeout(self.pause()) == Err(RecvTimeoutError::Timeout) {
-                self.listed = 0;
-                // A node that does not respond is asked again in the next round.
-                if let Some(risk) = self.nodes.clone().into_iter().find_map(|node| self.search(node, 0).ok().flatten())
-                {
-                    return interrupt.raise(format!("{risk}; to accept that, add --accept-shorter-windows"));
-                }
-            }
-        });
-        running
-    }
-
-    fn pause(&self) -> Duration {
-        PAUSE_MIN.max(PAUSE_PER_GROUP * self.listed as u32)
-    }
-
-    /// A group on a node that is at risk once the node has `new_groups` more.
-    fn search(&mut self, settings: Settings, new_groups: u64) -> Result<Option<AtRisk>, ClientError> {
-        let Settings { node, shards, retain_mib } = settings;
-        let info = self.client.info(node, QUERY_TIMEOUT)?;
-        self.listed += info.groups.len();
-        let others = info.groups.iter().filter(|replica| {
-            !replica.witness && replica.first_index < replica.next_index && run_of(replica.group).is_none()
-        });
-        if others.clone().next().is_none() {
-            return Ok(None);
-        }
-        let logs = self.client.logs(node, QUERY_TIMEOUT)?;
-        let logs: BTreeMap<GroupId, LogInfo> = logs.into_iter().map(|log| (log.group, log)).collect();
-        let mut groups_by_shard: BTreeMap<u32, u64> = BTreeMap::new();
-        for replica in &info.groups {
-            *groups_by_shard.entry(replica.shard).or_default() += 1;
-        }
-        // Consecutive ids are spread evenly over the shards.
-        let added = new_groups.div_ceil(shards.into());
-        for replica in others {
-            let Some(log) = logs.get(&replica.group).filter(|log| depends_on_window(log)) else { continue };
-            let window = |retain_mib: u64| (retain_mib << 20) / (groups_by_shard[&replica.shard] + added);
-            if window(retain_mib.unwrap_or(RETAIN_MIB_MIN)) / WINDOW_PART < log.bytes {
-                return Ok(Some(AtRisk {
-                    group: log.group,
-                    node,
-                    bytes: log.bytes,
-                    window_bytes: retain_mib.map(window),
-                }));
-            }
-        }
-        Ok(None)
-    }
-}
-
-/// Whether only its window keeps a group's entries.
+/// Whether a log has entries that only its window keeps.
 fn depends_on_window(log: &LogInfo) -> bool {
     // A node reports no room for a group whose checkpoints replace its entries.
     let takes_checkpoints = log.has_machine == Some(true) && log.room_bytes.is_none();
-    log.keep != Some(Retention::UntilTrimmed) && !takes_checkpoints
+    log.first_index < log.next_index && log.keep != Some(Retention::UntilTrimmed) && !takes_checkpoints
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_names_the_first_groups() {
+        assert_eq!(AtRisk([7].into()).to_string(), "group 7");
+        assert_eq!(AtRisk((1..=10).collect()).to_string(), "groups 1, 2, 3, 4, 5, 6, 7, 8 and 2 more");
+    }
 }
