@@ -165,6 +165,12 @@ impl<T: Send + 'static> Responder<T> {
         self.numbers.end - self.numbers.start
     }
 
+    /// Whether any of the callers still has its future.
+    pub(crate) fn is_awaited(&self) -> bool {
+        let numbers = self.numbers.start as usize..self.numbers.end as usize;
+        self.responses.lock().calls(numbers).iter().any(|call| !matches!(call, Call::Closed))
+    }
+
     /// One responder for each call.
     pub(crate) fn split(mut self) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || self.numbers.next().map(|number| self.responses.responder(number..number + 1)))

@@ -14,12 +14,13 @@ pub struct RequestId {
     pub sequence: u32,
 }
 
-impl RequestId {
-    /// The upper half of the client ids that an `AsyncClient` makes for the retries of its plain submissions.
-    pub(crate) const OWN_CLIENT_PREFIX: u64 = 0x5379_6e6f_6443_6c69;
+/// The top 64 bits of the client ids under which an [`AsyncClient`](crate::client::AsyncClient) sends its own batches.
+pub(crate) const OWN_CLIENT_PREFIX: u64 = 0x5379_6e6f_6443_6c69;
 
+impl RequestId {
+    /// Whether an async client has generated this id for a batch of plain submissions.
     pub(crate) fn is_clients_own(self) -> bool {
-        (self.client >> 64) as u64 == Self::OWN_CLIENT_PREFIX
+        (self.client >> 64) as u64 == OWN_CLIENT_PREFIX
     }
 }
 

@@ -1,32 +1,42 @@
 //! The async client; see `docs/client.md`.
 //!
-//! A call gets a node from [`routing`], and sends its request over one of the [`pool`]'s [`connection`]s. [`batching`]
-//! merges concurrent submissions, and [`submitting`] retries each batch under one request id.
+//! A call gets a node from [`routing`], and sends its request over one of the [`pool`]'s [`connection`]s. A submission
+//! passes through an [`inbox`] to its group's task ([`submitting`]), where [`batching`] merges concurrent ones. Any other
+//! call is a task of its own.
+//!
+//! Invariant: only the client's tasks hold its locks, places in its queues, windows and timers. A caller's future just
+//! waits for an outcome, so one that is dropped, forgotten or never polled again affects no other call.
 
 mod batching;
+mod call;
+mod clearance;
 mod connection;
 mod error;
 mod groups;
+mod inbox;
 mod log_link;
 mod pool;
 mod reading;
+mod request;
 mod routing;
 mod socket;
 pub(crate) mod source;
 mod submitting;
+mod waiter;
 mod window;
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
 use tokio::sync::Semaphore;
 
-use self::batching::Batcher;
+use self::call::{Answered, Submission};
 pub use self::error::CallError;
+use self::inbox::Inboxes;
 use self::log_link::ClientLink;
 use self::routing::Router;
-use self::submitting::{Answered, Submission};
 use super::background::Background;
 use super::budget::Budget;
 use super::log::Log;
@@ -34,9 +44,10 @@ use super::retry::Deadline;
 use super::{Connector, DEFAULT_TIMEOUT, lock};
 use crate::api::batch::Entries;
 use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
-use crate::api::outcome::{Executed, ExecutedBatch, GroupId};
+use crate::api::outcome::{Committed, Executed, ExecutedBatch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency};
 use crate::api::submit::RequestId;
+use crate::clock::now_ns;
 use crate::protocol::submissions::{Answer, fits};
 
 /// Approximate memory overhead per submission.
@@ -44,7 +55,8 @@ const OVERHEAD_BYTES: usize = 256;
 
 /// An async client of a cluster, for any executor. Clones share their connections, and any number of calls may be in flight.
 ///
-/// The client discovers each group's nodes, and fails over when a node fails or stops responding.
+/// The client discovers each group's nodes, and fails over when a node fails or stops responding. A future or
+/// stream that is dropped, or no longer polled, holds up no other call.
 ///
 /// ```no_run
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -61,7 +73,7 @@ pub struct AsyncClient {
     router: Arc<Router>,
     /// The router of reads and subscriptions.
     readers: Arc<Router>,
-    batcher: Arc<Batcher>,
+    inboxes: Arc<Inboxes>,
     budget: Budget,
     /// Limits the threads for commands about groups.
     commands: Arc<Semaphore>,
@@ -80,7 +92,8 @@ impl AsyncClient {
     }
 
     /// Like [`AsyncClient::new`], but the current tokio runtime drives the connections. That saves two wake-ups of
-    /// another thread per call. The runtime must have I/O and timers enabled, and must not be blocked.
+    /// another thread per call. The runtime must have I/O and timers enabled, and must not be blocked. Once it has
+    /// ended, all calls fail.
     ///
     /// # Errors
     /// Outside a tokio runtime.
@@ -90,9 +103,9 @@ impl AsyncClient {
 
     fn with_background(cluster: Connector, background: Background) -> Self {
         let (router, background) = (Arc::new(Router::new(cluster)), Arc::new(background));
-        let batcher = Arc::new(Batcher::new(Arc::clone(&router)));
+        let inboxes = Arc::new(Inboxes::new());
         let (budget, commands) = (Budget::new(), Semaphore::new(groups::COMMANDS_MAX).into());
-        Self { readers: Arc::clone(&router), router, budget, commands, batcher, background, timeout: DEFAULT_TIMEOUT }
+        Self { readers: Arc::clone(&router), router, budget, commands, inboxes, background, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Returns a clone whose calls retry for `timeout` instead of 30 s, plus up to a second to learn the outcome.
@@ -131,13 +144,20 @@ impl AsyncClient {
     /// Like [`AsyncClient::submit`], for entries that take effect together, in order, at consecutive indexes.
     ///
     /// # Errors
-    /// As for [`AsyncClient::submit`]. An empty batch is rejected as [`TooLarge`](super::ErrorKind::TooLarge).
+    /// As for [`AsyncClient::submit`]. An empty batch is rejected as [`Invalid`](super::ErrorKind::Invalid).
     pub async fn submit_batch(&self, group: GroupId, entries: Entries) -> Result<ExecutedBatch, CallError> {
-        self.submit_entries(group, None, entries.bytes.len(), || Some(entries)).await
+        if entries.is_empty() {
+            return Err(CallError::empty_batch());
+        }
+        let Answered { committed, answers } =
+            self.submit_entries(group, None, entries.bytes.len(), || Some(entries)).await?;
+        let answers = answers.into_iter().map(|answer| bytes_of(answer, committed));
+        Ok(ExecutedBatch { committed, answers: answers.collect::<Result<_, _>>()? })
     }
 
     /// Like [`AsyncClient::submit`], with a request id that makes your own retries idempotent, even from another
-    /// process: see [`Handle::submit_once`](crate::Handle::submit_once). The entry is not batched with other calls.
+    /// process: see [`Handle::submit_once`](crate::Handle::submit_once). Concurrent calls travel together, but each
+    /// fails or is retried alone.
     ///
     /// # Errors
     /// As for [`AsyncClient::submit`], but about this call only: an earlier call with the same id may have taken
@@ -151,7 +171,8 @@ impl AsyncClient {
     /// # Errors
     /// If there is no such group, or no replica catches up in time.
     pub async fn read_index(&self, group: GroupId, consistency: Consistency) -> Result<u64, CallError> {
-        self.background.enter(reading::read_index(&self.readers, group, consistency, self.deadline())).await
+        let (router, deadline) = (Arc::clone(&self.readers), self.deadline());
+        self.background.run(async move { reading::read_index(&router, group, consistency, deadline).await }).await?
     }
 
     /// Reads up to about 1 MiB of committed entries (or one larger entry), starting at `from_index`, from a replica
@@ -165,9 +186,9 @@ impl AsyncClient {
         from_index: u64,
         consistency: Consistency,
     ) -> Result<CommittedEntries, CallError> {
-        self.background
-            .enter(reading::read(&self.readers, group, from_index.max(1), consistency, self.deadline()))
-            .await
+        let (router, deadline) = (Arc::clone(&self.readers), self.deadline());
+        let read = async move { reading::read(&router, group, from_index.max(1), consistency, deadline).await };
+        self.background.run(read).await?
     }
 
     /// Streams a group's committed entries from `from_index` on, in order and once each, in non-empty chunks.
@@ -188,8 +209,10 @@ impl AsyncClient {
         cursor: reading::Cursor,
     ) -> impl Stream<Item = Result<CommittedEntries, CallError>> + Send + Unpin + use<> {
         Box::pin(futures_util::stream::try_unfold((self.clone(), cursor), |(client, mut cursor)| async move {
-            let entries = client.background.enter(cursor.next(&client.readers, client.timeout)).await?;
-            Ok(entries.map(|entries| (entries, (client, cursor))))
+            let (router, timeout) = (Arc::clone(&client.readers), client.timeout);
+            let next = async move { (cursor.next(&router, timeout).await, cursor) };
+            let (entries, cursor) = client.background.run(next).await?;
+            Ok(entries?.map(|entries| (entries, (client, cursor))))
         }))
     }
 
@@ -199,7 +222,10 @@ impl AsyncClient {
 
     async fn submit_one(&self, group: GroupId, id: Option<RequestId>, entry: &[u8]) -> Result<Executed, CallError> {
         match self.submit_entries(group, id, entry.len(), || Entries::one(entry).ok()).await {
-            Ok(ExecutedBatch { committed, mut answers }) => Ok(Executed { committed, answer: answers.pop().flatten() }),
+            Ok(Answered { committed, mut answers }) => {
+                let answer = answers.pop().expect("each entry has an answer");
+                Ok(Executed { committed, answer: bytes_of(answer, committed)? })
+            }
             Err(error) if error.kind() == super::ErrorKind::Refused => {
                 let reason = Box::pin(self.open_log(group).refusal_reason(entry)).await;
                 Err(reason.map_or(error, |reason| CallError::refused(&reason)))
@@ -214,29 +240,32 @@ impl AsyncClient {
         id: Option<RequestId>,
         bytes: usize,
         entries: impl FnOnce() -> Option<Entries>,
-    ) -> Result<ExecutedBatch, CallError> {
+    ) -> Result<Answered, CallError> {
         if bytes > LARGE_ENTRY_BYTES_MAX {
             return Err(CallError::too_large());
         }
-        let deadline = self.deadline();
-        let memory = async { tokio::time::timeout(self.timeout, self.budget.take(bytes + OVERHEAD_BYTES)).await };
-        let memory = self.background.enter(memory).await.map_err(|_| CallError::overloaded())?;
+        let (start_ns, bytes) = (now_ns(), bytes + OVERHEAD_BYTES);
+        let memory = match self.budget.try_take(bytes) {
+            Some(memory) => memory,
+            // Boxed, so that it does not inflate the common path's future.
+            None => Box::pin(self.budget.take(bytes, self.deadline(), &self.background))
+                .await?
+                .ok_or_else(CallError::overloaded)?,
+        };
         // The entry is copied only now, so that a waiting call needs no memory.
         let entries = entries().filter(fits).ok_or_else(CallError::too_large)?;
-        let Answered { committed, answers } = match id {
-            None => self.background.enter(self.batcher.submit(group, entries, deadline, memory)).await?,
-            Some(id) => {
-                let submission = Submission::new(group, id, entries, submitting::UNKNOWN_ANSWER_BYTES);
-                // Box this large future, so that it does not inflate the common path's future.
-                self.background.enter(Box::pin(submission.run(&self.router, deadline))).await?.0
-            }
-        };
-        let answers = answers.into_iter().map(|answer| match answer {
-            Answer::None => Ok(None),
-            Answer::Bytes(bytes) => Ok(Some(bytes)),
-            Answer::Omitted => Err(CallError::answer_lost(Some(committed))),
-        });
-        Ok(ExecutedBatch { committed, answers: answers.collect::<Result<_, _>>()? })
+        let submission = Submission { entries, id, start_ns, timeout: self.timeout, memory };
+        let start_task = |inbox| self.background.spawn(submitting::run(Arc::clone(&self.router), group, inbox));
+        let mut response = self.inboxes.post(group, submission, start_task);
+        poll_fn(|context| response.poll(context.waker())).await
+    }
+}
+
+fn bytes_of(answer: Answer, committed: Committed) -> Result<Option<Vec<u8>>, CallError> {
+    match answer {
+        Answer::None => Ok(None),
+        Answer::Bytes(bytes) => Ok(Some(bytes)),
+        Answer::Omitted => Err(CallError::answer_lost(Some(committed))),
     }
 }
 

@@ -236,7 +236,7 @@ impl Log {
         self.backup_call(BackupCall::Command(command), &[], number_in).await
     }
 
-    async fn backup_call<T>(
+    async fn backup_call<T: Send + 'static>(
         &self,
         call: BackupCall,
         data: &[u8],
@@ -245,34 +245,39 @@ impl Log {
         self.retry(Operation::Backup(call), &BackupCall::entries(data)?.into(), self.deadline(), result_in).await
     }
 
-    async fn retry<T>(
+    async fn retry<T: Send + 'static>(
         &self,
         operation: Operation,
         entries: &Arc<Entries>,
         deadline: Deadline,
         result_in: fn(&LogOutcome) -> Option<T>,
     ) -> Result<T, LogError> {
-        let in_doubt = &AtomicU32::new(0);
-        let attempt = || async move {
-            let wait_ms = milliseconds(deadline.left().min(ATTEMPT_TIMEOUT));
-            let call = LogCall { uid: self.binding.uid(), wait_ms, operation };
-            let open = in_doubt.fetch_add(1, Ordering::Relaxed) + 1;
-            let limit = Duration::from_nanos(call.wait_ns()) + GRACE;
-            let outcome = tokio::time::timeout(limit, self.link.call(call, Arc::clone(entries))).await;
-            let outcome = outcome.unwrap_or(LogOutcome::Unknown);
-            in_doubt.store(outcome.attempts_in_doubt(open), Ordering::Relaxed);
-            result_in(&outcome).ok_or_else(|| match outcome {
-                LogOutcome::Failed(error) | LogOutcome::Rejected(error) => Failure::Final(error),
-                outcome => {
-                    let (obstacle, pause) = obstacle_and_pause(outcome);
-                    Failure::Transient(obstacle, pause)
-                }
-            })
+        let open_attempts = Arc::new(AtomicU32::new(0));
+        let (link, binding) = (Arc::clone(&self.link), self.binding.clone());
+        let (entries, in_doubt) = (Arc::clone(entries), Arc::clone(&open_attempts));
+        let retried = async move {
+            let attempt = || async {
+                let wait_ms = milliseconds(deadline.left().min(ATTEMPT_TIMEOUT));
+                let call = LogCall { uid: binding.uid(), wait_ms, operation };
+                let open = in_doubt.fetch_add(1, Ordering::Relaxed) + 1;
+                let limit = Duration::from_nanos(call.wait_ns()) + GRACE;
+                let outcome = tokio::time::timeout(limit, link.call(call, Arc::clone(&entries))).await;
+                let outcome = outcome.unwrap_or(LogOutcome::Unknown);
+                in_doubt.store(outcome.attempts_in_doubt(open), Ordering::Relaxed);
+                result_in(&outcome).ok_or_else(|| match outcome {
+                    LogOutcome::Failed(error) | LogOutcome::Rejected(error) => Failure::Final(error),
+                    outcome => {
+                        let (obstacle, pause) = obstacle_and_pause(outcome);
+                        Failure::Transient(obstacle, pause)
+                    }
+                })
+            };
+            deadline.retry_async(attempt, || obstacle_and_pause(LogOutcome::Unknown).0).await
         };
-        let retried = deadline.retry_async(attempt, || obstacle_and_pause(LogOutcome::Unknown).0);
-        self.background.enter(retried).await.map_err(|error| match operation {
+        let outcome = self.background.run(retried).await;
+        outcome.unwrap_or_else(|ended| Err(LogError::Unavailable(ended.to_string()))).map_err(|error| match operation {
             Operation::Command(_) | Operation::Backup(BackupCall::Command(_))
-                if in_doubt.load(Ordering::Relaxed) > 0 =>
+                if open_attempts.load(Ordering::Relaxed) > 0 =>
             {
                 LogError::OutcomeUnknown(error.to_string())
             }

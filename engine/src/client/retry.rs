@@ -72,11 +72,6 @@ impl Deadline {
         Self { start: self.start.checked_sub(time).unwrap_or(self.start), ..self }
     }
 
-    /// Whether most of the timeout is over, and less than `needed` is left.
-    pub(super) fn is_too_close(self, needed: Duration) -> bool {
-        self.left() < needed.min(self.timeout / 2)
-    }
-
     pub(super) fn restarted(self) -> Self {
         Self::after(self.timeout)
     }

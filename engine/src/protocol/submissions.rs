@@ -135,11 +135,7 @@ impl SubmitRequest {
                 out.extend_from_slice(bytes);
             }
             Self::Submit { group, uid, id, deadline_ns, entries } => {
-                put(&mut out, &[if uid.is_some() { SUBMIT_TO } else { SUBMIT }, *group]);
-                uid.iter().for_each(|uid| put(&mut out, &split_u128(*uid)));
-                let [low, high] = split_u128(id.client);
-                put(&mut out, &[low, high, id.sequence.into(), *deadline_ns]);
-                entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+                put_submit(&mut out, *group, *uid, *id, *deadline_ns, entries);
             }
         }
         out
@@ -182,6 +178,25 @@ impl SubmitRequest {
             _ => None,
         }
     }
+}
+
+/// Appends a [`SubmitRequest::Submit`].
+pub(crate) fn put_submit(
+    out: &mut Vec<u8>,
+    group: GroupId,
+    uid: Option<u128>,
+    id: RequestId,
+    deadline_ns: u64,
+    entries: &Entries,
+) {
+    out.reserve(entries.body_bytes() + 64);
+    put(out, &[if uid.is_some() { SUBMIT_TO } else { SUBMIT }, group]);
+    if let Some(uid) = uid {
+        put(out, &split_u128(uid));
+    }
+    let [low, high] = split_u128(id.client);
+    put(out, &[low, high, id.sequence.into(), deadline_ns]);
+    entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
 }
 
 pub(crate) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries) -> Vec<u8> {

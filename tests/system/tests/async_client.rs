@@ -14,6 +14,9 @@ use synod::{
 };
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, SEGMENT_MIB, free_addresses};
+use tokio::task::JoinHandle;
+
+use crate::timeouts::{self, block};
 
 /// Answers each entry with its index and the entry itself. Some entries get long answers, are refused, or stall a relay.
 struct Echo(Option<Arc<Relay>>);
@@ -206,11 +209,144 @@ async fn a_refusal_a_huge_answer_or_a_dropped_future_harms_no_other_call() {
 }
 
 #[tokio::test]
+async fn calls_with_ids_that_travel_together_fail_alone() {
+    let cluster = start(1, |_| {});
+    let client = AsyncClient::on_tokio(cluster.configs[0].cluster()).unwrap().with_timeout(PATIENCE);
+    let id = |client| RequestId { client, sequence: 0 };
+    for (key, entry) in [(3, &b"earlier"[..]), (5, b"plain")] {
+        client.submit_once(1, id(key), entry).await.unwrap();
+    }
+    let entry = |key| if key == 7 { &b"refuse"[..] } else { b"plain" };
+    let outcomes = join_all((0..200).map(|key| client.submit_once(1, id(key), entry(key)))).await;
+    for (key, outcome) in (0..).zip(outcomes) {
+        match key {
+            3 => assert_eq!(kind(outcome), ErrorKind::IdReused),
+            7 => assert_eq!(kind(outcome), ErrorKind::Refused),
+            _ => assert_eq!(index_of(outcome, b"plain") == 2, key == 5),
+        }
+    }
+    assert_eq!(client.read_index(1, Consistency::Linearizable).await.unwrap(), 199);
+}
+
+const WARM_UP: u64 = 20;
+
+/// Submits entries with fresh ids, each in a task, once the client knows that the group's answers are short.
+async fn start_keyed_calls(client: &AsyncClient, count: u64) -> Vec<JoinHandle<u64>> {
+    for _ in 0..WARM_UP {
+        client.submit(1, b"short").await.unwrap();
+    }
+    Vec::from_iter((0..count).map(|key| {
+        let (client, id) = (client.clone(), RequestId { client: key.into(), sequence: 0 });
+        tokio::spawn(async move { client.submit_once(1, id, &[7; 128]).await.unwrap().committed.first_index })
+    }))
+}
+
+async fn each_took_effect_once(calls: Vec<JoinHandle<u64>>) {
+    let mut indexes = Vec::from_iter(join_all(calls).await.into_iter().map(Result::unwrap));
+    indexes.sort_unstable();
+    assert!(indexes.iter().copied().eq(WARM_UP + 1..=WARM_UP + indexes.len() as u64));
+}
+
+#[tokio::test]
+async fn thousands_of_calls_with_ids_are_in_flight() {
+    const CALLS: u64 = 2500;
+    let cluster = timeouts::start(1, 1);
+    let (file, mut relays) = timeouts::relayed(&cluster);
+    let calls = start_keyed_calls(&client_of(file), CALLS).await;
+    let blocked = block(&cluster.node(1));
+    let relay = Arc::new(relays.remove(0));
+    let watched = Arc::clone(&relay);
+    let all_are_sent = move || synod_sim::wait_until("the calls are sent", || watched.bytes_sent() > CALLS * 200);
+    tokio::task::spawn_blocking(all_are_sent).await.unwrap();
+    drop(blocked);
+    each_took_effect_once(calls).await;
+}
+
+#[tokio::test]
+async fn calls_with_ids_are_retried_at_the_next_leader() {
+    let mut cluster = start(3, |_| {});
+    let mut calls = start_keyed_calls(&client_of(cluster.configs[0].cluster()), 500).await;
+    let first = calls.remove(0).await.unwrap();
+    cluster.stop_node(cluster.leader(1).node());
+    calls.push(tokio::spawn(async move { first }));
+    each_took_effect_once(calls).await;
+}
+
+#[tokio::test]
+async fn calls_that_share_a_batch_keep_their_own_timeouts() {
+    let cluster = timeouts::start(1, 1);
+    let client = AsyncClient::on_tokio(cluster.configs[0].cluster()).unwrap().with_timeout(PATIENCE);
+    client.submit(1, b"connects").await.unwrap();
+    let (blocked, hasty) = (block(&cluster.node(1)), client.with_timeout(Duration::from_millis(300)));
+    let hasty = hasty.submit(1, b"hasty").map(|outcome| (outcome, drop(blocked)).0);
+    let (patient, hasty) = tokio::join!(client.submit(1, b"patient"), hasty);
+    let (error, last) = (hasty.unwrap_err(), client.submit(1, b"last").await.unwrap().committed.first_index);
+    let log = cluster.log(1, 1, last);
+    let count = |entry: &[u8]| log.iter().filter(|found| *found == entry).count();
+    assert!(count(b"hasty") <= usize::from(error.may_have_taken_effect()), "{error}");
+    assert_eq!(
+        (count(b"patient"), &log[patient.unwrap().committed.first_index as usize - 1][..]),
+        (1, &b"patient"[..])
+    );
+}
+
+#[tokio::test]
+async fn a_call_without_time_is_a_timeout_and_one_that_is_dropped_early_is_not_sent() {
+    let cluster = start(1, |_| {});
+    let client = AsyncClient::on_tokio(cluster.configs[0].cluster()).unwrap().with_timeout(PATIENCE);
+    let (hasty, id) = (client.with_timeout(Duration::ZERO), RequestId { client: 1, sequence: 1 });
+    // The first round has no connection yet.
+    for index in [1, 2] {
+        for entry in [&b"x"[..], &[7; 8192]] {
+            assert_eq!(kind(hasty.submit(1, entry).await), ErrorKind::Unavailable);
+            assert_eq!(kind(hasty.submit_once(1, id, entry).await), ErrorKind::Unavailable);
+        }
+        assert!(client.submit(1, b"dropped").now_or_never().is_none());
+        assert_eq!(submit(&client, 1, b"patient").await, index);
+    }
+}
+
+#[test]
+fn calls_fail_once_the_clients_runtime_has_ended() {
+    let cluster = timeouts::start(1, 1);
+    let [ending, other] = [(); 2].map(|()| tokio::runtime::Runtime::new().unwrap());
+    let client = ending.block_on(async { AsyncClient::on_tokio(cluster.configs[0].cluster()) }).unwrap();
+    let (client, id) = (client.with_timeout(Duration::MAX), RequestId { client: 1, sequence: 1 });
+    other.block_on(client.submit(1, b"first")).unwrap();
+    let mut writer = other.block_on(client.open_log(1).writer()).unwrap();
+    let _blocked = block(&cluster.node(1));
+    let (mut submitted, mut tail) = (Box::pin(client.submit(1, b"waits")), client.subscribe(1, 9));
+    assert!((&mut submitted).now_or_never().is_none() && tail.next().now_or_never().is_none());
+    drop(ending);
+
+    let has_ended = |error: synod::Error| {
+        assert!(error.to_string().contains("has ended"), "{error}");
+        error.kind()
+    };
+    other.block_on(async {
+        has_ended(submitted.await.unwrap_err().into());
+        let errors: [synod::Error; 9] = [
+            tail.next().await.unwrap().unwrap_err().into(),
+            client.submit(1, b"x").await.unwrap_err().into(),
+            client.submit_once(2, id, b"x").await.unwrap_err().into(),
+            client.read(1, 1, Consistency::Stale).await.unwrap_err().into(),
+            client.read_index(1, Consistency::Stale).await.unwrap_err().into(),
+            client.create_group(9, None).await.unwrap_err(),
+            client.groups().await.unwrap_err(),
+            client.open_log(1).seal().await.unwrap_err().into(),
+            writer.append(b"x").await.unwrap_err().into(),
+        ];
+        assert_eq!(errors.map(has_ended), [ErrorKind::Unavailable; 9]);
+        assert_eq!(writer.settle().await, Ok(0));
+    });
+}
+
+#[tokio::test]
 async fn bad_input_gets_an_error_of_its_kind() {
     let mut cluster = start(1, |config| (config.groups, config.shards) = (2, 2));
     let client = client_of(cluster.configs[0].cluster()).with_timeout(Duration::MAX);
     assert_eq!(kind(client.submit(1, &vec![0; (64 << 20) + 1]).await), ErrorKind::TooLarge);
-    assert_eq!(kind(client.submit_batch(1, Entries::new()).await), ErrorKind::TooLarge);
+    assert_eq!(kind(client.submit_batch(1, Entries::new()).await), ErrorKind::Invalid);
     let node = cluster.leader(1);
     (0..2).for_each(|shard| drop(cluster.leader(synod::admin::catalog_group(shard))));
     node.create_group(9, PATIENCE).await.unwrap();

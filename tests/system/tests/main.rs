@@ -18,6 +18,7 @@ mod formats;
 mod groups;
 mod growth;
 mod hostile;
+mod idle_callers;
 mod kernel;
 mod lane;
 mod lane_hostile;

@@ -30,7 +30,7 @@ const DOWNLOADED: GroupId = 3;
 const RESTORED: GroupId = 4;
 const BEGINNING: Beginning = Beginning { token: 7, first_index: 5, has_checkpoint: true };
 
-struct Empty;
+pub(crate) struct Empty;
 
 impl StateMachine for Empty {
     fn durable_index(&self) -> u64 {

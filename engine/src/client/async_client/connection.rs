@@ -4,7 +4,7 @@
 //! Invariants: a request fails as [`Lost::Unsent`] only if none of its bytes was sent. The outstanding responses are
 //! expected to fit into the node's send queue; otherwise the node would close the connection or omit answers.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
 use synod_transport::frame::{Decoder, append_frame};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::CallError;
 use super::socket::AsyncSocket;
-use super::window::{self, InFlight, Window};
+use super::waiter::{Bodies, Lost, Reservation, Respond, Waiter};
+use super::window::{self, Window};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, CLIENT_BODY_BYTES_MAX, CLIENT_OUTBOX_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::client::connector::refusal_in;
@@ -27,7 +28,6 @@ use crate::client::flow::SILENCE;
 use crate::client::retry::GRACE;
 use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
 use crate::clock::now_ns;
-use crate::codec::wire::log_calls::LogOutcome;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::Member;
 use crate::protocol::message::Response;
@@ -58,19 +58,6 @@ pub(super) enum Purpose {
     Submissions,
 }
 
-/// Why a request got no response.
-pub(super) enum Lost {
-    Unsent(CallError),
-    /// The node may have executed the request.
-    InFlight(CallError),
-}
-
-impl From<Lost> for CallError {
-    fn from((Lost::Unsent(error) | Lost::InFlight(error)): Lost) -> Self {
-        error
-    }
-}
-
 #[derive(Clone)]
 enum State {
     Connecting,
@@ -81,23 +68,11 @@ enum State {
 
 pub(super) type PendingResponse = oneshot::Receiver<Result<Response, Lost>>;
 
-/// With the request's body.
-type Outgoing = (Vec<u8>, Waiter);
+type Outgoing = (Bodies, Waiter);
 
-struct Waiter {
-    respond: oneshot::Sender<Result<Response, Lost>>,
-    /// The node's own timeout, which runs once a pong has shown that the request has arrived.
-    wait: Duration,
-    arrived: Option<Instant>,
-    request_bytes: usize,
-    /// Held until the response arrives, even if the caller was cancelled.
-    reservation: Reservation,
-}
-
-/// Room for a request and its response.
-pub(super) struct Reservation {
-    _response: OwnedSemaphorePermit,
-    request: Option<InFlight>,
+/// The room that the response to a request takes.
+fn room_for(request_bytes: usize, response_bytes: usize) -> usize {
+    (request_bytes.min(SMALL_BYTES) + response_bytes + OVERHEAD_BYTES).min(RESPONSES_BYTES_MAX)
 }
 
 #[derive(Clone)]
@@ -125,7 +100,7 @@ impl Connection {
             queue,
             silence,
             window: Arc::clone(&window),
-            in_flight: HashMap::new(),
+            in_flight: BTreeMap::new(),
             state: publish,
             report: Box::new(report),
         };
@@ -166,15 +141,28 @@ impl Connection {
     pub(super) async fn until<T>(&self, end: impl Future, call: impl Future<Output = T>) -> Result<T, CallError> {
         match select(pin!(call), pin!(end)).await {
             Either::Left((outcome, _)) => Ok(outcome),
-            Either::Right(_) => Err(lost(self.member, "does not answer").into()),
+            Either::Right(_) => Err(self.no_answer()),
         }
+    }
+
+    /// Waits until the connection is open or has failed.
+    pub(super) async fn opened(&self) {
+        if matches!(*self.state.borrow(), State::Connecting) {
+            let _ = self.state.clone().wait_for(|state| !matches!(state, State::Connecting)).await;
+        }
+    }
+
+    /// Whether [`Connection::reserve`] would not wait for other requests.
+    pub(super) fn has_room(&self, bytes: usize, response_bytes: usize) -> bool {
+        let fits_window = bytes <= SMALL_BYTES || !self.window.state().is_full();
+        fits_window && room_for(bytes, response_bytes) <= self.responses.available_permits()
     }
 
     /// Waits until the connection is open, and has room for a request and its response.
     pub(super) async fn reserve(&self, bytes: usize, response_bytes: usize) -> Result<Reservation, CallError> {
-        let _ = self.state.clone().wait_for(|state| !matches!(state, State::Connecting)).await;
+        self.opened().await;
         let request = if bytes > SMALL_BYTES { Some(self.window.enter(bytes).await) } else { None };
-        let bytes = (bytes.min(SMALL_BYTES) + response_bytes + OVERHEAD_BYTES).min(RESPONSES_BYTES_MAX) as u32;
+        let bytes = room_for(bytes, response_bytes) as u32;
         let permit = Arc::clone(&self.responses).acquire_many_owned(bytes).await.expect("it is never closed");
         let is_open = matches!(*self.state.borrow(), State::Open(_));
         if is_open { Ok(Reservation { _response: permit, request }) } else { Err(self.failure()) }
@@ -194,21 +182,31 @@ impl Connection {
         wait: Duration,
     ) -> impl Future<Output = Result<Response, Lost>> {
         let pending = self.start(reservation, body, wait);
-        async { pending?.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure()))) }
+        async { pending.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure()))) }
     }
 
     /// Sends a stream's read, if there is room. The node queues only one such response at a time, which fits into
     /// the rest of its outbox.
     pub(super) fn start_stream_read(&self, request: &Request) -> Option<PendingResponse> {
+        if self.requests.is_closed() {
+            return None;
+        }
         let permit = Arc::clone(&self.responses).try_acquire_many_owned(OVERHEAD_BYTES as u32).ok()?;
-        self.start(Reservation { _response: permit, request: None }, request.encode(), Duration::ZERO).ok()
+        Some(self.start(Reservation { _response: permit, request: None }, request.encode(), Duration::ZERO))
     }
 
-    fn start(&self, reservation: Reservation, body: Vec<u8>, wait: Duration) -> Result<PendingResponse, Lost> {
+    fn start(&self, reservation: Reservation, body: Vec<u8>, wait: Duration) -> PendingResponse {
         let (respond, response) = oneshot::channel();
-        let waiter = Waiter { respond, wait, arrived: None, request_bytes: body.len(), reservation };
-        self.requests.send((body, waiter)).map_err(|_| Lost::Unsent(self.failure()))?;
-        Ok(response)
+        self.send_all(reservation, Bodies::one(body), wait, Respond::One(Some(respond)));
+        response
+    }
+
+    /// Sends at least one request; `wait` is their longest node-side timeout. Each gets exactly one outcome.
+    pub(super) fn send_all(&self, reservation: Reservation, bodies: Bodies, wait: Duration, respond: Respond) {
+        let waiter = Waiter::new(&bodies, reservation, wait, respond);
+        if let Err(mpsc::error::SendError((_, mut waiter))) = self.requests.send((bodies, waiter)) {
+            waiter.fail(&Lost::Unsent(self.failure()));
+        }
     }
 
     /// Sends a read-only request whose response has up to `response_bytes`. A `Failed` response becomes an error.
@@ -226,6 +224,10 @@ impl Connection {
 
     pub(super) fn unexpected(&self, response: &Response) -> CallError {
         CallError::unexpected(self.member.node, response)
+    }
+
+    pub(super) fn no_answer(&self) -> CallError {
+        lost(self.member, "does not answer").into()
     }
 
     pub(super) fn older_release(&self) -> CallError {
@@ -266,7 +268,8 @@ const FRAGMENT: u64 = u64::MAX;
 /// The socket task's end of a [`Connection`].
 struct Callers {
     queue: mpsc::UnboundedReceiver<Outgoing>,
-    in_flight: HashMap<u64, Waiter>,
+    /// By the tag of their first request.
+    in_flight: BTreeMap<u64, Waiter>,
     state: watch::Sender<State>,
     silence: watch::Sender<bool>,
     window: Arc<Window>,
@@ -276,12 +279,12 @@ struct Callers {
 impl Callers {
     async fn fail(mut self, error: CallError) {
         self.state.send_replace(State::Closed(error.clone(), Instant::now()));
-        for (_, waiter) in self.in_flight {
-            let _ = waiter.respond.send(Err(Lost::InFlight(error.clone())));
+        for mut waiter in self.in_flight.into_values() {
+            waiter.fail(&Lost::InFlight(error.clone()));
         }
         self.queue.close();
-        while let Some((_, waiter)) = self.queue.recv().await {
-            let _ = waiter.respond.send(Err(Lost::Unsent(error.clone())));
+        while let Some((_, mut waiter)) = self.queue.recv().await {
+            waiter.fail(&Lost::Unsent(error.clone()));
         }
     }
 }
@@ -297,6 +300,7 @@ struct Task<'a> {
     /// Encoded wire frames; the first `sent` bytes have been written.
     output: Vec<u8>,
     sent: usize,
+    has_yielded: bool,
     last_tag: u64,
     purpose: Purpose,
     ping: Vec<u8>,
@@ -327,6 +331,7 @@ impl<'a> Task<'a> {
             parts: Vec::new(),
             output: Vec::new(),
             sent: 0,
+            has_yielded: false,
             last_tag: PING,
             purpose,
             ping,
@@ -343,17 +348,25 @@ impl<'a> Task<'a> {
         while self.ticks.poll_tick(context).is_ready() {
             self.tick()?;
         }
+        let (expects_more, last_tag) = (!self.callers.in_flight.is_empty(), self.last_tag);
         while let Poll::Ready(outgoing) = self.callers.queue.poll_recv(context) {
-            let Some((body, waiter)) = outgoing else { return Poll::Ready(Ok(())) };
-            (self.last_tag, self.idle_ticks) = (self.last_tag + 1, 0);
-            self.queue_request(&body);
-            self.callers.in_flight.insert(self.last_tag, waiter);
+            let Some((bodies, waiter)) = outgoing else { return Poll::Ready(Ok(())) };
+            self.idle_ticks = 0;
+            self.callers.in_flight.insert(self.last_tag + 1, waiter);
+            bodies.iter().for_each(|body| self.queue_request(body));
+        }
+        // tokio runs a woken task next. On a busy connection, the other runnable tasks first get to join this write.
+        self.has_yielded = expects_more && last_tag < self.last_tag && !self.has_yielded;
+        if self.has_yielded {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
         }
         self.transmit(context)?;
         if self.idle_ticks > IDLE_INTERVALS_MAX { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     fn queue_request(&mut self, body: &[u8]) {
+        self.last_tag += 1;
         if body.len() <= CLIENT_BODY_BYTES_MAX as usize {
             return append_frame(&mut self.output, CLIENT_REQUEST, self.last_tag, body);
         }
@@ -418,12 +431,10 @@ impl<'a> Task<'a> {
         } else if tag == FRAGMENT {
             self.callers.window.on_progress(now_ns());
         }
-        if let Some(waiter) = self.callers.in_flight.remove(&tag) {
-            if let Response::Submit(SubmitResponse::Executed(..) | SubmitResponse::Log(LogOutcome::Done(_))) = response
-            {
-                waiter.reservation.request.iter().for_each(|request| request.on_committed(now_ns()));
-            }
-            let _ = waiter.respond.send(Ok(response));
+        let Some((&first_tag, waiter)) = self.callers.in_flight.range_mut(..=tag).next_back() else { return Ok(()) };
+        waiter.on_response(tag - first_tag, response);
+        if waiter.is_done() {
+            self.callers.in_flight.remove(&first_tag);
         }
         Ok(())
     }
@@ -432,8 +443,8 @@ impl<'a> Task<'a> {
         if let Some((sent_at, last_tag, window)) = self.at_ping.take() {
             let now = Instant::now();
             self.callers.window.on_pong(window, now - sent_at);
-            for (_, waiter) in self.callers.in_flight.iter_mut().filter(|(tag, _)| **tag <= last_tag) {
-                waiter.arrived.get_or_insert(now);
+            for (_, waiter) in self.callers.in_flight.range_mut(..=last_tag) {
+                waiter.on_arrived(now);
             }
         }
         match response {
@@ -450,7 +461,7 @@ impl<'a> Task<'a> {
     }
 
     fn tick(&mut self) -> Result<(), CallError> {
-        let bytes: usize = self.callers.in_flight.values().map(|waiter| waiter.request_bytes).sum();
+        let bytes: usize = self.callers.in_flight.values().map(Waiter::request_bytes).sum();
         let (now, window) = (Instant::now(), self.callers.window.state());
         let intervals_max = match window.progress_ns {
             _ if bytes <= SMALL_BYTES => SILENT_INTERVALS_MAX,
@@ -461,10 +472,13 @@ impl<'a> Task<'a> {
             return Err(self.failed("does not answer"));
         }
         let grace = if self.purpose == Purpose::Reads { RESPONSE_TIMEOUT } else { GRACE };
-        let is_lost = |_: &u64, waiter: &mut Waiter| waiter.arrived.is_some_and(|at| at + waiter.wait + grace < now);
-        for (_, waiter) in self.callers.in_flight.extract_if(is_lost) {
-            let _ = waiter.respond.send(Err(Lost::InFlight(lost(self.member, "does not answer").into())));
-        }
+        self.callers.in_flight.retain(|_, waiter| {
+            let is_lost = waiter.is_overdue(grace, now);
+            if is_lost {
+                waiter.fail(&Lost::InFlight(lost(self.member, "does not answer").into()));
+            }
+            !is_lost
+        });
         self.silent_ticks += 1;
         self.idle_ticks += usize::from(self.callers.in_flight.is_empty());
         let is_silent = PING_INTERVAL * self.silent_ticks as u32 > SILENCE;

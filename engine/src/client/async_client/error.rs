@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use crate::api::outcome::{Committed, GroupId, NodeId};
+use crate::client::background::Ended;
 use crate::client::error::unexpected;
 use crate::client::{ClientError, ErrorKind};
 use crate::protocol::texts::REFUSED;
@@ -65,6 +66,14 @@ impl CallError {
         Self::new(ErrorKind::Overloaded, "the call has waited too long behind this client's other calls")
     }
 
+    pub(super) fn ended() -> Self {
+        Self::new(ErrorKind::Unavailable, Ended)
+    }
+
+    pub(super) fn empty_batch() -> Self {
+        Self::new(ErrorKind::Invalid, "the batch is empty: a submission needs at least one entry")
+    }
+
     pub(super) fn refused(reason: &str) -> Self {
         Self::new(ErrorKind::Refused, format_args!("{REFUSED}: {reason}"))
     }
@@ -87,6 +96,12 @@ impl CallError {
         let text =
             "committed, but the state machine's answer is too large or no longer available: do not submit it again";
         Self { detail: committed.map_or(Detail::None, Detail::Committed), ..Self::new(ErrorKind::AnswerLost, text) }
+    }
+}
+
+impl From<Ended> for CallError {
+    fn from(_: Ended) -> Self {
+        Self::ended()
     }
 }
 

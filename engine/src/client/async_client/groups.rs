@@ -1,6 +1,7 @@
 //! Creates, lists and drops groups. These calls are rare, so the blocking client makes them on other threads.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{AsyncClient, CallError};
 use crate::api::error::{Error, ErrorKind};
@@ -40,14 +41,22 @@ impl AsyncClient {
         &self,
         call: impl FnOnce(&mut Client) -> Result<T, ClientError> + Send + 'static,
     ) -> Result<T, Error> {
-        let deadline = self.deadline();
-        let run = async {
-            let turn = tokio::time::timeout(self.timeout, Arc::clone(&self.commands).acquire_owned()).await;
-            let (turn, mut client) = (turn.map_err(|_| CallError::overloaded())?, self.router.connector().client());
+        let (deadline, commands) = (self.deadline(), Arc::clone(&self.commands));
+        let mut client = self.router.connector().client();
+        let has_begun = Arc::new(AtomicBool::new(false));
+        let begins = Arc::clone(&has_begun);
+        let run = async move {
+            let turn = tokio::time::timeout(deadline.left(), commands.acquire_owned()).await;
+            let turn = turn.map_err(|_| CallError::overloaded())?;
             client.set_timeout(deadline.left());
+            begins.store(true, Ordering::SeqCst);
             let ended = tokio::task::spawn_blocking(move || (call(&mut client), turn).0).await;
             Ok(ended.map_err(|error| CallError::new(ErrorKind::OutcomeUnknown, error))??)
         };
-        self.background.enter(run).await
+        self.background.run(run).await.unwrap_or_else(|ended| {
+            let kind =
+                if has_begun.load(Ordering::SeqCst) { ErrorKind::OutcomeUnknown } else { ErrorKind::Unavailable };
+            Err(CallError::new(kind, ended).into())
+        })
     }
 }

@@ -9,8 +9,9 @@ use futures_util::future::BoxFuture;
 use tokio::sync::MutexGuard;
 
 use super::CallError;
-use super::connection::{Connection, Lost, Purpose};
+use super::connection::{Connection, Purpose};
 use super::routing::Router;
+use super::waiter::Lost;
 use crate::api::batch::Entries;
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::log::LogError;

@@ -45,8 +45,6 @@ pub(super) struct Router {
 struct Route {
     /// The nodes to try, best first, and the time of the lookup.
     nodes: Mutex<Option<(Vec<NodeId>, Instant)>>,
-    /// The uid of a dynamic group, as last reported.
-    uid: Mutex<Option<u128>>,
     /// Held during a lookup, so that concurrent calls share its result.
     lookup: tokio::sync::Mutex<()>,
 }
@@ -83,8 +81,9 @@ impl Router {
         Self { pool: Arc::clone(&self.pool), zone: Some(zone.into()), routes: Mutex::default(), ..*self }
     }
 
-    /// Waits until `node` is silent, and the other nodes no longer take it for the group's leader.
-    async fn successor(&self, group: GroupId, node: NodeId, connection: &Connection) {
+    /// Waits until a connection's node is silent, and the other nodes no longer take it for the group's leader.
+    pub(super) async fn successor(&self, group: GroupId, connection: &Connection) {
+        let node = connection.member.node;
         loop {
             connection.silence().await;
             if Box::pin(self.next_node(group, &self.route(group), PROBE_INTERVAL)).await.is_ok_and(|next| next != node)
@@ -128,30 +127,27 @@ impl Router {
         let route = self.route(group);
         let node = self.next_node(group, &route, ROUTE_TTL).await?;
         let outcome = match self.pool.connection(node, group, purpose) {
-            Ok(to) => to.until(self.successor(group, node, &to), attempt(to.clone())).await,
+            Ok(to) => to.until(self.successor(group, &to), attempt(to.clone())).await,
             Err(error) => Err(error),
         };
         let outcome = outcome.unwrap_or_else(|error| Err(Failure::transient(error)));
-        if let Err(Failure::Transient(error, _)) = &outcome
-            && let Some((nodes, _)) = &mut *lock(&route.nodes)
-        {
+        if let Err(Failure::Transient(error, _)) = &outcome {
+            self.avoid(group, node, error);
+        }
+        outcome
+    }
+
+    /// Takes a node off a group's route, after a transient error there.
+    pub(super) fn avoid(&self, group: GroupId, node: NodeId, error: &CallError) {
+        if let Some((nodes, _)) = &mut *lock(&self.route(group).nodes) {
             // `NotFound` clears the route: only a new lookup can tell whether the group moved or is gone.
             nodes.retain(|other| *other != node && error.kind() != ErrorKind::NotFound);
         }
-        outcome
     }
 
     /// Whether the group can be dropped, and its id reused.
     pub(super) fn is_dynamic(&self, group: GroupId) -> bool {
         group > self.static_groups
-    }
-
-    pub(super) fn cached_uid(&self, group: GroupId) -> Option<u128> {
-        *lock(&self.route(group).uid)
-    }
-
-    pub(super) fn cache_uid(&self, group: GroupId, uid: Option<u128>) {
-        *lock(&self.route(group).uid) = uid;
     }
 
     fn route(&self, group: GroupId) -> Arc<Route> {

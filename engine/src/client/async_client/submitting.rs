@@ -1,221 +1,338 @@
-//! Submits one batch under one request id, retrying across nodes until the outcome is known.
+//! The task that owns a group's submissions: it sends their [requests](Request), retries them across nodes, and times
+//! them out.
 //!
-//! Invariants: every retry starts within the node's retry window ([`Terms`]), counted from the first attempt that may
-//! have taken effect, so the group still remembers the id. An error claims "no effect" only if every attempt was
-//! rejected or never sent. All attempts that may take effect name one uid, so none reaches a later group with the id.
+//! A request is *ready*, then *boarding* with others while they wait for one [`Clearance`], then *in flight*. After a
+//! transient failure it is *paused*, and then ready again. So requests share the cost of an attempt, but each ends or
+//! is retried alone.
+//!
+//! Invariant: the task never waits for a caller.
 
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
-use super::connection::{Connection, Lost, Purpose, SMALL_BYTES};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use rustc_hash::FxHashMap;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::CallError;
+use super::batching::{Batcher, Load};
+use super::call::Call;
+use super::clearance::Clearance;
+use super::connection::Connection;
+use super::inbox::Receiver;
+use super::request::{Attempt, Request};
 use super::routing::{Attempted, Router};
-use super::{CallError, lock};
-use crate::api::batch::Entries;
-use crate::api::outcome::{Committed, GroupId, Rejection};
-use crate::api::submit::{RequestId, SubmitError};
-use crate::client::ErrorKind;
-use crate::client::flow::{ATTEMPT_TIMEOUT, backoff, is_too_late};
-use crate::client::retry::{Deadline, Failure};
+use super::waiter::{Bodies, Numbered, Respond};
+use crate::api::outcome::GroupId;
+use crate::client::retry::{Failure, GRACE};
 use crate::clock::now_ns;
-use crate::codec::wire::forwarding::Obstacle;
 use crate::protocol::message::Response;
-use crate::protocol::submissions::{Answer, FENCED, SEALED, SubmitRequest, SubmitResponse, Terms};
 use crate::protocol::v1::{RejectionV1, ReplyV1};
 
-/// The estimated size of a state machine's result when none has been observed.
-pub(super) const UNKNOWN_ANSWER_BYTES: usize = 64 << 10;
+/// A *sweep* visits all calls, to end those that have timed out or were abandoned. These limit the time between sweeps.
+const SWEEP_NS_MIN: u64 = 10_000_000;
+const SWEEP_NS_MAX: u64 = 1_000_000_000;
+/// A task ends, and forgets its estimates, when its group has had no call for this long.
+const IDLE_NS: u64 = 60_000_000_000;
+const GRACE_NS: u64 = GRACE.as_nanos() as u64;
 
-/// Committed entries, each with the state machine's result.
-pub(super) struct Answered {
-    pub(super) committed: Committed,
-    pub(super) answers: Vec<Answer>,
+pub(super) async fn run(router: Arc<Router>, group: GroupId, inbox: Receiver) {
+    let mut task = Task::new(router, group, inbox);
+    let mut timer = pin!(sleep(Duration::ZERO));
+    poll_fn(|context| task.poll(context, timer.as_mut())).await;
 }
 
-pub(super) struct Submission {
+struct Task {
+    router: Arc<Router>,
     group: GroupId,
-    id: RequestId,
-    entries: Entries,
-    /// The room for an attempt's response.
-    reserved_bytes: usize,
-    /// Survives the cancellation of an attempt.
-    progress: Mutex<Progress>,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Progress {
-    /// The send time of the first attempt that may have taken effect.
-    in_doubt_since_ns: Option<u64>,
-    /// The dynamic group that the attempts are for.
+    /// The uid of a dynamic group, as last reported.
     uid: Option<u128>,
-    /// The uid is from an earlier call, so its group may have been replaced before this call began.
-    is_uid_cached: bool,
-    /// Set once a node reports the entries as committed, with their position if known.
-    committed: Option<Option<Committed>>,
+    inbox: Receiver,
+    batcher: Batcher,
+    ready: VecDeque<Request>,
+    boarding: Option<Boarding>,
+    flights: Vec<Flight>,
+    /// By the end of their pause.
+    paused: BTreeMap<u64, Vec<Request>>,
+    respond: mpsc::UnboundedSender<Numbered>,
+    responses: mpsc::UnboundedReceiver<Numbered>,
+    /// The number of attempts so far.
+    attempts: u64,
+    /// The calls that were committed since the last call arrived. Their callers will probably return.
+    committed_calls: usize,
+    last_call_ns: u64,
+    sweep_ns: u64,
+    /// The time that the timer is set to.
+    timer_ns: u64,
 }
 
-impl Submission {
-    /// `answer_bytes` is the expected size of the state machine's result for each entry.
-    pub(super) fn new(group: GroupId, id: RequestId, entries: Entries, answer_bytes: usize) -> Self {
-        let reserved_bytes = entries.len() * answer_bytes;
-        Self { group, id, entries, reserved_bytes, progress: Mutex::default() }
+struct Boarding {
+    requests: Vec<Request>,
+    clearance: BoxFuture<'static, Attempted<Clearance>>,
+}
+
+/// The requests in flight on one connection.
+struct Flight {
+    connection: Connection,
+    /// By the numbers of their attempts.
+    requests: FxHashMap<u64, Sent>,
+    /// Ready once the node is silent and has a successor.
+    successor: BoxFuture<'static, ()>,
+}
+
+struct Sent {
+    request: Request,
+    attempt: Attempt,
+}
+
+impl Task {
+    fn new(router: Arc<Router>, group: GroupId, inbox: Receiver) -> Self {
+        let (respond, responses) = mpsc::unbounded_channel();
+        Self {
+            router,
+            group,
+            uid: None,
+            inbox,
+            batcher: Batcher::new(),
+            ready: VecDeque::new(),
+            boarding: None,
+            flights: Vec::new(),
+            paused: BTreeMap::new(),
+            respond,
+            responses,
+            attempts: 0,
+            committed_calls: 0,
+            last_call_ns: now_ns(),
+            sweep_ns: now_ns() + IDLE_NS,
+            timer_ns: u64::MAX,
+        }
     }
 
-    /// Retries until `deadline`. May be called again after an error, with a later deadline.
-    pub(super) async fn run(&self, router: &Router, deadline: Deadline) -> Result<(Answered, Connection), CallError> {
-        let attempt = |connection| self.attempt(router, connection, deadline);
-        let outcome = router.call(self.group, Purpose::Submissions, deadline, attempt).await;
-        outcome.map_err(|error| match *lock(&self.progress) {
-            Progress { committed: Some(committed), .. } => CallError::answer_lost(committed),
-            // The group reports these only if no attempt with these entries took effect.
-            _ if matches!(error.kind(), ErrorKind::IdReused | ErrorKind::Fenced | ErrorKind::Sealed) => error,
-            Progress { in_doubt_since_ns: Some(_), .. } => CallError::outcome_unknown(&error),
-            Progress { in_doubt_since_ns: None, .. } => error,
-        })
+    fn poll(&mut self, context: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<()> {
+        self.receive(context);
+        // A lone caller's latency matters more than a batch that will not form.
+        let expects_more = self.committed_calls > 1 || !self.flights.is_empty();
+        let Some(calls) = self.inbox.take(context, expects_more) else { return Poll::Ready(()) };
+        let now_ns = now_ns();
+        self.admit(calls, now_ns);
+        self.resume(now_ns);
+        if self.sweep_ns <= now_ns {
+            let is_idle = !self.sweep(now_ns) && self.last_call_ns + IDLE_NS <= now_ns;
+            if is_idle && self.inbox.try_close() {
+                return Poll::Ready(());
+            }
+        }
+        self.send(context, now_ns);
+        self.leave_silent_nodes(context, now_ns);
+
+        // A timer that fires early costs less than moving it each time.
+        let wake_ns = self.paused.keys().next().map_or(self.sweep_ns, |due_ns| self.sweep_ns.min(*due_ns));
+        if wake_ns < self.timer_ns {
+            self.timer_ns = wake_ns;
+            timer.as_mut().reset(Instant::now() + Duration::from_nanos(wake_ns.saturating_sub(now_ns)));
+        }
+        if timer.poll(context).is_ready() {
+            self.timer_ns = u64::MAX;
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
     }
 
-    pub(super) fn may_have_taken_effect(&self) -> bool {
-        lock(&self.progress).in_doubt_since_ns.is_some()
+    fn admit(&mut self, calls: Vec<Call>, now_ns: u64) {
+        let Some(deadline_ns) = calls.iter().map(Call::deadline_ns).min() else { return };
+        self.sweep_ns = self.sweep_ns.min(deadline_ns.clamp(now_ns + SWEEP_NS_MIN, now_ns + SWEEP_NS_MAX));
+        self.last_call_ns = now_ns;
+        self.committed_calls = 0;
+        for call in calls {
+            match call.id {
+                Some(id) => self.ready.push_back(Request::keyed(call, id)),
+                None => self.batcher.push(call),
+            }
+        }
     }
 
-    /// The uid for an attempt; `None` for a static group, and at a node of release `4b983c3`.
-    async fn bind(&self, router: &Router, connection: &Connection) -> Attempted<Option<u128>> {
-        let group = self.group;
-        if !router.is_dynamic(group) {
-            return Ok(None);
+    fn resume(&mut self, now_ns: u64) {
+        while let Some(paused) = self.paused.first_entry()
+            && *paused.key() <= now_ns
+        {
+            self.ready.extend(paused.remove());
         }
-        // The terms are known once the connection is open.
-        drop(connection.reserve(0, 0).await.map_err(not_connected)?);
-        if !connection.terms().map_err(not_connected)?.knows_uids {
-            return Ok(None);
+    }
+
+    /// Sends requests until none is ready, or they must wait.
+    fn send(&mut self, context: &mut Context<'_>, now_ns: u64) {
+        while let Some(mut boarding) = self.boarding.take().or_else(|| self.board(now_ns)) {
+            match boarding.clearance.poll_unpin(context) {
+                Poll::Pending => {
+                    self.boarding = Some(boarding);
+                    return;
+                }
+                Poll::Ready(Ok(clearance)) => self.take_off(boarding.requests, clearance),
+                Poll::Ready(Err(Failure::Transient(error, pause))) => {
+                    // The other ready requests would meet the same obstacle.
+                    for request in boarding.requests.into_iter().chain(std::mem::take(&mut self.ready)) {
+                        self.pause(request, error.clone(), pause, now_ns);
+                    }
+                }
+                // The other ready requests may be newer than this error: their group may exist by now.
+                Poll::Ready(Err(Failure::Final(error))) => {
+                    boarding.requests.into_iter().for_each(|request| self.fail(request, &error));
+                }
+            }
         }
-        if let Some(uid) = lock(&self.progress).uid {
-            return Ok(Some(uid));
+    }
+
+    fn board(&mut self, now_ns: u64) -> Option<Boarding> {
+        while let Some(batch) = self.batcher.next_batch(now_ns) {
+            self.ready.push_back(batch);
         }
-        let cached = router.cached_uid(group);
-        let uid = match cached {
-            Some(uid) => uid,
-            None => fetch_uid(connection, group).await.map_err(Failure::transient)?,
+        let mut load: Load = self.batcher.load_of(self.ready.front()?);
+        let mut count = 1;
+        for request in self.ready.iter().skip(1) {
+            let more = load + self.batcher.load_of(request);
+            if !self.batcher.fits(more) {
+                break;
+            }
+            load = more;
+            count += 1;
+        }
+        let clearance = Clearance::obtain(Arc::clone(&self.router), self.group, load, self.uid).boxed();
+        Some(Boarding { requests: self.ready.drain(..count).collect(), clearance })
+    }
+
+    fn take_off(&mut self, requests: Vec<Request>, clearance: Clearance) {
+        if let Some(uid) = clearance.uid
+            && !uid.is_cached
+        {
+            self.uid = Some(uid.value);
+        }
+        let position = self.flight_on(&clearance.connection);
+        let in_flight = &mut self.flights[position].requests;
+        in_flight.reserve(requests.len());
+        let respond = Respond::Each { to: self.respond.clone(), first_number: self.attempts };
+        let mut bodies = Bodies::default();
+        let mut wait = Duration::ZERO;
+        for mut request in requests {
+            let Some(attempt) = request.begin_attempt(self.group, &clearance, &mut bodies) else {
+                self.batcher.release(&request);
+                continue;
+            };
+            wait = wait.max(attempt.wait);
+            in_flight.insert(self.attempts, Sent { request, attempt });
+            self.attempts += 1;
+        }
+        if !bodies.is_empty() {
+            clearance.connection.send_all(clearance.reservation, bodies, wait, respond);
+        }
+    }
+
+    /// The position of a connection's flight.
+    fn flight_on(&mut self, connection: &Connection) -> usize {
+        if let Some(position) = self.flights.iter().position(|flight| flight.connection.is_same(connection)) {
+            return position;
+        }
+        let (router, group, watched) = (Arc::clone(&self.router), self.group, connection.clone());
+        let successor = async move { router.successor(group, &watched).await }.boxed();
+        self.flights.push(Flight { connection: connection.clone(), requests: FxHashMap::default(), successor });
+        self.flights.len() - 1
+    }
+
+    fn receive(&mut self, context: &mut Context<'_>) {
+        let mut responses = Vec::new();
+        while self.responses.poll_recv_many(context, &mut responses, usize::MAX).is_ready() {}
+        if responses.is_empty() {
+            return;
+        }
+        let now_ns = now_ns();
+        responses.into_iter().for_each(|response| self.on_response(response, now_ns));
+        // The newest flight is on the connection that later requests will take.
+        if let Some(flight) = self.flights.last() {
+            self.batcher.adapt(flight.connection.window.batch_bytes());
+        }
+        self.flights.retain(|flight| !flight.requests.is_empty());
+    }
+
+    fn on_response(&mut self, Numbered { number, response }: Numbered, now_ns: u64) {
+        let found =
+            self.flights.iter_mut().find_map(|flight| Some((flight.requests.remove(&number)?, &flight.connection)));
+        // The request may have timed out, or left for another node.
+        let Some((Sent { mut request, attempt }, connection)) = found else { return };
+        if let Ok(Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. })) = response {
+            self.uid = None;
+        }
+        match request.on_response(self.group, attempt, response, connection, now_ns) {
+            Ok(executed) => {
+                self.batcher.on_committed(&request, &executed.answers, now_ns);
+                self.batcher.release(&request);
+                self.committed_calls += request.calls().len();
+                request.succeed(executed);
+            }
+            Err(Failure::Final(error)) => self.fail(request, &error),
+            Err(Failure::Transient(error, pause)) => {
+                self.router.avoid(self.group, connection.member.node, &error);
+                self.pause(request, error, pause, now_ns);
+            }
+        }
+    }
+
+    fn leave_silent_nodes(&mut self, context: &mut Context<'_>, now_ns: u64) {
+        self.flights.retain(|flight| !flight.requests.is_empty());
+        while let Some(position) =
+            self.flights.iter_mut().position(|flight| flight.successor.poll_unpin(context).is_ready())
+        {
+            let Flight { connection, requests, .. } = self.flights.remove(position);
+            let error = connection.no_answer();
+            self.router.avoid(self.group, connection.member.node, &error);
+            for Sent { request, .. } in requests.into_values() {
+                self.pause(request, error.clone(), Duration::ZERO, now_ns);
+            }
+        }
+    }
+
+    fn pause(&mut self, mut request: Request, error: CallError, pause: Duration, now_ns: u64) {
+        request.on_obstacle(error);
+        self.paused.entry(now_ns + pause.as_nanos() as u64).or_default().push(request);
+    }
+
+    fn fail(&mut self, mut request: Request, error: &CallError) {
+        self.batcher.release(&request);
+        match request.take_suspects(error) {
+            Some(calls) => self.batcher.bisect(calls),
+            None => request.fail(error),
+        }
+    }
+
+    /// Returns whether any call is left.
+    fn sweep(&mut self, now_ns: u64) -> bool {
+        let Self { group, batcher, .. } = self;
+        let mut earliest_ns = batcher.expire(*group, now_ns);
+        let mut keeps = |request: &mut Request, grace_ns: u64| {
+            let Some(deadline_ns) = request.expire(*group, now_ns.saturating_sub(grace_ns)) else {
+                batcher.release(request);
+                return false;
+            };
+            earliest_ns = Some(deadline_ns.min(earliest_ns.unwrap_or(u64::MAX)));
+            true
         };
-        router.cache_uid(group, Some(uid));
-        let mut progress = lock(&self.progress);
-        (progress.uid, progress.is_uid_cached) = (Some(uid), cached.is_some());
-        Ok(Some(uid))
-    }
-
-    /// Forgets the uid of a dropped group. Returns whether the submission may look for the group that has the id now.
-    fn unbind(&self, router: &Router) -> bool {
-        router.cache_uid(self.group, None);
-        let mut progress = lock(&self.progress);
-        let may_rebind = progress.is_uid_cached && progress.in_doubt_since_ns.is_none();
-        progress.uid.take_if(|_| may_rebind).is_some()
-    }
-
-    async fn attempt(
-        &self,
-        router: &Router,
-        connection: Connection,
-        deadline: Deadline,
-    ) -> Attempted<(Answered, Connection)> {
-        let (uid, queued) = (self.bind(router, &connection).await?, Instant::now());
-        let reservation =
-            connection.reserve(self.entries.body_bytes(), self.reserved_bytes).await.map_err(not_connected)?;
-        let transit = 2 * connection.window.state().latency;
-        let expires_in_transit = self.entries.body_bytes() > SMALL_BYTES && deadline.is_too_close(transit);
-        if expires_in_transit || is_too_late(queued.elapsed(), deadline.left()) {
-            return Err(CallError::overloaded().into());
+        self.ready.retain_mut(|request| keeps(request, 0));
+        self.ready.shrink_to(2 * self.ready.len());
+        for requests in self.paused.values_mut().chain(self.boarding.as_mut().map(|boarding| &mut boarding.requests)) {
+            requests.retain_mut(|request| keeps(request, 0));
         }
-        // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
-        let Terms { clock_ns, repeat_ns, knows_uids } = connection.terms().map_err(not_connected)?;
-        if self.entries.is_large() && !knows_uids {
-            return Err(connection.older_release().into());
+        // The node is about to time out too, and knows whether the request may have taken effect.
+        for flight in &mut self.flights {
+            flight.requests.retain(|_, sent| keeps(&mut sent.request, GRACE_NS));
         }
-        let (sent_ns, earlier) = (now_ns(), lock(&self.progress).in_doubt_since_ns);
-        let Some(left_ns) = repeat_ns.checked_sub(sent_ns - earlier.unwrap_or(sent_ns)) else {
-            let text = "no node has given the outcome within half of `request_id_seconds`";
-            return Err(CallError::new(ErrorKind::Unavailable, text).into());
+        self.sweep_ns = match earliest_ns {
+            Some(earliest_ns) => earliest_ns.clamp(now_ns + SWEEP_NS_MIN, now_ns + SWEEP_NS_MAX),
+            None => now_ns + IDLE_NS,
         };
-        let wait = deadline
-            .left()
-            .min(ATTEMPT_TIMEOUT + self.entries.transfer_time().max(transit))
-            .min(Duration::from_nanos(left_ns));
-        let deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
-        let request =
-            SubmitRequest::Submit { group: self.group, uid, id: self.id, deadline_ns, entries: self.entries.clone() };
-
-        lock(&self.progress).in_doubt_since_ns = earlier.or(Some(sent_ns));
-        let response = connection.send(reservation, request.encode(), wait).await;
-        if has_no_effect(&response) {
-            lock(&self.progress).in_doubt_since_ns = earlier;
-        }
-        // If the node waited before failing, the cause may be temporary.
-        let has_waited = Duration::from_nanos(now_ns() - sent_ns) > wait / 2;
-        let failure = |error| if has_waited { Failure::transient(error) } else { Failure::Final(error) };
-        Err(match response.map_err(|lost| Failure::transient(lost.into()))? {
-            Response::Submit(SubmitResponse::Executed(committed, answers)) if answers.len() == self.entries.len() => {
-                return Ok((Answered { committed, answers }, connection));
-            }
-            Response::Submit(SubmitResponse::AnswersLost(committed)) => {
-                let earlier = lock(&self.progress).committed.replace(committed);
-                // A stopping node returns no state machine results, so try a second node.
-                let error = CallError::answer_lost(committed);
-                if earlier.is_some() { failure(error) } else { Failure::transient(error) }
-            }
-            Response::Submit(SubmitResponse::NeedsUpgrade(node)) => failure(like(SubmitError::NeedsUpgrade(node))),
-            Response::Submit(SubmitResponse::IdReused) => like(SubmitError::IdReused).into(),
-            Response::Submit(SubmitResponse::IdOutdated) => like(SubmitError::IdOutdated).into(),
-            Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. }) if self.unbind(router) => {
-                Failure::Transient(CallError::no_group(self.group), Duration::ZERO)
-            }
-            Response::V1(FENCED) => like(SubmitError::Fenced).into(),
-            Response::V1(SEALED) => like(SubmitError::Sealed).into(),
-            Response::V1(ReplyV1::Rejected { rejection, .. }) => rejected(self.group, rejection),
-            Response::V1(ReplyV1::Unknown) => Failure::transient(CallError::timed_out(self.group)),
-            response => Failure::transient(connection.unexpected(&response)),
-        })
-    }
-}
-
-async fn fetch_uid(connection: &Connection, group: GroupId) -> Result<u128, CallError> {
-    match connection.query(SubmitRequest::Uid { group }.encode(), 0, Duration::ZERO).await? {
-        Response::Submit(SubmitResponse::Uid(uid)) => uid.ok_or_else(|| CallError::no_group(group)),
-        response => Err(connection.unexpected(&response)),
-    }
-}
-
-fn has_no_effect(response: &Result<Response, Lost>) -> bool {
-    matches!(
-        response,
-        Err(Lost::Unsent(_))
-            | Ok(Response::V1(ReplyV1::Rejected { .. }) | Response::Submit(SubmitResponse::NeedsUpgrade(_)))
-    )
-}
-
-fn not_connected(error: CallError) -> Failure<CallError> {
-    match error.kind() {
-        ErrorKind::Denied | ErrorKind::NeedsUpgrade => Failure::Final(error),
-        _ => Failure::transient(error),
-    }
-}
-
-/// The same kind as at a handle.
-fn like(error: SubmitError) -> CallError {
-    CallError::new(error.kind(), error)
-}
-
-fn rejected(group: GroupId, rejection: RejectionV1) -> Failure<CallError> {
-    let unavailable = |reason| Failure::transient(CallError::new(ErrorKind::Unavailable, reason));
-    match rejection {
-        RejectionV1::Refused => like(Rejection::Refused.into()).into(),
-        RejectionV1::TooLarge => CallError::too_large().into(),
-        RejectionV1::GroupDropped => like(Rejection::GroupDropped.into()).into(),
-        RejectionV1::UnknownGroup => Failure::transient(CallError::no_group(group)),
-        RejectionV1::Overloaded { what, retry_after_ms } => {
-            let (error, _) = Obstacle::Overloaded(what, retry_after_ms).error_and_delay();
-            Failure::Transient(like(error), backoff(retry_after_ms))
-        }
-        RejectionV1::Stopping => unavailable(Rejection::Stopping.to_string()),
-        RejectionV1::NotLeader | RejectionV1::HandleClosed => {
-            unavailable(format!("group {group} has no leader that answers"))
-        }
+        earliest_ns.is_some()
     }
 }

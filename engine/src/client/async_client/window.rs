@@ -44,6 +44,12 @@ pub(super) struct InFlight {
     sent_ns: u64,
 }
 
+impl State {
+    pub(super) fn is_full(self) -> bool {
+        self.bytes >= self.limit.max(BYTES_MIN)
+    }
+}
+
 impl Window {
     pub(super) fn state(&self) -> State {
         *lock(&self.state)
@@ -56,8 +62,7 @@ impl Window {
 
     pub(super) async fn enter(self: &Arc<Self>, bytes: usize) -> InFlight {
         let _turn = self.turn.lock().await;
-        let is_full = |state: State| state.bytes >= state.limit.max(BYTES_MIN);
-        while is_full(self.state()) {
+        while self.state().is_full() {
             self.room.notified().await;
         }
         let mut state = lock(&self.state);
@@ -86,6 +91,17 @@ impl Window {
 }
 
 impl InFlight {
+    /// Returns the room of entries that are not sent after all. Otherwise the link would seem faster than it is.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        let unused = self.bytes.saturating_sub(bytes);
+        if unused > 0 {
+            self.bytes -= unused;
+            self.load -= unused;
+            lock(&self.window.state).bytes -= unused;
+            self.window.room.notify_one();
+        }
+    }
+
     pub(super) fn on_committed(&self, now_ns: u64) {
         let mut state = lock(&self.window.state);
         (state.progress_ns, state.latency) = (now_ns, Duration::from_nanos(now_ns - self.sent_ns));
@@ -125,6 +141,16 @@ mod tests {
             let load = fill(&window).pop().unwrap().load;
             assert!((bytes_per_s * 9 / 10..bytes_per_s * 3 / 2).contains(&load), "{load} at {bytes_per_s}");
         }
+    }
+
+    #[test]
+    fn entries_that_are_not_sent_neither_keep_room_nor_widen_the_window() {
+        let window = Arc::<Window>::default();
+        let mut request = window.enter(4 * BYTES_MIN).now_or_never().unwrap();
+        request.shrink_to(BYTES_MIN / 2);
+        assert!(!window.state().is_full());
+        request.on_committed(request.sent_ns + LATENCY_MAX.as_nanos() as u64 / 2);
+        assert_eq!(window.state().limit, BYTES_MIN);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::{Either, select};
 use futures_util::stream::FuturesOrdered;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -124,9 +125,13 @@ impl Writer {
     /// [`LogError::OutcomeUnknown`] after the log's timeout; call it again then. Also if the group or the session is gone
     /// or this node has stopped: then the next exclusive writer's [`Writer::opened_at`] has the answer, or else the log.
     pub async fn settle(&mut self) -> Result<u64, LogError> {
-        let settled = async { timeout(self.log.timeout, self.wait_for(|shared| shared.pipeline.settled())).await };
-        let settled = self.log.background.enter(settled).await;
-        settled.unwrap_or_else(|_| Err(LogError::OutcomeUnknown("appends are still outstanding".into())))
+        let (background, time) = (&self.log.background, self.log.timeout);
+        // A timer of this future would panic if the client's runtime ended.
+        let expiry = async { background.run(async move { sleep(time).await }).await };
+        match select(pin!(self.wait_for(|shared| shared.pipeline.settled())), pin!(expiry)).await {
+            Either::Left((settled, _)) => settled,
+            Either::Right(_) => Err(LogError::OutcomeUnknown("appends are still outstanding".into())),
+        }
     }
 
     /// Like [`Log::truncate`], but fails once this writer is fenced. Appends may continue meanwhile.
@@ -234,7 +239,7 @@ fn wake_callers(mut shared: MutexGuard<'_, Shared>) {
 impl Drop for Driver {
     fn drop(&mut self) {
         let mut shared = lock(&self.0);
-        shared.pipeline.fail(LogError::Unavailable("the writer's node has stopped, or its client was dropped".into()));
+        shared.pipeline.fail(LogError::Unavailable("the writer's node has stopped, or its client has ended".into()));
         wake_callers(shared);
     }
 }

@@ -1,0 +1,303 @@
+//! The entries under one request id, through all their attempts, without I/O: one call with its caller's id, or a batch
+//! of calls with one of the client's own.
+//!
+//! Invariants:
+//! - Every retry starts within the node's retry window ([`Terms`]), counted from the first attempt that may have taken
+//!   effect, so the group still remembers the id.
+//! - An error claims "no effect" only if every attempt was rejected or never sent.
+//! - While an attempt may take effect, the request keeps its id, its calls and its uid. So no entry takes effect twice,
+//!   or reaches a later group with the same group id.
+
+use std::time::Duration;
+
+use super::CallError;
+use super::batching::next_own_id;
+use super::call::{Answered, Call};
+use super::clearance::{Clearance, Uid};
+use super::connection::{Connection, SMALL_BYTES};
+use super::routing::Attempted;
+use super::waiter::{Bodies, Lost};
+use crate::api::batch::Entries;
+use crate::api::outcome::{Committed, GroupId, Rejection};
+use crate::api::submit::{RequestId, SubmitError};
+use crate::client::ErrorKind;
+use crate::client::flow::{ATTEMPT_TIMEOUT, backoff, is_too_late};
+use crate::client::retry::Failure;
+use crate::codec::wire::forwarding::Obstacle;
+use crate::protocol::message::Response;
+use crate::protocol::submissions::{Answer, FENCED, SEALED, SubmitResponse, Terms, put_submit};
+use crate::protocol::v1::{RejectionV1, ReplyV1};
+
+pub(super) struct Request {
+    calls: Vec<Call>,
+    id: RequestId,
+    /// `None` if the id is the caller's.
+    sender: Option<Sender>,
+    /// The send time of the first attempt that may have taken effect.
+    in_doubt_since_ns: Option<u64>,
+    /// The dynamic group that the attempts are for.
+    uid: Option<Uid>,
+    /// Set once a node reports the entries as committed, with their position if known.
+    committed: Option<Option<Committed>>,
+    /// Why the last attempt has failed.
+    obstacle: Option<Box<CallError>>,
+}
+
+/// When a batch got its sender, and how many other batches were under way.
+#[derive(Clone, Copy)]
+pub(super) struct Sender {
+    pub(super) ahead: usize,
+    pub(super) since_ns: u64,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Attempt {
+    sent_ns: u64,
+    /// The node's timeout.
+    pub(super) wait: Duration,
+    follows_doubt: bool,
+}
+
+/// A committed request's position, and the state machine's result for each entry.
+pub(super) struct Executed {
+    committed: Committed,
+    pub(super) answers: Vec<Answer>,
+}
+
+impl Request {
+    pub(super) fn keyed(call: Call, id: RequestId) -> Self {
+        Self::new(vec![call], id, None)
+    }
+
+    /// `last_id` is that of the sender's previous attempt.
+    pub(super) fn batch(calls: Vec<Call>, last_id: RequestId, sender: Sender) -> Self {
+        Self::new(calls, last_id, Some(sender))
+    }
+
+    fn new(calls: Vec<Call>, id: RequestId, sender: Option<Sender>) -> Self {
+        Self { calls, id, sender, in_doubt_since_ns: None, uid: None, committed: None, obstacle: None }
+    }
+
+    pub(super) fn id(&self) -> RequestId {
+        self.id
+    }
+
+    pub(super) fn sender(&self) -> Option<Sender> {
+        self.sender
+    }
+
+    pub(super) fn calls(&self) -> &[Call] {
+        &self.calls
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.in_doubt_since_ns.is_some()
+    }
+
+    fn deadlines_ns(&self) -> impl Iterator<Item = u64> {
+        self.calls.iter().filter(|call| call.is_open()).map(Call::deadline_ns)
+    }
+
+    /// Fails the calls whose deadline is `until_ns` or earlier. Returns the earliest deadline of the calls that are still
+    /// awaited.
+    pub(super) fn expire(&mut self, group: GroupId, until_ns: u64) -> Option<u64> {
+        self.calls.iter_mut().for_each(Call::close_if_abandoned);
+        let obstacle = self.obstacle.take();
+        let cause = || obstacle.as_deref().cloned().unwrap_or_else(|| CallError::timed_out(group));
+        self.fail_if(|call| call.deadline_ns() <= until_ns, cause);
+        self.obstacle = obstacle;
+        self.deadlines_ns().min()
+    }
+
+    /// Encodes the next attempt into `bodies`. Without an attempt, the request has ended.
+    pub(super) fn begin_attempt(
+        &mut self,
+        group: GroupId,
+        clearance: &Clearance,
+        bodies: &mut Bodies,
+    ) -> Option<Attempt> {
+        let Clearance { terms: Terms { clock_ns, repeat_ns, knows_uids }, now_ns, transit, .. } = *clearance;
+        self.expire(group, now_ns)?;
+        self.shed_late_calls(clearance);
+        // A batch in doubt cannot drop its late calls, so it is not sent again for each of them.
+        let deadline_ns = if self.is_in_doubt() { self.deadlines_ns().max() } else { self.deadlines_ns().min() }?;
+        let Some(window_ns) = repeat_ns.checked_sub(now_ns - self.in_doubt_since_ns.unwrap_or(now_ns)) else {
+            let text = "no node has given the outcome within half of `request_id_seconds`";
+            self.fail(&CallError::new(ErrorKind::Unavailable, text));
+            return None;
+        };
+        let merged;
+        let entries = if let [call] = &self.calls[..] {
+            &call.entries
+        } else {
+            merged = merge(&self.calls);
+            &merged
+        };
+        if entries.is_large() && !knows_uids {
+            self.fail(&clearance.connection.older_release());
+            return None;
+        }
+        let wait = Duration::from_nanos(window_ns.min(deadline_ns - now_ns))
+            .min(ATTEMPT_TIMEOUT + entries.transfer_time().max(transit));
+        let attempt = Attempt { sent_ns: now_ns, wait, follows_doubt: self.is_in_doubt() };
+        // The batch may have lost calls since its last attempt.
+        if self.sender.is_some() && !attempt.follows_doubt {
+            self.id = next_own_id(self.id);
+        }
+        let uid = clearance.uid.map(|uid| self.uid.get_or_insert(uid).value);
+        let node_deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
+        bodies.push(|out| put_submit(out, group, uid, self.id, node_deadline_ns, entries));
+        self.in_doubt_since_ns.get_or_insert(now_ns);
+        Some(attempt)
+    }
+
+    /// Under overload, all calls would otherwise expire on their way.
+    fn shed_late_calls(&mut self, clearance: &Clearance) {
+        let Clearance { now_ns, transit, has_queued, .. } = *clearance;
+        let is_long = self.calls.iter().map(|call| call.entries.body_bytes()).sum::<usize>() > SMALL_BYTES;
+        let is_late = |call: &Call| {
+            let (waited, left) = (call.waited(now_ns), call.left(now_ns));
+            let expires_in_transit = is_long && left < transit.min(waited);
+            expires_in_transit || has_queued && is_too_late(waited, left)
+        };
+        self.fail_if(is_late, CallError::overloaded);
+    }
+
+    pub(super) fn on_response(
+        &mut self,
+        group: GroupId,
+        attempt: Attempt,
+        response: Result<Response, Lost>,
+        connection: &Connection,
+        now_ns: u64,
+    ) -> Attempted<Executed> {
+        if has_no_effect(&response) && !attempt.follows_doubt {
+            self.in_doubt_since_ns = None;
+        }
+        // If the node waited before failing, the cause may be temporary.
+        let has_waited = Duration::from_nanos(now_ns - attempt.sent_ns) > attempt.wait / 2;
+        let failure = |error| if has_waited { Failure::transient(error) } else { Failure::Final(error) };
+        let count: usize = self.calls.iter().map(|call| call.entries.len()).sum();
+        Err(match response.map_err(|lost| Failure::transient(lost.into()))? {
+            Response::Submit(SubmitResponse::Executed(committed, answers)) if answers.len() == count => {
+                return Ok(Executed { committed, answers });
+            }
+            Response::Submit(SubmitResponse::AnswersLost(committed)) => {
+                let earlier = self.committed.replace(committed);
+                // A stopping node returns no state machine results, so try a second node.
+                let error = CallError::answer_lost(committed);
+                if earlier.is_some() { failure(error) } else { Failure::transient(error) }
+            }
+            Response::Submit(SubmitResponse::NeedsUpgrade(node)) => failure(like(SubmitError::NeedsUpgrade(node))),
+            Response::Submit(SubmitResponse::IdReused) => like(SubmitError::IdReused).into(),
+            Response::Submit(SubmitResponse::IdOutdated) => like(SubmitError::IdOutdated).into(),
+            Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. }) if self.may_rebind() => {
+                self.uid = None;
+                Failure::Transient(CallError::no_group(group), Duration::ZERO)
+            }
+            Response::V1(FENCED) => like(SubmitError::Fenced).into(),
+            Response::V1(SEALED) => like(SubmitError::Sealed).into(),
+            Response::V1(ReplyV1::Rejected { rejection, .. }) => rejected(group, rejection),
+            Response::V1(ReplyV1::Unknown) => Failure::transient(CallError::timed_out(group)),
+            response => Failure::transient(connection.unexpected(&response)),
+        })
+    }
+
+    /// Whether the request may look for the group that has the id of its dropped one.
+    fn may_rebind(&self) -> bool {
+        self.uid.is_some_and(|uid| uid.is_cached) && !self.is_in_doubt()
+    }
+
+    /// Keeps the error for the calls that time out before the next attempt ends.
+    pub(super) fn on_obstacle(&mut self, error: CallError) {
+        self.obstacle = Some(Box::new(error));
+    }
+
+    /// If only some entries may be to blame for this error, takes the calls, which may then join other batches.
+    pub(super) fn take_suspects(&mut self, error: &CallError) -> Option<Vec<Call>> {
+        let is_about_entries = matches!(error.kind(), ErrorKind::Refused | ErrorKind::TooLarge);
+        (is_about_entries && self.calls.len() > 1 && !self.is_in_doubt()).then(|| std::mem::take(&mut self.calls))
+    }
+
+    pub(super) fn succeed(&mut self, Executed { mut committed, answers }: Executed) {
+        let mut answers = answers.into_iter();
+        for call in &mut self.calls {
+            let committed = take_front(&mut committed, call);
+            let answers = answers.by_ref().take(call.entries.len()).collect();
+            call.finish(Ok(Answered { committed, answers }));
+        }
+    }
+
+    pub(super) fn fail(&mut self, cause: &CallError) {
+        self.fail_if(|_| true, || cause.clone());
+    }
+
+    /// Fails some calls, with an error that is true of all attempts so far.
+    fn fail_if(&mut self, has_failed: impl Fn(&Call) -> bool, cause: impl Fn() -> CallError) {
+        let is_in_doubt = self.is_in_doubt();
+        let mut rest = self.committed.flatten();
+        for call in &mut self.calls {
+            let position = rest.as_mut().map(|rest| take_front(rest, call));
+            if !call.is_open() || !has_failed(call) {
+                continue;
+            }
+            let cause = cause();
+            call.finish(Err(match cause.kind() {
+                _ if self.committed.is_some() => CallError::answer_lost(position),
+                // The group reports these only if no attempt with these entries took effect.
+                ErrorKind::IdReused | ErrorKind::Fenced | ErrorKind::Sealed => cause,
+                _ if is_in_doubt => CallError::outcome_unknown(&cause),
+                _ => cause,
+            }));
+        }
+        if !is_in_doubt {
+            self.calls.retain(Call::is_open);
+        }
+    }
+}
+
+fn merge(calls: &[Call]) -> Entries {
+    let mut entries = Entries::new();
+    entries.ends.reserve(calls.len());
+    entries.bytes.reserve(calls.iter().map(|call| call.entries.bytes.len()).sum());
+    calls.iter().for_each(|call| entries.append(&call.entries));
+    entries
+}
+
+/// Splits a call's own indexes off the rest of its batch's.
+fn take_front(rest: &mut Committed, call: &Call) -> Committed {
+    let own = Committed { count: call.entries.len() as u32, ..*rest };
+    rest.first_index = rest.first_index.saturating_add(own.count.into());
+    own
+}
+
+fn has_no_effect(response: &Result<Response, Lost>) -> bool {
+    matches!(
+        response,
+        Err(Lost::Unsent(_))
+            | Ok(Response::V1(ReplyV1::Rejected { .. }) | Response::Submit(SubmitResponse::NeedsUpgrade(_)))
+    )
+}
+
+/// The same kind as at a handle.
+fn like(error: SubmitError) -> CallError {
+    CallError::new(error.kind(), error)
+}
+
+fn rejected(group: GroupId, rejection: RejectionV1) -> Failure<CallError> {
+    let unavailable = |reason| Failure::transient(CallError::new(ErrorKind::Unavailable, reason));
+    match rejection {
+        RejectionV1::Refused => like(Rejection::Refused.into()).into(),
+        RejectionV1::TooLarge => CallError::too_large().into(),
+        RejectionV1::GroupDropped => like(Rejection::GroupDropped.into()).into(),
+        RejectionV1::UnknownGroup => Failure::transient(CallError::no_group(group)),
+        RejectionV1::Overloaded { what, retry_after_ms } => {
+            let (error, _) = Obstacle::Overloaded(what, retry_after_ms).error_and_delay();
+            Failure::Transient(like(error), backoff(retry_after_ms))
+        }
+        RejectionV1::Stopping => unavailable(Rejection::Stopping.to_string()),
+        RejectionV1::NotLeader | RejectionV1::HandleClosed => {
+            unavailable(format!("group {group} has no leader that answers"))
+        }
+    }
+}
