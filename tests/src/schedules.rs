@@ -30,6 +30,7 @@ mod stalled_machines;
 mod stops;
 mod transfers;
 mod voters;
+mod writers;
 
 /// A scripted scenario.
 pub struct Schedule {
@@ -88,6 +89,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             space::SCHEDULES,
             stalled_machines::SCHEDULES,
             stops::SCHEDULES,
+            writers::SCHEDULES,
         ])
         .chain([crate::leases::SCHEDULES, crate::lone::SCHEDULES, crate::moved::SCHEDULES, crate::placed::SCHEDULES])
         .flatten()

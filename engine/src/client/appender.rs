@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::flow::ordered::{Ordered, Sent};
+use super::flow::ordered::Ordered;
 use super::flow::{ATTEMPT_TIMEOUT, BATCHES_MAX};
 use super::leaders::{LeaderWatch, Search};
 use super::retry::Deadline;
@@ -15,7 +15,7 @@ use super::{Client, ClientError, Connector, NodeClient};
 use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, GroupId, NodeId};
 use crate::clock::now_ns;
-use crate::protocol::v1::{ReplyV1, Request};
+use crate::protocol::v1::{RejectionV1, ReplyV1, Request};
 
 /// Polling for responses takes several system calls, and entries may be small.
 const POLL_INTERVAL_NS: u64 = 200_000;
@@ -330,7 +330,16 @@ impl Appender {
         match reply {
             // It may have failed because of an earlier batch.
             ReplyV1::OutOfSession if oldest.ahead > 0 => {}
-            ReplyV1::OutOfSession if oldest.tag.len() > 1 => self.split_oldest(),
+            // An earlier run of the session has committed some of the calls, or only some are refused.
+            ReplyV1::OutOfSession | ReplyV1::Rejected { rejection: RejectionV1::Refused, .. }
+                if oldest.tag.len() > 1 =>
+            {
+                self.split_oldest();
+            }
+            ReplyV1::Rejected { rejection: RejectionV1::TooLarge, .. } if oldest.tag.len() > 1 => {
+                self.flow.on_too_large();
+                self.split_oldest();
+            }
             ReplyV1::OutOfSession | ReplyV1::SessionExpired => {
                 return Err(append_error(self.group, (self.session, self.unsettled), reply, is_in_doubt));
             }
@@ -339,16 +348,12 @@ impl Appender {
         Ok(Duration::ZERO)
     }
 
-    /// Splits the oldest batch into its calls: an earlier run of the session has committed some of them.
+    /// Splits the oldest batch into two halves of its calls.
     fn split_oldest(&mut self) {
-        self.go_back(Duration::ZERO);
-        let Some(Sent { entries, tag: calls, open_attempts, .. }) = self.flow.batches.pop_front() else { return };
-        let mut end = entries.len();
-        for count in calls.into_iter().rev() {
-            let call = entries.slice(end - count as usize..end);
-            end -= call.len();
-            self.flow.batches.push_front(Sent::new(call, vec![count], open_attempts));
-        }
+        let calls = &self.flow.batches[0].tag;
+        let half = calls.len() / 2;
+        let position = calls[..half].iter().sum::<u32>() as usize;
+        self.flow.split_oldest(position, |calls| calls.split_off(half), self.now_ns());
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod download;
+mod merged;
 pub(crate) mod pipeline;
 pub(crate) mod restore;
 pub(crate) mod writer;

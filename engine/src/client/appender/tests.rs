@@ -326,6 +326,33 @@ fn what_is_refused_for_good_is_told_when_all_before_it_is_committed() {
 }
 
 #[test]
+fn calls_do_not_fail_because_they_were_merged() {
+    let log = Log::new(0, 1);
+    let for_node = Arc::clone(&log);
+    let nodes = [serve(move |stream| {
+        speak(stream, |sequence, entries| {
+            if entries.iter().any(|entry| entry == b"bad") {
+                return Some(ReplyV1::Rejected { rejection: RejectionV1::Refused, leader: 0 });
+            } else if entries.len() > 7 {
+                return Some(ReplyV1::Rejected { rejection: RejectionV1::TooLarge, leader: 0 });
+            }
+            assert_eq!(entries.len() % 2, 0, "a call is split");
+            for_node.lock().unwrap().answer(1, sequence, entries)
+        });
+    })];
+    let mut appender = client_of(&[&nodes[0]]).appender(1, SESSION, 1);
+    let all = Vec::from_iter((0..100).map(|number| vec![number]));
+    for pair in all.chunks(2) {
+        appender.take(&entries(&[&pair[0], &pair[1]]));
+    }
+    appender.take(&entries(&[b"good", b"bad"]));
+    assert_eq!(appender.flow.queued.len(), 1);
+    let error = appender.flush().unwrap_err().to_string();
+    assert!(error.contains("refuses the entry"), "{error}");
+    check(&log.lock().unwrap(), &appender.acknowledged, &all);
+}
+
+#[test]
 fn who_waits_in_vain_is_told_and_may_try_again() {
     let log = Log::new(0, 1);
     log.lock().unwrap().leader = 2;

@@ -1,7 +1,8 @@
 //! The uncommitted batches of a writer or an appender, each of which takes effect only after all earlier ones.
 //!
 //! Outcomes are handled in the order of the batches. After any failure, the oldest batch is sent alone, and then all later
-//! ones again (go-back-N).
+//! ones again (go-back-N). A batch of several calls that `before_propose` rejects, or enlarges too much, is split: the
+//! calls did not ask to be merged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,6 +11,9 @@ use std::time::Duration;
 use super::{Depth, MERGED_BYTES_MAX};
 use crate::api::batch::Entries;
 use crate::api::limits::POSITIONS_MAX;
+
+/// Each commit raises a lowered limit on merging by this fraction. It doubles in about 45 commits.
+const REGROWTH_DIVISOR: usize = 64;
 
 pub(crate) struct Sent<T> {
     pub(crate) entries: Arc<Entries>,
@@ -31,6 +35,8 @@ pub(crate) struct Ordered<T> {
     /// The batches that were never sent.
     pub(crate) queued: VecDeque<(Entries, T)>,
     pub(crate) merged_bytes_max: usize,
+    /// The current limit on merging, which is lower after a batch has grown too large at the leader.
+    merged_bytes: usize,
     /// Batches may be inserted or removed directly only while none is in flight.
     pub(crate) batches: VecDeque<Sent<T>>,
     in_flight: usize,
@@ -46,7 +52,17 @@ impl<T> Ordered<T> {
     pub(crate) fn new(batches_max: usize) -> Self {
         let (depth, merged_bytes_max) = (Depth::new(POSITIONS_MAX..=batches_max), MERGED_BYTES_MAX);
         let (queued, batches, in_flight, retry_ns, progress_ns, attempt_ns) = Default::default();
-        Self { queued, merged_bytes_max, batches, in_flight, depth, retry_ns, progress_ns, attempt_ns }
+        Self {
+            queued,
+            merged_bytes_max,
+            merged_bytes: merged_bytes_max,
+            batches,
+            in_flight,
+            depth,
+            retry_ns,
+            progress_ns,
+            attempt_ns,
+        }
     }
 
     /// How many batches, from the oldest on, await an outcome.
@@ -60,11 +76,16 @@ impl<T> Ordered<T> {
 
     /// The last queued batch, if it has room for more.
     pub(crate) fn open_batch(&mut self, bytes: usize) -> Option<&mut (Entries, T)> {
-        self.queued.back_mut().filter(|(open, _)| open.body_bytes() + bytes <= self.merged_bytes_max)
+        let full_bytes = self.full_bytes();
+        self.queued.back_mut().filter(|(open, _)| open.body_bytes() + bytes <= full_bytes)
+    }
+
+    fn full_bytes(&self) -> usize {
+        self.merged_bytes.min(self.merged_bytes_max)
     }
 
     pub(crate) fn has_full_batch(&self) -> bool {
-        self.queued.len() > 1 || self.queued.front().is_some_and(|(next, _)| next.body_bytes() >= self.merged_bytes_max)
+        self.queued.len() > 1 || self.queued.front().is_some_and(|(next, _)| next.body_bytes() >= self.full_bytes())
     }
 
     /// When the next attempt is due; `None` if it waits for an outcome or for entries. Nothing follows a large entry in
@@ -107,12 +128,32 @@ impl<T> Ordered<T> {
             self.depth.on_response(batch.ahead, Duration::from_nanos(now_ns - batch.sent_ns));
         }
         (self.in_flight, self.retry_ns, self.progress_ns, self.attempt_ns) = (self.in_flight - 1, None, now_ns, now_ns);
+        self.merged_bytes = self.merged_bytes_max.min(self.merged_bytes + self.merged_bytes.div_ceil(REGROWTH_DIVISOR));
         batch
     }
 
     /// Gives up on the outcomes of all attempts in flight.
     pub(crate) fn go_back(&mut self, pause: Duration, now_ns: u64) {
         (self.in_flight, self.retry_ns) = (0, Some(now_ns + pause.as_nanos() as u64));
+    }
+
+    /// Merges later calls only up to half the size of the oldest batch, which has grown too large at the leader.
+    pub(crate) fn on_too_large(&mut self) {
+        self.merged_bytes = self.merged_bytes.min(self.batches[0].entries.body_bytes() / 2);
+    }
+
+    /// Splits the oldest batch before an entry, and resends from the first part on. `split_tag` leaves that part's tag,
+    /// and returns the second part's.
+    ///
+    /// A late copy of the whole batch does no harm: it takes effect only before the first part, and both parts then count
+    /// as retries.
+    pub(crate) fn split_oldest(&mut self, position: usize, split_tag: impl FnOnce(&mut T) -> T, now_ns: u64) {
+        self.go_back(Duration::ZERO, now_ns);
+        let Sent { entries, mut tag, open_attempts, .. } = self.batches.pop_front().expect("a batch has failed");
+        assert!(0 < position && position < entries.len(), "both parts have entries");
+        let second_tag = split_tag(&mut tag);
+        self.batches.push_front(Sent::new(entries.slice(position..entries.len()), second_tag, open_attempts));
+        self.batches.push_front(Sent::new(entries.slice(0..position), tag, open_attempts));
     }
 
     /// Extends the timeouts, at most to their full length.
@@ -150,6 +191,23 @@ mod tests {
             ordered.on_committed(now_ns);
         }
         most
+    }
+
+    #[test]
+    fn batches_shrink_after_one_was_too_large_and_grow_back() {
+        let mut ordered = Ordered::new(BATCHES_MAX);
+        let send = |ordered: &mut Ordered<()>| {
+            ordered.queued.push_back((Entries::one(&[0; 92]).unwrap(), ()));
+            ordered.begin_attempt(0);
+        };
+        send(&mut ordered);
+        ordered.on_too_large();
+        assert_eq!(ordered.full_bytes(), 50);
+        for _ in 0..1000 {
+            ordered.on_committed(0);
+            send(&mut ordered);
+        }
+        assert_eq!(ordered.full_bytes(), MERGED_BYTES_MAX);
     }
 
     #[test]

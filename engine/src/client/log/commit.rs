@@ -11,16 +11,37 @@ use crate::client::lock;
 
 #[derive(Default, Debug)]
 pub(super) struct Receipt {
-    first_index: OnceLock<Result<u64, LogError>>,
+    fate: OnceLock<Fate>,
     wakers: Mutex<Vec<Waker>>,
     /// The task that holds the batch back until a commit is awaited.
     sender: AtomicWaker,
 }
 
+#[derive(Debug)]
+enum Fate {
+    /// With the index of the batch's first entry.
+    Ended(Result<u64, LogError>),
+    /// The entries from `position` on have the second receipt, and the others the first.
+    Split { position: u32, first: Arc<Receipt>, second: Arc<Receipt> },
+}
+
 impl Receipt {
     /// Sets the outcome, unless it has one, and adds the waiting tasks to `wakers`.
     pub(super) fn resolve(&self, first_index: Result<u64, LogError>, wakers: &mut Vec<Waker>) {
-        self.first_index.get_or_init(|| first_index);
+        self.decide(Fate::Ended(first_index), wakers);
+    }
+
+    /// Returns the receipts of the entries before `position`, and of the others. The waiting tasks must be woken, so
+    /// that they wait at those.
+    pub(super) fn split(&self, position: usize, wakers: &mut Vec<Waker>) -> [Arc<Self>; 2] {
+        let parts: [Arc<Self>; 2] = Default::default();
+        let [first, second] = parts.clone();
+        self.decide(Fate::Split { position: position as u32, first, second }, wakers);
+        parts
+    }
+
+    fn decide(&self, fate: Fate, wakers: &mut Vec<Waker>) {
+        self.fate.get_or_init(|| fate);
         wakers.append(&mut lock(&self.wakers));
     }
 
@@ -45,22 +66,38 @@ pub struct Commit {
     waker: Option<usize>,
 }
 
+impl Commit {
+    fn register(&mut self, waker: &Waker) {
+        let mut wakers = lock(&self.receipt.wakers);
+        let count = wakers.len();
+        match wakers.get_mut(*self.waker.get_or_insert(count)) {
+            Some(known) => known.clone_from(waker),
+            None => wakers.push(waker.clone()),
+        }
+        drop(wakers);
+        self.receipt.sender.wake();
+    }
+}
+
 impl Future for Commit {
     type Output = Result<u64, LogError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { receipt, position, waker } = self.get_mut();
-        if receipt.first_index.get().is_none() {
-            let mut wakers = lock(&receipt.wakers);
-            let count = wakers.len();
-            match wakers.get_mut(*waker.get_or_insert(count)) {
-                Some(known) => known.clone_from(context.waker()),
-                None => wakers.push(context.waker().clone()),
+        let this = self.get_mut();
+        loop {
+            if this.receipt.fate.get().is_none() {
+                this.register(context.waker());
             }
-            drop(wakers);
-            receipt.sender.wake();
+            *this = match this.receipt.fate.get() {
+                None => return Poll::Pending,
+                Some(Fate::Ended(first_index)) => {
+                    return Poll::Ready(first_index.clone().map(|index| index.saturating_add(this.position.into())));
+                }
+                Some(Fate::Split { position, first, second }) => match this.position.checked_sub(*position) {
+                    None => first.commit(this.position as usize),
+                    Some(in_second) => second.commit(in_second as usize),
+                },
+            };
         }
-        let outcome = receipt.first_index.get().cloned();
-        outcome.map_or(Poll::Pending, |first| Poll::Ready(first.map(|index| index.saturating_add((*position).into()))))
     }
 }

@@ -3,14 +3,15 @@
 //! The driver passes in the outcomes in the order of the calls.
 //!
 //! Invariants:
-//! - A batch that was sent never changes its entries or its stamp.
+//! - An entry that was sent keeps its sequence number or index, even if its batch is split.
 //! - A batch takes effect only after all earlier ones. So once a batch cannot take effect, no later one can.
 
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::commit::{Commit, Receipt};
+use super::commit::Commit;
+use super::merged::MergedCalls;
 use crate::api::batch::Entries;
 use crate::api::limits::POSITIONS_MAX;
 use crate::api::log::{Bounds, LogError};
@@ -21,6 +22,8 @@ use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
 
 /// The memory of a batch besides its entries, roughly.
 const BATCH_OVERHEAD_BYTES: usize = 256;
+/// With the count in the batch's body.
+const EMPTY_BATCH_BYTES: usize = BATCH_OVERHEAD_BYTES + 4;
 /// After the commit of this many entries, their caller is probably about to append as many again. The next batch then
 /// lingers until it is full or awaited: sending its first entry alone would double the number of syncs.
 const BURST_ENTRIES: usize = 64;
@@ -54,18 +57,13 @@ impl Appendage<'_> {
     }
 }
 
-/// The index that a shared writer's first entry must get.
-fn condition(stamp: Stamp) -> Option<u64> {
-    if let Stamp::Conditional { index, .. } = stamp { Some(index) } else { None }
-}
-
 pub(crate) struct Pipeline {
     opened_at: Bounds,
     /// 0 for an exclusive writer.
     session: u64,
     timeout_ns: u64,
     pub(super) expires_attempts: bool,
-    flow: Ordered<(Stamp, Arc<Receipt>)>,
+    flow: Ordered<MergedCalls>,
     bytes: usize,
     /// The numbers of entries that were appended, and committed.
     appended: u64,
@@ -168,22 +166,22 @@ impl Pipeline {
             (session, None) => Stamp::Session { session, sequence: 1 + self.appended },
             (session, Some(index)) => Stamp::Conditional { session, index },
         };
-        let joins = self.flow.open_batch(new.bytes()).is_some_and(|(open, (first, _))| {
-            let end = condition(*first).and_then(|first| first.checked_add(open.len() as u64));
-            condition(stamp).is_none_or(|index| Some(index) == end)
-        });
+        let joins = self.flow.open_batch(new.bytes()).is_some_and(|(open, calls)| calls.admits(stamp, open.len()));
         if !joins {
-            self.flow.queued.push_back((self.spare.take().unwrap_or_default(), (stamp, Arc::default())));
-            self.bytes += BATCH_OVERHEAD_BYTES + 4;
+            let calls = MergedCalls::new(stamp, 1 + self.appended);
+            self.flow.queued.push_back((self.spare.take().unwrap_or_default(), calls));
+            self.bytes += EMPTY_BATCH_BYTES;
         }
-        let (entries, (_, receipt)) = self.flow.queued.back_mut().expect("a batch is open");
+        let (entries, calls) = self.flow.queued.back_mut().expect("a batch is open");
         let position = entries.len();
         match new {
             Appendage::One(entry) => entries.append_one(entry),
             Appendage::Batch(batch) => entries.append(batch),
         }
-        (self.bytes, self.appended) = (self.bytes + new.bytes(), self.appended + (entries.len() - position) as u64);
-        Ok((receipt.commit(position), !joins))
+        calls.add(stamp, position..entries.len());
+        self.bytes += new.bytes();
+        self.appended += (entries.len() - position) as u64;
+        Ok((calls.receipt().commit(position), !joins))
     }
 
     pub(super) fn lingers(&self) -> bool {
@@ -193,7 +191,7 @@ impl Pipeline {
     /// Ends the next batch's lingering if a task waits for it, or for the writer. Otherwise such a task wakes `driver`.
     pub(super) fn hurry(&mut self, owner_waits: bool, driver: &Waker) {
         if self.lingers()
-            && (owner_waits || self.flow.queued.front().is_some_and(|(_, (_, next))| next.is_awaited(driver)))
+            && (owner_waits || self.flow.queued.front().is_some_and(|(_, next)| next.receipt().is_awaited(driver)))
         {
             self.linger_until_ns = 0;
         }
@@ -202,7 +200,7 @@ impl Pipeline {
     /// When the next call is due; `None` if it waits for an outcome or an append.
     fn call_due_ns(&self) -> Option<u64> {
         // A conditional batch has no sequence number, so it must not overtake a lost batch.
-        let due_ns = self.flow.due_ns(|_, (stamp, _)| condition(*stamp).is_some())?;
+        let due_ns = self.flow.due_ns(|_, calls| calls.condition().is_some())?;
         Some(if self.flow.batches.is_empty() && !self.flow.has_full_batch() { self.linger_until_ns } else { due_ns })
     }
 
@@ -210,12 +208,12 @@ impl Pipeline {
         self.call_due_ns().filter(|due_ns| *due_ns <= now_ns)?;
         let first = self.flow.queued.front().filter(|_| self.flow.batches.is_empty());
         // The group would take such a batch for a retry of an earlier one.
-        if let Some(expected) = first.and_then(|(_, (stamp, _))| condition(*stamp)).filter(|at| *at < self.next_index) {
+        if let Some(expected) = first.and_then(|(_, calls)| calls.condition()).filter(|at| *at < self.next_index) {
             self.fail(LogError::UnexpectedIndex { expected });
             return None;
         }
         let batch = self.flow.begin_attempt(now_ns);
-        let (stamp, entries) = (batch.tag.0, Arc::clone(&batch.entries));
+        let (stamp, entries) = (batch.tag.stamp(), Arc::clone(&batch.entries));
         Some((self.call(Operation::Append(stamp), ATTEMPT_TIMEOUT + entries.transfer_time()), entries))
     }
 
@@ -225,6 +223,7 @@ impl Pipeline {
         self.flow.batches[0].open_attempts = outcome.attempts_in_doubt(self.flow.batches[0].open_attempts);
         match outcome {
             LogOutcome::Done(first_index) => self.on_committed(first_index, now_ns),
+            LogOutcome::Rejected(error @ (LogError::TooLarge | LogError::Refused)) => self.split_or_fail(error, now_ns),
             LogOutcome::Failed(error) | LogOutcome::Rejected(error) => self.fail(error),
             outcome => {
                 let (obstacle, pause) = obstacle_and_pause(outcome);
@@ -234,13 +233,30 @@ impl Pipeline {
         }
     }
 
+    /// Handles an error of the oldest batch that may not concern all of its calls.
+    fn split_or_fail(&mut self, error: LogError, now_ns: u64) {
+        let Sent { entries, tag: calls, open_attempts, .. } = &self.flow.batches[0];
+        // The group recognizes the retry of a conditional batch by its first index, which the second part lacks.
+        let must_stay_whole = calls.condition().is_some() && *open_attempts > 0;
+        let position = match calls.middle(entries.len()) {
+            Some(position) if !must_stay_whole => position,
+            _ => return self.fail(error),
+        };
+        if error == LogError::TooLarge {
+            self.flow.on_too_large();
+        }
+        self.flow.split_oldest(position, |calls| calls.split_off(position, &mut self.wakers), now_ns);
+        self.bytes += EMPTY_BATCH_BYTES;
+    }
+
     fn on_committed(&mut self, first_index: u64, now_ns: u64) {
-        let Sent { entries, tag: (_, receipt), .. } = self.flow.on_committed(now_ns);
+        let Sent { entries, tag: calls, .. } = self.flow.on_committed(now_ns);
         self.obstacle = None;
         self.bytes -= BATCH_OVERHEAD_BYTES + entries.body_bytes();
         self.committed += entries.len() as u64;
         self.next_index = self.next_index.max(first_index).saturating_add(entries.len() as u64);
-        receipt.resolve(Some(first_index).filter(|index| *index > 0).ok_or(LogError::IndexLost), &mut self.wakers);
+        let outcome = if first_index > 0 { Ok(first_index) } else { Err(LogError::IndexLost) };
+        calls.receipt().resolve(outcome, &mut self.wakers);
         self.linger_until_ns = if entries.len() >= BURST_ENTRIES { now_ns + LINGER_NS } else { 0 };
         self.spare = Arc::into_inner(entries).filter(|entries| entries.len() >= BURST_ENTRIES);
         self.spare.iter_mut().for_each(Entries::clear);
@@ -283,12 +299,12 @@ impl Pipeline {
     /// Rejects further appends, and resolves all commits. Returns the error of the batches that may still take effect.
     fn stop(&mut self, error: LogError) -> Option<LogError> {
         let doubt = self.doubt_after(&error);
-        for Sent { tag: (_, receipt), .. } in &self.flow.batches {
-            receipt.resolve(Err(doubt.as_ref().unwrap_or(&error).clone()), &mut self.wakers);
+        for Sent { tag: calls, .. } in &self.flow.batches {
+            calls.receipt().resolve(Err(doubt.as_ref().unwrap_or(&error).clone()), &mut self.wakers);
         }
-        for (entries, (_, receipt)) in self.flow.queued.drain(..) {
+        for (entries, calls) in self.flow.queued.drain(..) {
             self.bytes -= BATCH_OVERHEAD_BYTES + entries.body_bytes();
-            receipt.resolve(Err(error.clone()), &mut self.wakers);
+            calls.receipt().resolve(Err(error.clone()), &mut self.wakers);
         }
         self.failure = Some(error);
         doubt
@@ -318,6 +334,59 @@ mod tests {
         let (commit, _) = pipeline.append(None, Appendage::One(b"next")).unwrap();
         pipeline.hurry(false, Waker::noop());
         (pipeline, commit)
+    }
+
+    fn shared() -> Pipeline {
+        let bounds = Bounds { first_index: 1, next_index: 1, writer_epoch: 0, is_sealed: false, uid: 0 };
+        Pipeline::new(bounds, 9, Duration::MAX)
+    }
+
+    /// Responds to the next call, and returns its stamp and its number of entries.
+    fn respond(pipeline: &mut Pipeline, outcome: LogOutcome) -> (Stamp, usize) {
+        let now_ns = pipeline.call_due_ns().unwrap();
+        let (call, entries) = pipeline.next_call(now_ns).unwrap();
+        pipeline.on_outcome(outcome, now_ns);
+        let Operation::Append(stamp) = call.operation else { panic!("{call:?}") };
+        (stamp, entries.len())
+    }
+
+    const TOO_LARGE: LogOutcome = LogOutcome::Rejected(LogError::TooLarge);
+
+    #[test]
+    fn a_split_keeps_each_call_whole_and_its_condition() {
+        let mut pipeline = shared();
+        let mut three = Entries::new();
+        (0..3).for_each(|_| three.append_one(b"atomic"));
+        let one = Appendage::One(b"entry");
+        let calls = [(Some(5), one), (Some(6), one), (None, Appendage::Batch(&three)), (None, one)];
+        let commits = calls.map(|(expected, new)| pipeline.append(expected, new).unwrap().0);
+        let at = |index| Stamp::Conditional { session: 9, index };
+        let numbered = |sequence| Stamp::Session { session: 9, sequence };
+        for (outcome, expected) in [
+            (TOO_LARGE, (at(5), 6)),
+            (TOO_LARGE, (at(5), 2)),
+            (LogOutcome::Done(5), (at(5), 1)),
+            (LogOutcome::Done(6), (at(6), 1)),
+            (TOO_LARGE, (numbered(3), 4)),
+            (LogOutcome::Done(20), (numbered(3), 3)),
+            (TOO_LARGE, (numbered(6), 1)),
+        ] {
+            assert_eq!(respond(&mut pipeline, outcome), expected);
+        }
+        assert_eq!(
+            commits.map(|commit| commit.now_or_never().unwrap()),
+            [Ok(5), Ok(6), Ok(20), Err(LogError::TooLarge)]
+        );
+        assert_eq!(pipeline.settled(), Some(Ok(5)));
+    }
+
+    #[test]
+    fn a_conditional_batch_in_doubt_is_not_split() {
+        let mut pipeline = shared();
+        let [_, second] = [1, 2].map(|index| pipeline.append(Some(index), Appendage::One(b"entry")).unwrap().0);
+        respond(&mut pipeline, LogOutcome::Unknown);
+        respond(&mut pipeline, TOO_LARGE);
+        assert!(matches!(second.now_or_never(), Some(Err(LogError::OutcomeUnknown(_)))));
     }
 
     #[test]
