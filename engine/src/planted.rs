@@ -48,6 +48,8 @@ synod_core::bugs! {
     UnknownSessionsAreNew,
     /// Ended client sessions come back after a restart.
     EndedSessionsComeBack,
+    /// A session counts as idle while the leader rejects its batches.
+    WaitingSessionsExpire,
     /// A lease starts when a heartbeat's response arrives, not when the heartbeat was sent.
     LeasesCountFromReceipt,
     /// A restarted voter promises immediately, ignoring its earlier lease grant.

@@ -102,6 +102,11 @@ impl Sessions {
         self.by_id.iter().any(|session| session.used <= slot.0)
     }
 
+    /// The slot of a session's last use.
+    pub(crate) fn last_use(&self, id: u64) -> Option<Slot> {
+        self.find(id).ok().map(|position| Slot(self.by_id[position].used))
+    }
+
     /// Whether a session has committed `entries` entries from `sequence` on.
     pub(crate) fn has_committed(&self, id: u64, sequence: u64, entries: usize) -> bool {
         let end = sequence.saturating_add(entries as u64 - 1);

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use synod::config::Retention;
 use synod::log::{Bounds, Commit, LogError};
 use synod::simulation::{SimCall, SimOutcome, SimWriter};
 use synod::{CommittedBatch, MachineError, StateMachine};
@@ -124,7 +125,35 @@ fn a_writer_commits_up_to_a_refused_entry_however_its_batches_grow() {
     }
 }
 
+fn a_writer_that_waits_at_a_full_wal_does_not_expire() {
+    const ENTRIES: u64 = 150;
+    let setup = Setup { nodes: 1, segment_bytes: 64 << 10, ..Setup::default() };
+    let world = Shards::new(setup).configured(|config| {
+        config.keep = Retention::UntilTrimmed;
+        config.wal_mib_max = 1;
+        config.retain_mib = 0;
+        config.session_idle_seconds = 2;
+    });
+    let mut world = world.led();
+    let mut idle = Driver::open(&mut world, false);
+    let mut busy = Driver::open(&mut world, false);
+    for _ in 0..ENTRIES {
+        busy.writer.append(None, &[7; 10_000]).expect("the writer runs");
+    }
+    assert_eq!(busy.run(&mut world, 0, 7000), None, "the writer does not wait");
+    for _ in 0..10 {
+        let seen = bounds(&mut world);
+        call(&mut world, SimCall::truncate(seen, seen.next_index));
+        busy.run(&mut world, 0, 1000);
+    }
+    assert_eq!(busy.writer.settled(), Some(Ok(ENTRIES)));
+    let commit = idle.writer.append(None, b"late").expect("the writer runs");
+    idle.run(&mut world, 0, 1000);
+    assert_eq!(outcome_of(commit), Err(LogError::SessionExpired));
+}
+
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_writer_commits_up_to_a_refused_entry_however_its_batches_grow,
+    a_writer_that_waits_at_a_full_wal_does_not_expire shows WaitingSessionsExpire,
 };

@@ -109,6 +109,7 @@ tests! {
     an_exclusive_writers_log_has_a_window_only_if_it_was_given_one,
     a_restarted_quorum_gives_a_log_its_first_writer,
     a_writer_commits_up_to_a_refused_entry_however_its_batches_grow,
+    a_writer_that_waits_at_a_full_wal_does_not_expire,
     full_voters_lead_beside_a_replaced_node,
     a_wal_leaves_room_for_the_next_checkpoint,
     a_full_witness_still_tells_what_is_chosen,

@@ -4,6 +4,9 @@
 //! recorded one timeout ago has been idle throughout; a single log entry expires all such sessions. A group gets at
 //! most one such entry per timeout, and none if nothing is due, so idle groups stay quiescent.
 //!
+//! A session that meets backpressure is not idle, but leaves no trace in the log. So the leader lowers the recorded slot
+//! below that session's last use.
+//!
 //! Invariants:
 //! - Only log entries end sessions. The clock decides only when such an entry is proposed.
 //! - A group has at most one expiry timer, and that timer is in both `timers` and `due`.
@@ -15,8 +18,11 @@ use synod_core::Slot;
 use super::request_expiry::RequestExpiry;
 use crate::api::keep::Retention;
 use crate::config::Config;
+use crate::planted::{Bug, is};
+use crate::shard::group::Group;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::BatchKind;
 
 /// A session or retention command from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,6 +66,18 @@ impl Expiry {
     pub(crate) fn on_leadership(&mut self, idx: GroupIdx, state: &ApplyState, now_ns: u64) {
         self.sessions.restart(idx, state.slot, now_ns);
         self.requests.cover(idx, state, now_ns);
+    }
+
+    /// Keeps the session of a rejected batch from the group's next expiry. `header` has the client's form.
+    pub(super) fn spare_session(&mut self, group: &Group, header: Option<(u64, u64)>) {
+        if let Some(BatchKind::Session { session, .. } | BatchKind::Conditional { session, .. }) =
+            group.convert_session_id(header).map(BatchKind::of)
+            && let Some(used) = group.apply.sessions.last_use(session)
+            && let Some(timer) = self.sessions.timers.get_mut(&group.idx)
+            && !is(Bug::WaitingSessionsExpire)
+        {
+            timer.slot = timer.slot.min(used.prev());
+        }
     }
 
     pub(crate) fn forget(&mut self, idx: GroupIdx) {

@@ -141,6 +141,7 @@ impl Shard {
                         }
                         _ => self.propose_user_entries(idx, entries, session, run, permit).inspect_err(|_| {
                             proposer.into_iter().for_each(|id| self.writes.close_proposer(id));
+                            self.writes.expiry.spare_session(&self.groups[idx], session);
                         }),
                     },
                 };
