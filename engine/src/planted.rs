@@ -36,6 +36,8 @@ synod_core::bugs! {
     MachinesAreForgotten,
     /// Paxos values are evicted from memory before they can be read from the disk.
     ValuesLeaveEarly,
+    /// An unapplied value keeps its WAL frame in memory, however small the value is.
+    StalledValuesKeepTheirFrames,
     /// The WAL tail that recovery kept is not synced. Injected by the simulator.
     TailIsNotFlushed,
     /// A failed write counts as successful, as with a driver that retries. Injected by the simulator.

@@ -33,6 +33,7 @@ mod scattered;
 mod scrub;
 pub(crate) mod space;
 pub(crate) mod spare_segments;
+mod stalled;
 pub(crate) mod steps;
 pub(crate) mod summaries;
 mod superblock;
@@ -62,6 +63,7 @@ use scattered::ScatteredRecords;
 use scrub::Scrub;
 use space::SpaceUsage;
 use spare_segments::SpareSegments;
+use stalled::StalledValues;
 use summaries::SummaryQueue;
 use superblock::SuperblockUpdates;
 use trim_requests::TrimRequest;
@@ -74,6 +76,7 @@ pub(crate) struct Storage {
     disk_ops: Vec<DiskOp>,
     /// The submitted WAL frames whose Paxos values may still be in memory, oldest first.
     cached: VecDeque<CachedFrame>,
+    stalled: StalledValues,
     memory: MemoryLimits,
     retention: RetentionState,
     space: SpaceUsage,
@@ -111,6 +114,7 @@ impl Storage {
             pages: PageQueue::default(),
             scrub: Scrub::default(),
             cached: VecDeque::new(),
+            stalled: StalledValues::default(),
             full_cache_until_ns: 0,
             space: SpaceUsage::default(),
             summaries: SummaryQueue::default(),
@@ -136,6 +140,7 @@ impl Storage {
         self.repairs.remove_group(idx);
         self.pages.remove_group(idx);
         self.cached.iter_mut().for_each(|frame| frame.retain(|(other, _)| *other != idx));
+        self.stalled.take(|group, _| group == idx);
         self.frames.remove_group(idx);
         self.index.remove(uid);
     }

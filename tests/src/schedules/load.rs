@@ -31,6 +31,34 @@ fn the_cache_fills_only_for_readers_and_voters_that_lag() {
     assert_eq!(filled(&mut world), [true, false]);
 }
 
+/// Each of the busy group's frames has a few bytes of another group, whose records reach no follower.
+fn groups_without_a_quorum_keep_only_their_own_bytes_in_memory() {
+    let world = Shards::new(Setup { segment_bytes: 16 << 20, ..Setup::default() }).configured(|config| {
+        config.groups = 2;
+        config.buffer_mib = 72;
+        config.cache_mib = 1;
+    });
+    let mut world = world.led();
+    world.run_until(3000, |world| world.leads_in(2, 0));
+    let uid = world.shard(0).uid(2);
+    world.nodes[1..].iter_mut().for_each(|node| node.misses = uid);
+    let mut stalled = Vec::new();
+    for round in 0..40 {
+        stalled.push(world.submit(2, 0, &[round]));
+        let busy = world.propose_in(1, 0, &vec![7; 300_000]);
+        world.run(3);
+        assert!(matches!(*busy.lock().unwrap(), Some(Ok(_))), "round {round}: {busy:?}");
+    }
+    assert!(stalled.iter().all(|told| told.lock().unwrap().is_none()));
+    world.nodes[1..].iter_mut().for_each(|node| node.misses = None);
+    world.run(3000);
+    let (told, reply) = answer();
+    world.shard(1).read(2, 1, reply);
+    world.run(10);
+    let read = told.lock().unwrap().take().expect("the read has ended").expect("the entries are retained");
+    assert_eq!(read.entries.concatenated(), Vec::from_iter(0..40));
+}
+
 /// Two readers of old entries take turns, so each read finds the other reader's read-ahead too.
 fn readers_far_behind_get_their_own_entries() {
     let entry = |index: u64| vec![index as u8; 100 << 10];
@@ -193,6 +221,7 @@ fn who_has_applied_something_else_than_most_ends() {
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     the_cache_fills_only_for_readers_and_voters_that_lag,
+    groups_without_a_quorum_keep_only_their_own_bytes_in_memory shows StalledValuesKeepTheirFrames,
     every_proposal_is_answered shows AnswersAreDropped,
     readers_far_behind_get_their_own_entries shows ReadAheadServesAnyReader,
     slots_hold_no_more_entries_than_they_may,

@@ -84,6 +84,7 @@ tests! {
     what_waits_for_longer_than_queue_ms_max_is_refused,
     a_large_entry_is_put_together_without_the_clock,
     the_cache_fills_only_for_readers_and_voters_that_lag,
+    groups_without_a_quorum_keep_only_their_own_bytes_in_memory,
     a_guest_goes_home_to_meet_a_node_with_other_shards,
     one_shard_of_a_node_does_not_stand_for_another,
     summaries_larger_than_a_segment_take_a_bounded_share,

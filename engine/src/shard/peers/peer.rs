@@ -76,6 +76,12 @@ impl RecordChunk {
         Self::Owned(frame.with_bytes(|bytes| bytes[start as usize..end as usize].to_vec()))
     }
 
+    /// Whether the records are a small part of their WAL frame.
+    fn is_sliver(&self) -> bool {
+        let Self::Shared(frame, ..) = self else { return false };
+        self.len() <= frame.with_bytes(<[u8]>::len) / 8
+    }
+
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Shared(_, start, end) => (end - start) as usize,
@@ -83,6 +89,9 @@ impl RecordChunk {
         }
     }
 }
+
+/// More bytes than this in an outbox are not just this turn's short messages.
+const BACKLOG_BYTES: usize = 1 << 10;
 
 /// The outbox of one connection.
 pub(crate) type PeerOutbox = Outbox<FrameRef>;
@@ -333,7 +342,10 @@ impl Peer {
             return true;
         }
         let header = Chunk::Header(records_frame_header(self.bulk_bytes));
-        let chunks = std::iter::once(header).chain(self.bulk.drain(..).map(|chunk| match chunk {
+        // Behind a backlog, a few records could keep their whole WAL frame in memory for as long as the peer hangs.
+        let has_backlog = self.outbox.queued_bytes() > BACKLOG_BYTES;
+        let detach = |chunk: RecordChunk| if has_backlog && chunk.is_sliver() { chunk.into_owned() } else { chunk };
+        let chunks = std::iter::once(header).chain(self.bulk.drain(..).map(detach).map(|chunk| match chunk {
             RecordChunk::Shared(frame, start, end) => Chunk::Shared { bytes: FrameRef(frame), start, end },
             RecordChunk::Owned(bytes) => Chunk::Owned(bytes),
         }));
@@ -369,6 +381,18 @@ mod tests {
     use synod_transport::frame::Decoder;
 
     use super::*;
+
+    #[test]
+    fn a_few_records_behind_a_backlog_do_not_keep_their_frame() {
+        let mut peer = Peer::new(2, 0, ShardOf { shard: 0, shards: 1 }, IssuedGrant::starting_at(7));
+        peer.connection = Some(1);
+        let buffer = synod_wal::buf::AlignedBuf::new(4 << 10);
+        let frame = SharedFrame::new(synod_wal::frame::Frame::new(buffer));
+        let mut send = |chunk| assert!(peer.push_bulk(chunk) && peer.flush(0));
+        send(RecordChunk::Owned(vec![0; 2 * BACKLOG_BYTES]));
+        send(RecordChunk::Shared(Rc::clone(&frame), 0, 8));
+        assert_eq!(Rc::strong_count(&frame), 1);
+    }
 
     #[test]
     fn acknowledgements_of_very_many_groups_take_several_frames() {

@@ -58,7 +58,7 @@ impl Shard {
         [
             bound("outbox bytes", outbox, CONTROL_BYTES_MAX + PEER_OUTBOX_BYTES_MAX + OUTBOX_EXTRA_BYTES_MAX),
             bound("unsent bytes after a turn", unsent, FRAME_BODY_BYTES_MAX as usize),
-            bound("log memory bytes", self.storage.frames().bytes_in_use(), memory),
+            bound("log memory bytes", self.storage.memory_bytes(), memory),
             bound("frames in flight", self.storage.frames().in_flight(), FRAMES_IN_FLIGHT_MAX),
             bound(
                 "votes awaiting durability",

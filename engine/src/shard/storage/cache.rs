@@ -1,7 +1,7 @@
 //! Memory limits for a shard's Paxos values: backpressure and cache eviction.
 //!
 //! Values live in the buffers of the WAL frames that hold their records. A buffer is freed when its last value is
-//! evicted.
+//! evicted, or is [copied out](super::stalled).
 //!
 //! Invariant: a value is evicted only after it is applied and can be read back from the WAL.
 
@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use synod_core::{Message, Slot};
 
 use super::Storage;
+use super::stalled::StalledValues;
 use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
@@ -82,14 +83,19 @@ const _: () = assert!(REPLACED_BYTES_MAX < UNAPPLIED_BYTES_MAX);
 pub(super) type CachedFrame = SmallVec<[(GroupIdx, Slot); 1]>;
 
 impl Storage {
+    /// The memory of all Paxos values.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.frames.bytes_in_use() + self.stalled.bytes()
+    }
+
     /// Whether proposals are rejected for lack of memory.
     pub(crate) fn memory_full(&self) -> bool {
-        self.frames.bytes_in_use() > self.memory.full_bytes()
+        self.memory_bytes() > self.memory.full_bytes()
     }
 
     /// Whether half of the memory beyond the cache is in use.
     pub(crate) fn is_memory_low(&self) -> bool {
-        self.frames.bytes_in_use() > self.memory.cache_bytes + self.memory.unapplied_bytes / 2
+        self.memory_bytes() > self.memory.cache_bytes + self.memory.unapplied_bytes / 2
     }
 
     /// Whether there is memory for a message's value. Values that extend the log are dropped first. A value that
@@ -102,7 +108,7 @@ impl Storage {
             _ => return true,
         };
         let reserve = if extends_log { 0 } else { self.memory.replaced_bytes };
-        self.frames.bytes_in_use() <= self.memory.full_bytes() + reserve
+        self.memory_bytes() <= self.memory.full_bytes() + reserve
     }
 
     /// Evicts Paxos values, oldest first, while the cache is over its limit. Without recent readers, values leave as
@@ -132,13 +138,43 @@ impl Storage {
                 let group = &mut groups[idx];
                 // The parts of a large entry stay until reassembled, unless memory is nearly full.
                 if slot > group.evictable_to() || !is_full && group.replica.awaits_votes_for(slot) {
-                    return drop(self.cached[0].drain(..step));
+                    self.cached[0].drain(..step);
+                    if self.is_crowded() && self.release_frame(0, groups) {
+                        break;
+                    }
+                    return;
                 }
                 self.evict_value(group, slot);
             }
             mark(Mark::CacheReleased);
             self.cached.pop_front();
         }
+    }
+
+    /// Whether frames with unapplied values are released too. That begins well before the memory is low.
+    fn is_crowded(&self) -> bool {
+        self.memory_bytes() > self.memory.cache_bytes + self.memory.unapplied_bytes / 4
+    }
+
+    /// Evicts a durable frame's applied values and copies the others, unless the copies would free little.
+    #[cold]
+    fn release_frame(&mut self, position: usize, groups: &mut Groups) -> bool {
+        let is_applied = |group: &Group, slot: Slot| slot <= group.apply.slot;
+        let values = &self.cached[position];
+        // The parts of a large entry stay until reassembled, unless memory is nearly full.
+        let is_part =
+            |&(idx, slot): &(GroupIdx, Slot)| is_applied(&groups[idx], slot) && slot > groups[idx].evictable_to();
+        if !self.is_memory_low() && values.iter().any(is_part) || !StalledValues::are_worth_copying(values, groups) {
+            return false;
+        }
+        for (idx, slot) in std::mem::take(&mut self.cached[position]) {
+            if is_applied(&groups[idx], slot) {
+                self.evict_value(&mut groups[idx], slot);
+            } else if !is(Bug::StalledValuesKeepTheirFrames) {
+                self.stalled.add(&mut groups[idx], slot);
+            }
+        }
+        true
     }
 
     /// Enables the full cache size for a while: one log read predicts more.
@@ -149,21 +185,21 @@ impl Storage {
     /// Periodically frees the memory that a turn's eviction leaves behind.
     pub(crate) fn reclaim_memory(&mut self, cx: &Context, groups: &mut Groups) {
         self.evict_out_of_order(groups);
+        for (idx, slot) in self.stalled.take(|idx, slot| slot <= groups[idx].evictable_to()) {
+            self.evict_value(&mut groups[idx], slot);
+        }
         self.frames.release_unused_buffers(cx.now_ns);
     }
 
-    /// When memory is nearly full, evicts applied values out of order, past older frames with unchosen values.
+    /// When memory is nearly full, releases frames out of order, past older ones that are full of unchosen values.
     fn evict_out_of_order(&mut self, groups: &mut Groups) {
         if !self.is_memory_low() {
             return;
         }
         let durable = self.cached.len().saturating_sub(self.frames.in_flight.len());
         for position in 0..durable {
-            let applied = |(idx, slot): &(GroupIdx, Slot)| *slot <= groups[*idx].apply.slot;
-            if !self.cached[position].is_empty() && self.cached[position].iter().all(applied) {
+            if !self.cached[position].is_empty() && self.release_frame(position, groups) {
                 mark(Mark::CacheReleasedBehind);
-                let values = std::mem::take(&mut self.cached[position]);
-                values.into_iter().for_each(|(idx, slot)| self.evict_value(&mut groups[idx], slot));
             }
         }
     }
