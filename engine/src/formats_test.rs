@@ -9,11 +9,14 @@ use synod_transport::{datagram, frame, hello};
 use synod_wal::segment;
 
 use crate::api::backup::{Beginning, Claim, Opening};
+use crate::api::groups::{DynamicGroup, GroupChange, GroupError};
 use crate::api::keep::Retention;
 use crate::api::log::{Bounds, LogError};
+use crate::api::outcome::{Overload, Rejection};
 use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, PlacementCommand, Policy, Replicas};
 use crate::checkpoint::{format, packs};
 use crate::codec::wire;
+use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::placement::{PlacementMessage, Profile};
 use crate::data_dir::meta;
@@ -251,4 +254,25 @@ fn backups_have_the_bytes_of_their_first_version() {
         ]),
     ];
     assert_eq!(text.join("\n"), include_str!("../tests/golden/backups-1.txt"));
+}
+
+#[test]
+fn group_commands_have_the_bytes_of_their_first_version() {
+    assert_eq!(lines(&[Operation::GroupCommand]), "07\n");
+    let commands = lines(&[
+        GroupCommand::Change(GroupChange::Create(7, 2)),
+        GroupCommand::Change(GroupChange::Drop(7, None)),
+        GroupCommand::Change(GroupChange::Migrate(7, 3)),
+        GroupCommand::CreateOn { group: 7, replicas: Replicas::Copies(3), phase_2: 2 },
+    ]);
+    assert_eq!(commands, "00000702\n00010700\n00020703\n0107000302\n");
+    let outcomes = lines(&[
+        CommandOutcome::Changed(DynamicGroup { group: 7, uid: 9, ending: true }),
+        CommandOutcome::Placed { version: 5 },
+        CommandOutcome::Refused("a".into()),
+        CommandOutcome::Failed(GroupError::Unknown),
+        Rejection::Refused.into(),
+        Rejection::Overloaded { what: Overload::Large, retry_after_ms: 4 }.into(),
+    ]);
+    assert_eq!(outcomes, "00070901\n0105\n020161\n030d\n030007\n0300010904\n");
 }

@@ -166,6 +166,8 @@ RoutesOutliveReplicas,
     SubscriptionsFollowTheId,
     /// A node calls a group unknown without asking the catalog's leader.
     StaleCatalogsAnswer,
+    /// A relayed command about a group returns before this node's catalog shows it.
+    CommandsReturnBeforeTheirEffect,
     /// A state machine that is ahead of its group's history skips the entries up to its durable index.
     MachinesMayBeAhead,
     /// A damaged replica cannot reach the replicas that have migrated to another shard.

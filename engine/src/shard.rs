@@ -222,6 +222,7 @@ impl Shard {
         }
         self.serve_index_reads();
         self.resume_lookups();
+        self.step_handle_commands();
 
         // Pass chosen entries to the apply threads, and advance leadership transfers.
         self.applier.start_apply_jobs(&mut self.groups);

@@ -3,6 +3,7 @@
 //! They control a few [`Shards`](crate::shards::Shards) step by step. Behaviour that random runs reach is left to the
 //! simulator.
 
+mod any_node;
 mod ballots;
 mod checkpoints;
 mod compression;
@@ -72,6 +73,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
         .into_iter()
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
         .chain([
+            any_node::SCHEDULES,
             compression::SCHEDULES,
             neighbours::SCHEDULES,
             damage::SCHEDULES,

@@ -528,11 +528,10 @@ void synod_subscription_free(struct synod_subscription *subscription);
 // modulo the cluster's first number of shards.
 uint64_t synod_catalog_group(uint16_t number);
 
-// Creates a group on all nodes, with an id above the config's "groups". A node must lead the group's catalog; a client
-// finds that leader. Blocks.
+// Creates a group on all nodes, with an id above the config's "groups". Blocks.
 struct synod_error *synod_create_group(const struct synod_handle *handle, uint64_t group, uint32_t timeout_ms);
 
-// Deletes a created group with all its data. A node must lead the group's catalog. Blocks.
+// Deletes a created group with all its data. Blocks.
 struct synod_error *synod_drop_group(const struct synod_handle *handle, uint64_t group, uint32_t timeout_ms);
 
 // Sets whether a log retains all entries until they are truncated, as a database's WAL must, or only the newest. The

@@ -53,8 +53,7 @@ pub extern "C" fn synod_catalog_group(number: u16) -> u64 {
     catalog_group(number.into())
 }
 
-/// Creates a group on all nodes, with an id above the config's "groups". A node must lead the group's catalog; a client
-/// finds that leader. Blocks.
+/// Creates a group on all nodes, with an id above the config's "groups". Blocks.
 #[unsafe(no_mangle)]
 pub extern "C" fn synod_create_group(handle: Option<&synod_handle>, group: u64, timeout_ms: u32) -> *mut synod_error {
     enter(|| {
@@ -67,7 +66,7 @@ pub extern "C" fn synod_create_group(handle: Option<&synod_handle>, group: u64, 
     })
 }
 
-/// Deletes a created group with all its data. A node must lead the group's catalog. Blocks.
+/// Deletes a created group with all its data. Blocks.
 #[unsafe(no_mangle)]
 pub extern "C" fn synod_drop_group(handle: Option<&synod_handle>, group: u64, timeout_ms: u32) -> *mut synod_error {
     enter(|| {

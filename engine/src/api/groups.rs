@@ -1,5 +1,7 @@
 //! Creating, dropping and listing groups while the cluster runs.
 
+use serde::{Deserialize, Serialize};
+
 use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX, GROUPS_TOLD_MAX};
 use crate::api::outcome::{GroupId, Rejection};
 
@@ -58,8 +60,8 @@ pub(crate) fn page_after(mut groups: Vec<DynamicGroup>, behind: GroupId) -> Vec<
     groups
 }
 
-/// An admin command on a group.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// An admin command on a group. It is sent in postcard's encoding: add variants at the end, and change no fields.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum GroupChange {
     /// The group and its phase 2 quorum; 0 means a majority.
     Create(GroupId, u16),
@@ -81,7 +83,7 @@ impl GroupChange {
 /// after [`GroupError::Ending`] the group will eventually be dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GroupError {
-    /// The node rejected the command: see [`Rejection`]. A `NotLeader` rejection names the catalog's leader.
+    /// The command was rejected: see [`Rejection`]. `NotLeader` means that the catalog's leader was not reached in time.
     #[error("{0}")]
     Rejected(#[from] Rejection),
     /// A group with this id already exists.

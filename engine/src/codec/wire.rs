@@ -20,6 +20,7 @@ use crate::state::payload::{
 
 pub(crate) mod condition;
 pub(crate) mod forwarding;
+pub(crate) mod group_commands;
 pub(crate) mod log_calls;
 pub(crate) mod placement;
 pub(crate) mod read_index;

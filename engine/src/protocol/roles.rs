@@ -61,7 +61,7 @@ impl SubmitRequest {
                 Operation::Backup(_) | Operation::Append(Stamp::Exclusive { epoch: RESTORER, .. }) => Access::Admin,
                 Operation::OpenSession | Operation::CloseSession(_) | Operation::Append(_) => Access::Write,
                 // None of them can be undone.
-                Operation::Command(_) => Access::Admin,
+                Operation::Command(_) | Operation::GroupCommand => Access::Admin,
             },
         }
     }

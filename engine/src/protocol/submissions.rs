@@ -157,7 +157,8 @@ impl SubmitRequest {
                 if !rest.is_empty() {
                     entries.append_batch(Batch::decode(rest).ok()?, 0);
                 }
-                let is_valid = call.is_valid_with(&entries) && !matches!(call.operation, Operation::Read { .. });
+                let is_valid = call.is_valid_with(&entries)
+                    && !matches!(call.operation, Operation::Read { .. } | Operation::GroupCommand);
                 is_valid.then_some(Self::Log { group, call, entries })
             }
             (FRAGMENT, 0) => {

@@ -8,6 +8,7 @@
 //! - Only a catalog's leader proposes changes. Each node then reconciles its replicas with its own copy of the catalog.
 
 pub(crate) mod dynamic_groups;
+pub(crate) mod handle_commands;
 pub(crate) mod lookups;
 pub(crate) mod migration;
 pub(crate) mod openings;
@@ -19,6 +20,7 @@ use synod_core::Slot;
 
 use crate::api::outcome::{GroupId, NodeId};
 use dynamic_groups::DynamicGroups;
+use handle_commands::HandleCommands;
 use lookups::Lookups;
 use migration::{MetaWriter, Migrations, ShardMail};
 use openings::Openings;
@@ -30,6 +32,7 @@ pub(crate) struct Catalog {
     dynamic: DynamicGroups,
     migrations: Migrations,
     placing: PlacementState,
+    pub(crate) handle_commands: HandleCommands,
     pub(crate) lookups: Lookups,
     pub(crate) openings: Openings,
     pub(crate) mail: ShardMail,
@@ -41,6 +44,7 @@ impl Catalog {
             dynamic,
             migrations: Migrations::default(),
             placing: PlacementState::default(),
+            handle_commands: HandleCommands::default(),
             lookups: Lookups::default(),
             openings: Openings::default(),
             mail: ShardMail::default(),
@@ -93,13 +97,18 @@ impl Catalog {
 
     /// Whether catalog work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
-        self.dynamic.is_busy() || self.migrations.is_busy() || self.placing.is_busy() || !self.lookups.is_empty()
+        self.dynamic.is_busy()
+            || self.migrations.is_busy()
+            || self.placing.is_busy()
+            || !self.lookups.is_empty()
+            || !self.handle_commands.is_empty()
     }
 
-    /// Drops the placement commands and lookups in flight, so that their callers see that no response will come.
+    /// Drops the commands and lookups in flight, so that their callers see that no response will come.
     pub(crate) fn abandon(&mut self) {
         self.placing = PlacementState::default();
         self.lookups = Lookups::default();
+        self.handle_commands = HandleCommands::default();
     }
 
     /// Remembers which request created a group, so that a retry is recognized.

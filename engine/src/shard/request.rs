@@ -20,6 +20,7 @@ use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, GroupId, NodeId, Rejection, TransferError};
 use crate::api::placement::{Layout, PlacementCommand, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
+use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::config::Member;
 use crate::config::introductions::{NodeRegistration, RegisterOutcome};
 use crate::monitoring::ShardMetrics;
@@ -69,8 +70,10 @@ pub(crate) enum ShardRequest {
     Introduce { member: Member, witness: bool, reply: Callback<RegisterOutcome> },
     /// List the registered nodes.
     Introductions { reply: ReplyTo<Vec<NodeRegistration>> },
-    /// Create, drop or migrate a group.
+    /// Create, drop or migrate a group, if this node leads its catalog.
     ChangeGroups { change: GroupChange, wait_ns: u64, reply: ReplyTo<GroupOutcome> },
+    /// Likewise, through whichever node leads the catalog.
+    GroupCommand { command: GroupCommand, wait_ns: u64, reply: Callback<CommandOutcome> },
     /// List the shard's dynamic groups: all, or one page with ids above `after`.
     Groups { after: Option<GroupId>, reply: ReplyTo<Vec<DynamicGroup>> },
     /// Change which nodes have replicas of a group.

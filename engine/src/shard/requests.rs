@@ -8,6 +8,7 @@ mod backup;
 #[cfg(feature = "simulation")]
 pub(crate) mod census;
 pub(crate) mod connections;
+mod group_commands;
 mod log_calls;
 pub(crate) mod producers;
 mod relaying;
@@ -16,6 +17,7 @@ pub(crate) mod status;
 pub(crate) mod translation;
 
 use super::Shard;
+use super::catalog::handle_commands::HandleCommand;
 use super::catalog::lookups::needs_lookup;
 use super::catalog::migration::MigrationBody;
 use super::clients::replies::ReadRequest;
@@ -129,6 +131,12 @@ impl Shard {
             }
             ShardRequest::ChangeGroups { change, wait_ns, reply } => {
                 self.change_groups(change, deadline(wait_ns), reply)
+            }
+            ShardRequest::GroupCommand { reply, .. } if self.catalog.handle_commands.is_full() => {
+                reply(Overload::Group.rejection().into())
+            }
+            ShardRequest::GroupCommand { command, wait_ns, reply } => {
+                self.step_handle_command(HandleCommand::new(command, deadline(wait_ns), reply))
             }
             ShardRequest::Groups { after, reply } => {
                 let all = self.dynamic_groups();

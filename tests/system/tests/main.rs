@@ -1,6 +1,7 @@
 //! Tests of real nodes, on real disks and sockets. They are one program, which links once and overlaps the waits of all tests.
 
 mod answers;
+mod any_node;
 mod archive;
 mod archiver;
 mod async_client;

@@ -7,6 +7,7 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
+use super::condition::Release;
 use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::log::{Bounds, LogError};
@@ -36,6 +37,8 @@ pub(crate) enum Operation {
     Command(LogCommand),
     Append(Stamp),
     Backup(BackupCall),
+    /// Only between nodes, for the leader of the group's catalog: see [`super::group_commands`].
+    GroupCommand,
 }
 
 /// The most requests in one [`BackupCall::Remember`].
@@ -128,6 +131,14 @@ impl Operation {
         }
     }
 
+    /// The first release that takes the operation. An earlier one would close the connection.
+    pub(crate) fn release(self) -> Release {
+        match self {
+            Self::GroupCommand => Release::SharedRequests,
+            _ => Release::Writers,
+        }
+    }
+
     pub(crate) fn only_reads(self) -> bool {
         use BackupCall::{Checkpoint, Download, State};
         matches!(
@@ -179,7 +190,7 @@ pub(crate) enum LogOutcome {
         id: u64,
         bytes: u64,
     },
-    /// A piece of that file.
+    /// A piece of that file, the reason of a refusal, or the outcome of a group command.
     Data(Vec<u8>),
 }
 
@@ -198,6 +209,7 @@ impl LogCall {
             }
             Operation::Backup(BackupCall::Command(command)) => command.is_valid() && entries.is_empty(),
             operation @ Operation::Backup(_) if !operation.only_reads() => entries.len() == 1,
+            Operation::GroupCommand => entries.len() == 1,
             _ => entries.is_empty(),
         }
     }

@@ -6,13 +6,17 @@ use super::{Handle, Pending, nanoseconds, some};
 use crate::api::groups::{DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::outcome::{GroupId, Rejection};
 use crate::api::shard_map::Target;
+use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::shard::request::ShardRequest;
 
 /// # Groups
 impl Handle {
     /// Creates a dynamic group with a replica on every node. Its id must be above those of the static groups in the
-    /// config. Call this on the leader of the shard's catalog ([`catalog_group`](crate::admin::catalog_group)): any other
-    /// node rejects the request and names that leader.
+    /// config. Of concurrent calls for one id, at most one succeeds, and the others get [`GroupError::Exists`].
+    ///
+    /// Any node takes the call, and sends it to the leader of the group's [catalog](crate::admin::catalog_group). It retries
+    /// while there is no such leader. If that leader fails during the call, the outcome is [`GroupError::Unknown`]. A leader
+    /// of release `252f41d` or earlier takes only its own node's calls: the others get [`Rejection::NotLeader`] at once.
     pub fn create_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
         self.create_group_with_quorum(group, 0, timeout)
     }
@@ -25,7 +29,7 @@ impl Handle {
 
     /// Drops a dynamic group, or one [placed on specific nodes](crate::placement). The group stops accepting proposals,
     /// its [archive](crate::backup::Claim) catches up, and then every node deletes its replica. The id can be reused once
-    /// this resolves to `Ok`. Call it on the leader of the group's catalog.
+    /// this resolves to `Ok`. Any node takes the call, as for [`Handle::create_group`].
     ///
     /// When a node deletes its replica, readers get `UnknownGroup`, proposals in flight get an unknown outcome, and batches
     /// that were not yet proposed get `GroupDropped`.
@@ -35,7 +39,7 @@ impl Handle {
 
     /// Migrates a group to another shard on every node, so that another CPU does its work. Shards are numbered from 0.
     /// By default, a static group is on the shard given by its id modulo the shard count, and a dynamic group is on its
-    /// catalog's shard. Call this on the same node as [`Handle::create_group`].
+    /// catalog's shard. Any node takes the call, as for [`Handle::create_group`].
     ///
     /// `Ok` means that the command is committed. Each node then migrates the group and its data independently; the
     /// group is unavailable on that node while its part of the WAL is copied. See [`Handle::shard_of`] and
@@ -56,7 +60,8 @@ impl Handle {
     fn change_groups(&self, change: GroupChange, timeout: Duration) -> Pending<GroupOutcome> {
         let wait_ns = nanoseconds(timeout);
         self.request_or_reject(Target::Catalog(change.group()), GroupError::Unknown, |reply| {
-            ShardRequest::ChangeGroups { change, wait_ns, reply: reply.into() }
+            let reply = Box::new(|outcome: CommandOutcome| reply(outcome.of_change()));
+            ShardRequest::GroupCommand { command: GroupCommand::Change(change), wait_ns, reply }
         })
         .or_after(timeout, || Err(GroupError::Unknown))
     }

@@ -6,18 +6,28 @@ use super::{Handle, Pending, nanoseconds};
 use crate::api::outcome::{GroupId, Rejection};
 use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementError, PlacementOutcome};
 use crate::api::shard_map::Target;
+use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::shard::request::ShardRequest;
 
 /// # Placement
 impl Handle {
     /// Runs a placement command: creates a group on a subset of the nodes, moves its replicas, or drains a node. See
-    /// [`placement`](crate::placement). `Ok` means that the command is committed; the cluster then carries it out. Call
-    /// it on the leader of the group's catalog.
+    /// [`placement`](crate::placement). `Ok` means that the command is committed; the cluster then carries it out.
+    ///
+    /// Any node takes a [`PlacementCommand::Create`], as for [`Handle::create_group`]. The other commands need the leader
+    /// of the group's catalog.
     #[doc(alias = "place")]
     pub fn place_replicas(&self, order: PlacementCommand, timeout: Duration) -> Pending<PlacementOutcome> {
         let (target, wait_ns) = (Target::Catalog(order.key()), nanoseconds(timeout));
-        self.request_or_reject(target, PlacementError::Unknown, |reply| ShardRequest::Place { order, wait_ns, reply })
-            .or_after(timeout, || Err(PlacementError::Unknown))
+        self.request_or_reject(target, PlacementError::Unknown, |reply| match order {
+            PlacementCommand::Create { group, replicas, phase_2 } => ShardRequest::GroupCommand {
+                command: GroupCommand::CreateOn { group, replicas, phase_2 },
+                wait_ns,
+                reply: Box::new(|outcome: CommandOutcome| reply(outcome.of_placement())),
+            },
+            order => ShardRequest::Place { order, wait_ns, reply },
+        })
+        .or_after(timeout, || Err(PlacementError::Unknown))
     }
 
     /// The replica placement of all groups, as far as this node knows.

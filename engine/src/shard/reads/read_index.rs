@@ -311,7 +311,7 @@ pub(super) fn assign_read_indexes(
 
 /// The peers to send a ReadIndex request to. A voter uses its leader. A non-voter follows no leader and asks all
 /// replicas; only the leader responds.
-pub(super) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
+pub(crate) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
     let replica = &group.replica;
     if replica.votes() {
         return replica.leader().and_then(|ballot| peers.peer_of(group, ballot.member())).into_iter().collect();

@@ -40,6 +40,9 @@ impl Shard {
     }
 
     pub(crate) fn on_log_call(&mut self, id: GroupId, request: CallRequest) {
+        if request.call.operation == Operation::GroupCommand {
+            return self.serve_group_command(id, request);
+        }
         match (self.led_group(id, request.call.uid), &request.caller) {
             (Some(idx), _) => self.serve_log_call(idx, request),
             (None, Caller::Peer(..)) => {
@@ -84,6 +87,7 @@ impl Shard {
                 let proposed = self.propose_header(idx, BatchKind::Log(command), run);
                 return self.report_rejection(proposed);
             }
+            Operation::GroupCommand => unreachable!("it is not for the group's leader"),
             Operation::Backup(call) => return self.serve_backup(idx, call, entries, deadline_ns, caller),
             Operation::OpenSession => ShardRequest::Write(WriteRequest::Session {
                 request: SessionRequest::Open,
@@ -206,7 +210,11 @@ fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<Log
             Some(control.result(command, state.next_index)?.map_or_else(LogOutcome::Failed, LogOutcome::Done))
         }
         Operation::OpenSession => control.refusal(0).map(LogOutcome::Failed),
-        Operation::Bounds | Operation::Read { .. } | Operation::CloseSession(_) | Operation::Backup(_) => None,
+        Operation::Bounds
+        | Operation::Read { .. }
+        | Operation::CloseSession(_)
+        | Operation::Backup(_)
+        | Operation::GroupCommand => None,
     }
 }
 

@@ -5,7 +5,6 @@ use crate::api::binding::Binding;
 use crate::api::log::LogError;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::reads::{CommittedEntries, ReadError};
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::Shard;
@@ -51,11 +50,23 @@ impl Shard {
 
     /// Sends a call under the relay's next number. Returns the peer and the connection.
     fn send_to_leader(&mut self, id: GroupId, call: LogCall, entries: &Entries) -> Result<(usize, u64), LogOutcome> {
+        let route = self.writes.forwarding.locator.leader(id, self.cx.now_ns, &self.groups, &mut self.peers);
+        let ((peer, _), _) = route.ok_or(LogOutcome::NotLeader(None))?;
+        self.send_call(peer, id, call, entries)
+    }
+
+    /// Like [`Self::send_to_leader`], to this peer.
+    pub(super) fn send_call(
+        &mut self,
+        peer: usize,
+        id: GroupId,
+        call: LogCall,
+        entries: &Entries,
+    ) -> Result<(usize, u64), LogOutcome> {
         let (forwarding, peers) = (&mut self.writes.forwarding, &mut self.peers);
-        let route = forwarding.locator.leader(id, self.cx.now_ns, &self.groups, peers);
-        let ((peer, connection), _) = route.ok_or(LogOutcome::NotLeader(None))?;
+        let connection = peers[peer].connection.ok_or(LogOutcome::NotLeader(None))?;
         let message = ForwardMessage::Call { number: forwarding.relay.next_number(), call };
-        match peers.runs(peer, Release::Writers) {
+        match peers.runs(peer, call.operation.release()) {
             None => return Err(LogOutcome::NotLeader(None)),
             Some(false) => return Err(LogOutcome::Rejected(LogError::NeedsUpgrade(peers[peer].node))),
             Some(true) if forwarding.relay.is_full() => return Err(Overload::Shard.rejection().into()),

@@ -93,7 +93,7 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
     }
 }
 
-/// Creates the groups whose catalog this node leads. The other catalog leaders create the rest.
+/// Creates the groups. Other nodes may be faster, and a later step tries again.
 fn create_groups(handle: &Handle, groups: &[GroupId]) -> Result<(), String> {
     let creations: Vec<_> = groups.iter().map(|group| (group, handle.create_group(*group, STEP_TIMEOUT))).collect();
     creations.into_iter().try_for_each(|(group, creation)| match creation.wait() {

@@ -1,0 +1,129 @@
+//! Carries [a handle's commands](crate::shard::catalog::handle_commands) to the catalog's leader, and serves them there.
+
+use crate::api::batch::Entries;
+use crate::api::groups::{GroupError, GroupOutcome};
+use crate::api::outcome::{GroupId, Overload, Rejection};
+use crate::api::placement::{PlacementCommand, PlacementOutcome};
+use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::planted::{Bug, is};
+use crate::shard::Shard;
+use crate::shard::catalog::handle_commands::{HandleCommand, Step};
+use crate::shard::clients::replies::{Callback, ReplyTo};
+use crate::shard::reads::read_index::{IndexReadReply, possible_leaders};
+use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Relayed, Served, Waiter};
+use crate::state::group_idx::GroupIdx;
+use crate::state::varint;
+
+/// The leader responds at the command's deadline at the latest. This is the time for that response's way back.
+const RESPONSE_NS: u64 = 250_000_000;
+
+impl Shard {
+    /// Advances the handles' commands. Called once a turn.
+    pub(crate) fn step_handle_commands(&mut self) {
+        if self.catalog.handle_commands.is_empty() {
+            return;
+        }
+        for command in self.catalog.handle_commands.take_all() {
+            self.step_handle_command(command);
+        }
+    }
+
+    pub(super) fn step_handle_command(&mut self, mut command: HandleCommand) {
+        let id = command.command().group();
+        let (catalog, _) = self.groups.catalog_of(id).expect("routed to the catalog's shard");
+        match command.next_step(self.cx.now_ns, self.cx.stopping, self.catalog.is_settled(id, &self.groups)) {
+            Step::Wait => {}
+            Step::Attempt if self.groups[catalog].epoch().is_some() => {
+                let reply = command.begin_attempt(false);
+                self.execute_group_command(command.command().clone(), command.deadline_ns(), reply);
+            }
+            Step::Attempt => {
+                if let Err(rejection) = self.relay_group_command(catalog, &mut command) {
+                    return command.respond(rejection.into());
+                }
+            }
+            Step::ReadCatalog(on_read) if is(Bug::CommandsReturnBeforeTheirEffect) => on_read(()),
+            Step::ReadCatalog(on_read) => {
+                let read = (command.deadline_ns(), IndexReadReply::Callback(Box::new(|_| on_read(()))));
+                // Without room for the read, the caller gets its result at the deadline.
+                self.reads.start_own_read(catalog, read, &self.cx, &self.groups, &mut self.peers);
+            }
+            Step::Respond(outcome) => return command.respond(outcome),
+        }
+        self.catalog.handle_commands.keep(command);
+    }
+
+    /// Begins an attempt at another node.
+    ///
+    /// # Errors
+    /// If a later attempt would fail too.
+    fn relay_group_command(&mut self, catalog: GroupIdx, command: &mut HandleCommand) -> Result<(), Rejection> {
+        let leader = self.groups[catalog].leader_node();
+        let not_leader = Rejection::NotLeader { leader };
+        let wait_ms = command.deadline_ns().saturating_sub(self.cx.now_ns) / 1_000_000;
+        // A replica without a vote may not know the leader, and tries each voter in turn.
+        let mut candidates = possible_leaders(&self.groups[catalog], &self.peers);
+        candidates.retain(|peer| self.peers[*peer].is_up());
+        let is_old = |peer: &usize| self.peers.runs(*peer, Operation::GroupCommand.release()) == Some(false);
+        if wait_ms == 0 || candidates.iter().any(|peer| is_old(peer) && leader == Some(self.peers[*peer].node)) {
+            return Err(not_leader);
+        }
+        let entries = Entries::one(&varint::encode(command.command())).map_err(|_| Rejection::TooLarge)?;
+        let peer = candidates.iter().cycle().nth(command.attempts() % candidates.len().max(1)).copied();
+        let reply = command.begin_attempt(true);
+        let caller = Caller::Callback(Box::new(move |outcome| reply(decode_outcome(outcome, not_leader))));
+        let id = command.command().group();
+        let call =
+            LogCall { uid: None, wait_ms: wait_ms.try_into().unwrap_or(u32::MAX), operation: Operation::GroupCommand };
+        match peer.ok_or(LogOutcome::NotLeader(None)).and_then(|peer| self.send_call(peer, id, call, &entries)) {
+            Ok(to) => {
+                let deadline_ns = command.deadline_ns().saturating_add(RESPONSE_NS);
+                let relayed = Relayed { group: id, sent_to: Some(to), deadline_ns, waiter: Waiter::Call(caller) };
+                self.writes.forwarding.relay.add(relayed);
+            }
+            Err(outcome) => self.respond_to(caller, outcome),
+        }
+        Ok(())
+    }
+
+    /// Serves a command that a peer has relayed.
+    pub(super) fn serve_group_command(&mut self, id: GroupId, request: CallRequest) {
+        let command = varint::decode::<GroupCommand>(&request.entries.bytes);
+        // The peer may have reached another of this node's shards, after one of the nodes was resharded.
+        let Some(command) = command.filter(|command| self.groups.catalog_of(command.group()).is_some()) else {
+            return self.respond_to(request.caller, LogOutcome::NotLeader(None));
+        };
+        let deadline_ns = request.deadline_ns();
+        let served = |outcome: CommandOutcome| Served::Outcome(LogOutcome::Data(varint::encode(&outcome)));
+        let reply = self.writes.forwarding.relay.on_served((id, 0), request.caller, served);
+        self.execute_group_command(command, deadline_ns, reply);
+    }
+
+    fn execute_group_command(&mut self, command: GroupCommand, deadline_ns: u64, reply: Callback<CommandOutcome>) {
+        // A placement reports a rival's command only as text, after which the command would not be repeated.
+        if self.catalog.has_command_for(command.group()) && matches!(command, GroupCommand::CreateOn { .. }) {
+            return reply(CommandOutcome::Failed(GroupError::Busy));
+        }
+        match command {
+            GroupCommand::Change(change) => {
+                let reply = Box::new(|outcome: GroupOutcome| reply(outcome.into()));
+                self.change_groups(change, deadline_ns, ReplyTo::Callback(reply));
+            }
+            GroupCommand::CreateOn { group, replicas, phase_2 } => {
+                let reply = Box::new(|outcome: PlacementOutcome| reply(outcome.into()));
+                self.execute_placement(&PlacementCommand::Create { group, replicas, phase_2 }, deadline_ns, reply);
+            }
+        }
+    }
+}
+
+fn decode_outcome(outcome: LogOutcome, not_leader: Rejection) -> CommandOutcome {
+    let unknown = CommandOutcome::Failed(GroupError::Unknown);
+    match outcome {
+        LogOutcome::Data(encoded) => varint::decode(&encoded).unwrap_or(unknown),
+        LogOutcome::NotLeader(_) | LogOutcome::Rejected(_) => not_leader.into(),
+        LogOutcome::Retry { .. } => Overload::Shard.rejection().into(),
+        _ => unknown,
+    }
+}
