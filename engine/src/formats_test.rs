@@ -14,11 +14,13 @@ use crate::api::keep::Retention;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::{Overload, Rejection};
 use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, PlacementCommand, Policy, Replicas};
+use crate::api::reads::Consistency;
 use crate::checkpoint::{format, packs};
 use crate::codec::wire;
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::placement::{PlacementMessage, Profile};
+use crate::codec::wire::queries::QueryFailure;
 use crate::data_dir::meta;
 use crate::protocol::log_requests::{AdminReply, AdminRequest};
 use crate::state::apply::ApplyState;
@@ -275,4 +277,22 @@ fn group_commands_have_the_bytes_of_their_first_version() {
         Rejection::Overloaded { what: Overload::Large, retry_after_ms: 4 }.into(),
     ]);
     assert_eq!(outcomes, "00070901\n0105\n020161\n030d\n030007\n0300010904\n");
+}
+
+#[test]
+fn queries_have_the_bytes_of_their_first_version() {
+    let levels = [Consistency::Linearizable, Consistency::Quorum, Consistency::AtLeast(5), Consistency::Stale];
+    assert_eq!(lines(&levels.map(Operation::Query)), "0800\n0801\n080205\n0803\n");
+    let responses = [
+        Ok(vec![5]),
+        Err(QueryFailure::NoMachine),
+        Err(QueryFailure::NoMethod),
+        Err(QueryFailure::Refused("a".into())),
+        Err(QueryFailure::Panicked("a".into())),
+        Err(QueryFailure::ResponseTooLarge { bytes: 5 }),
+    ];
+    assert_eq!(
+        lines(&responses.map(LogOutcome::Queried)),
+        "0c000105\n0c0100\n0c0101\n0c01020161\n0c01030161\n0c010405\n"
+    );
 }

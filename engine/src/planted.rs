@@ -168,6 +168,8 @@ RoutesOutliveReplicas,
     StaleCatalogsAnswer,
     /// A relayed command about a group returns before this node's catalog shows it.
     CommandsReturnBeforeTheirEffect,
+    /// A query with bytes ignores its consistency level.
+    QueriesAreStale,
     /// A state machine that is ahead of its group's history skips the entries up to its durable index.
     MachinesMayBeAhead,
     /// A damaged replica cannot reach the replicas that have migrated to another shard.

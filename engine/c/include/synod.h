@@ -434,7 +434,9 @@ struct synod_error *synod_submit_once(const struct synod_handle *handle,
                                       uint32_t timeout_ms,
                                       struct synod_completion completion);
 
-// Passes a request to the `query` of this node's state machine, with a synod_consistency; sets `response`. Not for clients.
+// Passes a request to the `query` of a state machine, with a synod_consistency; sets `response`. For a client, or a node
+// without a replica, another node serves it: the request and the response may then have 1 MiB each, a missing response is
+// empty, and any error of `query` is SYNOD_ERROR_REFUSED.
 struct synod_error *synod_query(const struct synod_handle *handle,
                                 uint64_t group,
                                 uint32_t consistency,

@@ -1,10 +1,12 @@
 //! Writes and reads of state machines.
 
 use std::ffi::c_void;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use futures_util::TryFutureExt;
-use synod::{Consistency, Handle, Rejection, RequestId, SubmitError};
+use synod::{Consistency, Handle, ReadError, Rejection, RequestId, SubmitError};
 
 use self::synod_consistency::*;
 use crate::boundary::{bytes, choose, required, timeout};
@@ -119,7 +121,9 @@ fn submit(
     }
 }
 
-/// Passes a request to the `query` of this node's state machine, with a synod_consistency; sets `response`. Not for clients.
+/// Passes a request to the `query` of a state machine, with a synod_consistency; sets `response`. For a client, or a node
+/// without a replica, another node serves it: the request and the response may then have 1 MiB each, a missing response is
+/// empty, and any error of `query` is SYNOD_ERROR_REFUSED.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn synod_query(
     handle: Option<&synod_handle>,
@@ -133,10 +137,40 @@ pub unsafe extern "C" fn synod_query(
     completion.enter(|| {
         // SAFETY: the caller lends the bytes.
         let (handle, request) = (required(handle, "handle")?, unsafe { bytes(data, size) }?.to_vec());
-        let (permit, query) = (handle.executor.permit()?, move |machine: &Machine| machine.query(&request));
-        let response = handle.node()?.query(group, consistency_of(consistency)?, timeout(timeout_ms), query);
-        permit.run(completion, async { response.await?.map(Value::Response) })
+        let (permit, consistency) = (handle.executor.permit()?, consistency_of(consistency)?);
+        match &handle.target {
+            Target::Node(node) => {
+                let response = query_at(node.clone(), group, consistency, timeout(timeout_ms), request.into());
+                permit.run(completion, response.map_ok(Value::Response))
+            }
+            Target::Client(client, _) => {
+                let client = client.with_timeout(timeout(timeout_ms));
+                permit.run(completion, async move {
+                    Ok(Value::Response(Some(client.query_bytes(group, consistency, &request).await?)))
+                })
+            }
+        }
     })
+}
+
+/// Queries this node's replica, which has no limits on sizes and keeps the callback's error, or else another node's.
+fn query_at(
+    node: Handle,
+    group: u64,
+    consistency: Consistency,
+    timeout: Duration,
+    request: Arc<[u8]>,
+) -> impl Future<Output = Fallible<Option<Vec<u8>>>> {
+    let (began, own) = (Instant::now(), Arc::clone(&request));
+    let local = node.query(group, consistency, timeout, move |machine: &Machine| machine.query(&own));
+    async move {
+        match local.await {
+            Err(ReadError::UnknownGroup(_) | ReadError::Witness | ReadError::Moving) => {
+                Ok(Some(node.query_bytes(group, consistency, timeout.saturating_sub(began.elapsed()), &request).await?))
+            }
+            response => response?,
+        }
+    }
 }
 
 /// Waits until a replica satisfies a synod_consistency; sets `index` to its last applied entry. A node waits for its

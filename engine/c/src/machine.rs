@@ -267,6 +267,10 @@ impl StateMachine for Machine {
         .map_err(machine_error)
     }
 
+    fn query_bytes(&self, request: &[u8]) -> Result<Vec<u8>, MachineError> {
+        self.query(request).map(Option::unwrap_or_default).map_err(machine_error)
+    }
+
     fn prepares_proposals(&self) -> bool {
         let may_refuse = self.table.before_propose.is_some();
         MAY_REFUSE.fetch_or(may_refuse, Ordering::Relaxed);

@@ -253,7 +253,10 @@ static void state_machines(void) {
     assert(result->index == 2 && equals(result->response, "once"));
     FAILS(CONFLICT, "", synod_submit_once(node, 1, id, "else", 4, 0, WAIT));
     FAILS(REFUSED, "no such query", synod_query(node, 1, SYNOD_STALE, "?", 1, 0, WAIT));
-    FAILS(INVALID, "not a client's", synod_query(client, 1, SYNOD_STALE, "", 0, 0, WAIT));
+    FAILS(REFUSED, "no such query", synod_query(client, 1, SYNOD_STALE, "?", 1, 0, WAIT));
+    OK(synod_query(client, 1, SYNOD_QUORUM, NULL, 0, 0, WAIT));
+    assert(equals(result->response, "3"));
+    FAILS(NOT_FOUND, "", synod_query(node, 77, SYNOD_STALE, "", 0, 0, WAIT));
     FAILS(INVALID, "synod_consistency", synod_read_index(node, 1, 9, 0, WAIT));
     timeouts_need_no_callback_thread(node);
     OK(synod_metrics(node, new_result()));

@@ -71,6 +71,8 @@ pub const LEARN_BYTES: usize = 32 << 10;
 pub const LEARN_BYTES_MAX: usize = 1 << 20;
 /// Maximum bytes of entries that one read returns.
 pub const READ_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a request to [`StateMachine::query_bytes`](crate::StateMachine::query_bytes), and of its response.
+pub(crate) const QUERY_BYTES_MAX: usize = 1 << 20;
 /// Maximum sessions per group.
 pub const SESSIONS_MAX: usize = 1024;
 /// Batches per session whose log positions are remembered for retries; also the limit on a session's batches in flight.

@@ -14,6 +14,11 @@ use crate::api::outcome::GroupId;
 #[doc(alias = "StateMachineError")]
 pub type MachineError = Box<dyn std::error::Error + Send + Sync>;
 
+/// The error of a state machine without [`StateMachine::query_bytes`].
+#[derive(Debug, thiserror::Error)]
+#[error("the state machine serves no queries: implement `StateMachine::query_bytes`")]
+pub(crate) struct NoQueries;
+
 /// Entries that were committed together, in order.
 #[derive(Clone, Copy, Debug)]
 pub struct CommittedBatch<'a> {
@@ -108,6 +113,17 @@ pub trait StateMachine: std::any::Any + Send {
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
         let _ = entry;
         Ok(None)
+    }
+
+    /// Serves [`Handle::query_bytes`](crate::Handle::query_bytes) and
+    /// [`AsyncClient::query_bytes`](crate::client::AsyncClient::query_bytes). The request and the response may each have
+    /// 1 MiB. Any client that may read can send any bytes, and a request may be repeated.
+    ///
+    /// # Errors
+    /// The caller gets the text of an error or of a panic, and the node keeps running.
+    fn query_bytes(&self, request: &[u8]) -> Result<Vec<u8>, MachineError> {
+        let _ = request;
+        Err(NoQueries.into())
     }
 
     /// Whether this state machine takes checkpoints. Without them, the log can only be trimmed up to the slowest

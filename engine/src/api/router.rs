@@ -82,7 +82,7 @@ impl Router {
         (&*self.machines.get(&number)?.machine as &dyn std::any::Any).downcast_ref()
     }
 
-    /// Prefixes `entry` with a state machine's number.
+    /// Prefixes an entry, or a [query's](StateMachine::query_bytes) request, with a state machine's number.
     pub fn entry(number: u32, entry: &[u8]) -> Vec<u8> {
         [&number.to_le_bytes(), entry].concat()
     }
@@ -183,6 +183,16 @@ impl StateMachine for Router {
         }
         let prepared = routed.machine.before_propose(rest)?;
         Ok(prepared.map(|prepared| Self::entry(number, &prepared)))
+    }
+
+    /// A request has the same prefix as an entry. The response has none.
+    fn query_bytes(&self, request: &[u8]) -> Result<Vec<u8>, MachineError> {
+        let (number, rest) = request
+            .split_first_chunk::<NUMBER_BYTES>()
+            .ok_or("the request is too short for a state machine number: see `Router::entry`")?;
+        let number = u32::from_le_bytes(*number);
+        let routed = self.machines.get(&number).ok_or_else(|| format!("there is no state machine {number}"))?;
+        routed.machine.query_bytes(rest)
     }
 
     fn takes_checkpoints(&self) -> bool {

@@ -16,6 +16,7 @@ mod groups;
 mod inbox;
 mod log_link;
 mod pool;
+mod querying;
 mod reading;
 mod request;
 mod routing;

@@ -4,6 +4,7 @@ pub(crate) mod commit;
 pub(crate) mod download;
 mod merged;
 pub(crate) mod pipeline;
+mod query;
 pub(crate) mod restore;
 pub(crate) mod writer;
 

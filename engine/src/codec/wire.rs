@@ -23,6 +23,7 @@ pub(crate) mod forwarding;
 pub(crate) mod group_commands;
 pub(crate) mod log_calls;
 pub(crate) mod placement;
+pub(crate) mod queries;
 pub(crate) mod read_index;
 pub(crate) mod registrations;
 

@@ -3,7 +3,7 @@
 use synod_transport::tls::Access;
 
 use super::log_requests::{AdminRequest, LogRequest};
-use super::submissions::SubmitRequest;
+use super::submissions::{KNOWS_QUERIES, SubmitRequest};
 use super::texts::DENIED;
 use super::v1::Request;
 use crate::codec::wire::log_calls::{BackupCall, Operation, Stamp};
@@ -52,11 +52,14 @@ impl LogRequest {
 impl SubmitRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
+            Self::Terms { group: KNOWS_QUERIES } => Access::Read,
             Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } | Self::Fragment { .. } => Access::Write,
             Self::Log { call, .. } => match call.operation {
                 Operation::Bounds | Operation::Read { .. } | Operation::Backup(BackupCall::State { .. }) => {
                     Access::Read
                 }
+                // The state follows from the entries, which this role may read.
+                Operation::Query(_) => Access::Read,
                 // A checkpoint has data that the log no longer shows, and costs the leader work.
                 Operation::Backup(_) | Operation::Append(Stamp::Exclusive { epoch: RESTORER, .. }) => Access::Admin,
                 Operation::OpenSession | Operation::CloseSession(_) | Operation::Append(_) => Access::Write,

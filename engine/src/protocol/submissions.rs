@@ -19,6 +19,9 @@ const FRAGMENT: u64 = 116;
 
 /// As the group of [`SubmitRequest::Terms`]: the client understands [`Terms::knows_uids`]. Release `4b983c3` ignores it.
 pub(crate) const KNOWS_UIDS: GroupId = GroupId::MAX;
+/// Likewise, but [`Terms::knows_uids`] is set only by a node that also accepts queries. Release `252f41d` would close the
+/// connection on a query.
+pub(crate) const KNOWS_QUERIES: GroupId = KNOWS_UIDS - 1;
 
 const REPLY_TERMS: u64 = 8;
 const EXECUTED: u64 = 9;
@@ -43,7 +46,8 @@ const RESPONSE_PART_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) enum SubmitRequest {
-    /// Requests the node's clock and retry window ([`Terms`]). The group is ignored, except [`KNOWS_UIDS`].
+    /// Requests the node's clock and retry window ([`Terms`]). The group is ignored, except [`KNOWS_UIDS`] and
+    /// [`KNOWS_QUERIES`].
     Terms {
         group: GroupId,
     },

@@ -5,6 +5,7 @@
 //! - An upload never exceeds its declared size, and nothing is proposed before the upload is complete.
 //! - A stalled client is closed only while the budget that it occupies is exhausted.
 
+mod log_calls;
 mod ready_responses;
 mod receiving;
 pub(crate) mod replies;
@@ -31,6 +32,7 @@ use crate::codec::wire::CLIENT_REPLY;
 use crate::protocol::message::Response;
 use crate::protocol::roles::denial;
 use crate::protocol::streams::StreamRead;
+use crate::protocol::submissions::SubmitResponse;
 use crate::protocol::v1::{ArchivedReplyV1, ReplyV1};
 use crate::state::large::LargePermit;
 use ready_responses::{ReadyResponse, ReadyResponses};
@@ -258,6 +260,7 @@ impl Clients {
         match response {
             Response::V1(reply) => self.reply(connection, request, &reply, cx),
             Response::Log(reply) => self.send_reply(connection, request, &reply.encode(), cx),
+            Response::Submit(SubmitResponse::Log(outcome)) => self.reply_to_call(connection, request, outcome, cx),
             Response::Submit(response) => {
                 if let Some(short) = self.queue_responses(connection, request, response) {
                     self.send_reply(connection, request, &short.encode(), cx);

@@ -7,6 +7,7 @@ use super::SimShard;
 use crate::api::batch::Entries;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::GroupId;
+use crate::api::reads::Consistency;
 use crate::client::log::commit::Commit;
 use crate::client::log::pipeline::{Appendage, Pipeline};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
@@ -30,6 +31,14 @@ impl SimCall {
     /// Reads the bounds, which name the group for the other calls.
     pub fn bounds() -> Self {
         Self::new(None, Operation::Bounds)
+    }
+
+    /// Queries the state machine.
+    ///
+    /// # Panics
+    /// If the request is larger than an entry.
+    pub fn query(consistency: Consistency, request: &[u8]) -> Self {
+        Self::new(None, Operation::Query(consistency)).with(Entries::one(request).expect("the request is short"))
     }
 
     /// Opens a shared writer's session.
@@ -64,6 +73,11 @@ impl SimOutcome {
     /// The group's uid and bounds, if they were requested.
     pub fn bounds(&self) -> Option<(u128, Bounds)> {
         if let LogOutcome::Bounds(bounds) = self.0 { Some((bounds.uid, bounds)) } else { None }
+    }
+
+    /// The state machine's response to a query, if it has given one.
+    pub fn response(&self) -> Option<&[u8]> {
+        if let LogOutcome::Queried(Ok(response)) = &self.0 { Some(response) } else { None }
     }
 
     /// Any other call's result; `None` if the call should be repeated.

@@ -1,7 +1,10 @@
 //! Calls that any node takes, whether or not it leads or has a replica.
 
+use std::sync::Arc;
+
 use synod::admin::catalog_group;
-use synod::{GroupError, GroupId, GroupOutcome, Rejection};
+use synod::simulation::SimCall;
+use synod::{CommittedBatch, Consistency, GroupError, GroupId, GroupOutcome, MachineError, Rejection, StateMachine};
 
 use super::embedding::outcome;
 use super::{Schedule, schedules};
@@ -68,9 +71,56 @@ fn a_relayed_command_is_rejected_only_if_it_had_no_effect() {
     assert!(matches!(outcome(&mut world, &told), Err(GroupError::Rejected(Rejection::NotLeader { .. }))));
 }
 
+/// Responds to queries with its last entry.
+struct Register(Vec<u8>);
+
+impl StateMachine for Register {
+    fn durable_index(&self) -> u64 {
+        0
+    }
+
+    fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        self.0 = batch.entries.iter().last().unwrap_or_default().into();
+        Ok(())
+    }
+
+    fn query_bytes(&self, _: &[u8]) -> Result<Vec<u8>, MachineError> {
+        Ok(self.0.clone())
+    }
+}
+
+/// The response to one attempt, if it comes within 100 ms.
+fn query(world: &mut Shards, at: usize, consistency: Consistency) -> Option<Vec<u8>> {
+    let (told, tell) = answer();
+    world.shard(at).log_call(1, SimCall::query(consistency, b""), tell);
+    world.run(100);
+    told.lock().unwrap().as_ref()?.response().map(Vec::from)
+}
+
+fn a_query_keeps_its_consistency_at_a_lagging_replica_and_at_a_witness() {
+    const WITNESS: usize = 2;
+    for apply_threads in [false, true] {
+        let world = Shards::new(Setup { apply_threads, ..Setup::default() });
+        let mut world = world.configured(|config| config.witnesses = vec![3]);
+        world.machines = Some(Arc::new(|_| Ok(Some(Box::new(Register(Vec::new()))))));
+        let mut world = world.led();
+        world.propose_in(1, 0, b"old");
+        world.run(1000);
+        world.nodes[1].misses = world.shard(1).uid(1);
+        let written = world.propose_in(1, 0, b"new");
+        assert_eq!(outcome(&mut world, &written).unwrap().first_index, 2);
+        assert_eq!(query(&mut world, 1, Consistency::Stale), Some(b"old".into()));
+        for consistency in [Consistency::Linearizable, Consistency::Quorum, Consistency::AtLeast(2)] {
+            assert_eq!(query(&mut world, 1, consistency), None, "{consistency:?}");
+            assert_eq!(query(&mut world, WITNESS, consistency), Some(b"new".into()), "{consistency:?}");
+        }
+    }
+}
+
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     any_node_creates_and_drops_a_group_and_then_shows_it shows CommandsReturnBeforeTheirEffect,
     one_of_all_nodes_creates_a_group_after_an_election,
     a_relayed_command_is_rejected_only_if_it_had_no_effect,
+    a_query_keeps_its_consistency_at_a_lagging_replica_and_at_a_witness shows QueriesAreStale,
 };

@@ -79,6 +79,14 @@ fn each_role_may_do_its_part_and_no_more() {
 }
 
 #[tokio::test]
+async fn a_reader_may_query() {
+    let cluster = start(1);
+    let reader = AsyncClient::new(connector(&cluster, Access::Read)).unwrap().with_timeout(PATIENCE);
+    let error = reader.query_bytes(1, synod::Consistency::Linearizable, b"").await.unwrap_err();
+    assert!(error.to_string().contains("no state machine"), "{error}");
+}
+
+#[tokio::test]
 async fn only_an_admin_may_fence_seal_or_truncate() {
     let cluster = start(1);
     let [reader, writer, admin] = [Access::Read, Access::Write, Access::Admin]

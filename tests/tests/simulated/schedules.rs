@@ -84,6 +84,7 @@ tests! {
     any_node_creates_and_drops_a_group_and_then_shows_it,
     one_of_all_nodes_creates_a_group_after_an_election,
     a_relayed_command_is_rejected_only_if_it_had_no_effect,
+    a_query_keeps_its_consistency_at_a_lagging_replica_and_at_a_witness,
     what_waits_for_longer_than_queue_ms_max_is_refused,
     a_large_entry_is_put_together_without_the_clock,
     the_cache_fills_only_for_readers_and_voters_that_lag,

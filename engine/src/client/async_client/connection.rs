@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -81,6 +82,8 @@ pub(super) struct Connection {
     requests: mpsc::UnboundedSender<Outgoing>,
     responses: Arc<Semaphore>,
     pub(super) window: Arc<Window>,
+    /// Set once the node has said that it accepts queries.
+    pub(super) knows_queries: Arc<AtomicBool>,
     is_silent: watch::Receiver<bool>,
     state: watch::Receiver<State>,
 }
@@ -118,7 +121,15 @@ impl Connection {
             let error = end.inspect_err(|_| (callers.report)(false)).err();
             callers.fail(error.unwrap_or_else(|| lost(member, "the idle connection is closed").into())).await;
         });
-        Self { member, requests, window, is_silent, responses: Arc::new(Semaphore::new(RESPONSES_BYTES_MAX)), state }
+        Self {
+            member,
+            requests,
+            window,
+            knows_queries: Arc::default(),
+            is_silent,
+            responses: Arc::new(Semaphore::new(RESPONSES_BYTES_MAX)),
+            state,
+        }
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {

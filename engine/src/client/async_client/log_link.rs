@@ -64,6 +64,9 @@ impl ClientLink {
         turn: Option<MutexGuard<'_, ()>>,
         outcome: &mut Option<LogOutcome>,
     ) -> Result<LogOutcome, CallError> {
+        if matches!(call.operation, Operation::Query(_)) {
+            super::querying::check_release(to).await?;
+        }
         let reservation =
             self.under_backpressure(to, to.reserve(entries.body_bytes(), response_bytes(call.operation))).await?;
         if !call.operation.only_reads() && !to.terms()?.knows_uids {

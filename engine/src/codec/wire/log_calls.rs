@@ -1,4 +1,4 @@
-//! *Log calls*: a writer's appends, log commands, and reads at a node without the entries. Any node takes them, and
+//! *Log calls*: a writer's appends, log commands, queries, and reads at a node without the entries. Any node takes them, and
 //! relays them to the leader. Every call may be repeated: `docs/internals/writers.md`.
 //!
 //! The types are sent in postcard's encoding: add variants at the end, and change no fields.
@@ -8,10 +8,13 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use super::condition::Release;
+use super::queries::{ConsistencyTwin, QueryFailure};
 use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
+use crate::api::limits::QUERY_BYTES_MAX;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::{NodeId, Rejection};
+use crate::api::reads::Consistency;
 use crate::state::backup::BackupCommand;
 use crate::state::control::LogCommand;
 use crate::state::kind::{BatchKind, TAGGED_MAX};
@@ -39,6 +42,8 @@ pub(crate) enum Operation {
     Backup(BackupCall),
     /// Only between nodes, for the leader of the group's catalog: see [`super::group_commands`].
     GroupCommand,
+    /// The entry is a request for the state machine. Any replica that stores entries serves it.
+    Query(#[serde(with = "ConsistencyTwin")] Consistency),
 }
 
 /// The most requests in one [`BackupCall::Remember`].
@@ -134,7 +139,7 @@ impl Operation {
     /// The first release that takes the operation. An earlier one would close the connection.
     pub(crate) fn release(self) -> Release {
         match self {
-            Self::GroupCommand => Release::SharedRequests,
+            Self::GroupCommand | Self::Query(_) => Release::SharedRequests,
             _ => Release::Writers,
         }
     }
@@ -143,7 +148,10 @@ impl Operation {
         use BackupCall::{Checkpoint, Download, State};
         matches!(
             self,
-            Self::Bounds | Self::Read { .. } | Self::Backup(State { .. } | Checkpoint { .. } | Download { .. })
+            Self::Bounds
+                | Self::Read { .. }
+                | Self::Query(_)
+                | Self::Backup(State { .. } | Checkpoint { .. } | Download { .. })
         )
     }
 }
@@ -192,6 +200,7 @@ pub(crate) enum LogOutcome {
     },
     /// A piece of that file, the reason of a refusal, or the outcome of a group command.
     Data(Vec<u8>),
+    Queried(Result<Vec<u8>, QueryFailure>),
 }
 
 impl LogCall {
@@ -210,6 +219,7 @@ impl LogCall {
             Operation::Backup(BackupCall::Command(command)) => command.is_valid() && entries.is_empty(),
             operation @ Operation::Backup(_) if !operation.only_reads() => entries.len() == 1,
             Operation::GroupCommand => entries.len() == 1,
+            Operation::Query(_) => entries.len() == 1 && entries.bytes.len() <= QUERY_BYTES_MAX,
             _ => entries.is_empty(),
         }
     }

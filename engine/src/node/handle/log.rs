@@ -21,7 +21,7 @@ use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
 
 /// Not a shard's thread, so that timeouts hold while a shard is blocked.
-static WRITERS: PerProcess<Arc<Background>> =
+pub(super) static WRITERS: PerProcess<Arc<Background>> =
     PerProcess::new(|| Background::start("synod-writers").expect("the system starts a thread").into());
 
 /// # A database's write-ahead log

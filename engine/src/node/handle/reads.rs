@@ -3,9 +3,11 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::pending::expiry_ns;
+use super::log::WRITERS;
+use super::pending::{expiry_ns, pending};
 use super::{Handle, Pending, answered, callback, nanoseconds, read_error};
 use crate::api::binding::Binding;
+use crate::api::error::{Error, ErrorKind};
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::oneshot::Completer;
@@ -99,6 +101,37 @@ impl Handle {
                 Err(panic) => completer.pass_panic(panic),
             }))
         })
+    }
+
+    /// Passes a request to [`StateMachine::query_bytes`], and returns the response. This node need not have a replica:
+    /// then, and at a witness, the leader serves the query. The request and the response may each have 1 MiB. A query is
+    /// repeated if an attempt takes more than 5 s.
+    ///
+    /// The call passes through the thread of the [writers](Handle::open_log), so [`Handle::query`] is faster at a replica.
+    ///
+    /// # Errors
+    /// | kind | cause |
+    /// |---|---|
+    /// | `Refused` | the state machine has returned an error, whose text follows |
+    /// | `Other` | the state machine has panicked, and the panic's text follows |
+    /// | `Invalid` | the group has no state machine, or one without that method |
+    /// | `TooLarge` | the request or the response exceeds its limit |
+    /// | `NotFound` | there is no such group |
+    /// | `NeedsUpgrade` | the node that should serve the query runs release `252f41d` or earlier |
+    /// | `Unavailable`, `Overloaded` | no replica has served the query in time |
+    pub fn query_bytes(
+        &self,
+        group: GroupId,
+        consistency: Consistency,
+        timeout: Duration,
+        request: &[u8],
+    ) -> Pending<Result<Vec<u8>, Error>> {
+        let query = self.open_log(group).with_timeout(timeout).query(consistency, request);
+        let (completer, response) = pending(Err(Error::new(ErrorKind::Stopping, ReadError::Stopping)));
+        WRITERS.get().spawn(async { completer.complete(query.await) });
+        response
+            .served_by(self.sender(group).shard())
+            .or_after(timeout, || Err(Error::new(ErrorKind::Unavailable, ReadError::TimedOut)))
     }
 
     fn read_point<T: Send + 'static>(

@@ -7,7 +7,7 @@ use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::codec::wire::CLIENT_REQUEST;
 use crate::protocol::message::ClientRequest;
 use crate::protocol::streams::StreamRead;
-use crate::protocol::submissions::{KNOWS_UIDS, SubmitRequest, SubmitResponse, Terms};
+use crate::protocol::submissions::{KNOWS_QUERIES, KNOWS_UIDS, SubmitRequest, SubmitResponse, Terms};
 use crate::protocol::texts::MALFORMED;
 use crate::protocol::v1::{ReplyV1, Request, SHARDS, rejected};
 use crate::shard::Shard;
@@ -50,7 +50,7 @@ impl Shard {
                 let terms = SubmitResponse::Terms(Terms {
                     clock_ns: self.cx.now_ns,
                     repeat_ns,
-                    knows_uids: group == KNOWS_UIDS,
+                    knows_uids: matches!(group, KNOWS_UIDS | KNOWS_QUERIES),
                 });
                 self.clients.send_reply(connection, request, &terms.encode(), &mut self.cx);
             }

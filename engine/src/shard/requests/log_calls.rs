@@ -12,7 +12,6 @@ use crate::api::reads::{CommittedEntries, Consistency, ReadError};
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, Stamp};
-use crate::protocol::submissions::SubmitResponse;
 use crate::protocol::texts::RESTORING;
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
@@ -40,9 +39,14 @@ impl Shard {
     }
 
     pub(crate) fn on_log_call(&mut self, id: GroupId, request: CallRequest) {
-        if request.call.operation == Operation::GroupCommand {
-            return self.serve_group_command(id, request);
+        match request.call.operation {
+            Operation::GroupCommand => self.serve_group_command(id, request),
+            Operation::Query(consistency) => self.on_query(id, consistency, request),
+            _ => self.on_call_for_leader(id, request),
         }
+    }
+
+    fn on_call_for_leader(&mut self, id: GroupId, request: CallRequest) {
         match (self.led_group(id, request.call.uid), &request.caller) {
             (Some(idx), _) => self.serve_log_call(idx, request),
             (None, Caller::Peer(..)) => {
@@ -87,7 +91,7 @@ impl Shard {
                 let proposed = self.propose_header(idx, BatchKind::Log(command), run);
                 return self.report_rejection(proposed);
             }
-            Operation::GroupCommand => unreachable!("it is not for the group's leader"),
+            Operation::GroupCommand | Operation::Query(_) => unreachable!("it is not for the group's leader"),
             Operation::Backup(call) => return self.serve_backup(idx, call, entries, deadline_ns, caller),
             Operation::OpenSession => ShardRequest::Write(WriteRequest::Session {
                 request: SessionRequest::Open,
@@ -136,7 +140,7 @@ impl Shard {
                     let formats = formats.iter().map(|format| format.name().into()).collect();
                     LogOutcome::State(GroupState { formats, ..group.backup_state(since, &self.cx) }.into())
                 }
-                (Served::Outcome(outcome), _) => outcome,
+                (Served::Outcome(outcome) | Served::Query { outcome, .. }, _) => outcome,
                 (Served::ReadIndex(Ok(_)) | Served::State(..) | Served::Proposal(..), None) => LogOutcome::Unknown,
             };
             self.respond_to(caller, outcome);
@@ -147,10 +151,12 @@ impl Shard {
         match caller {
             Caller::Callback(reply) => reply(outcome),
             Caller::Client(connection, request) => {
-                self.clients.send_reply(connection, request, &SubmitResponse::Log(outcome).encode(), &mut self.cx);
+                self.clients.reply_to_call(connection, request, outcome, &mut self.cx);
             }
             // These may be large. If there is no room, the caller repeats its read.
-            Caller::Peer(connection, number) if matches!(outcome, LogOutcome::State(_) | LogOutcome::Data(_)) => {
+            Caller::Peer(connection, number)
+                if matches!(outcome, LogOutcome::State(_) | LogOutcome::Data(_) | LogOutcome::Queried(_)) =>
+            {
                 let message = ForwardMessage::Return { number, outcome };
                 self.writes.forwarding.fragments.push(connection, (0, None), &message, &Entries::new());
             }
@@ -214,7 +220,8 @@ fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<Log
         | Operation::Read { .. }
         | Operation::CloseSession(_)
         | Operation::Backup(_)
-        | Operation::GroupCommand => None,
+        | Operation::GroupCommand
+        | Operation::Query(_) => None,
     }
 }
 

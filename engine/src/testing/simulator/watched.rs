@@ -101,6 +101,10 @@ impl StateMachine for Watched {
         }
     }
 
+    fn query_bytes(&self, request: &[u8]) -> Result<Vec<u8>, MachineError> {
+        self.machine.query_bytes(request)
+    }
+
     fn prepares_proposals(&self) -> bool {
         self.machine.prepares_proposals()
     }

@@ -75,6 +75,10 @@ pub(crate) enum Served {
     /// The index since which requests are wanted, and the state machine's formats.
     State(u64, Result<Formats, ReadError>),
     Outcome(LogOutcome),
+    Query {
+        outcome: LogOutcome,
+        _permit: Option<LargePermit>,
+    },
 }
 
 /// With the group's id and uid.

@@ -1,0 +1,54 @@
+//! Queries of a group's state machine, which travel like the log's calls.
+
+use std::sync::Arc;
+
+use super::Log;
+use crate::api::batch::Entries;
+use crate::api::error::{Error, ErrorKind};
+use crate::api::limits::QUERY_BYTES_MAX;
+use crate::api::log::LogError;
+use crate::api::reads::Consistency;
+use crate::codec::wire::log_calls::{LogOutcome, Operation};
+use crate::codec::wire::queries::QueryFailure;
+
+impl Log {
+    /// The timeout begins with this call, and the request is copied.
+    pub(crate) fn query(
+        self,
+        consistency: Consistency,
+        request: &[u8],
+    ) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
+        let (deadline, entries) = (self.deadline(), entries_of(request));
+        async move {
+            match self.retry(Operation::Query(consistency), &entries?, deadline, response_in).await {
+                Ok(response) => Ok(response?),
+                Err(error) => Err(describe(&error)),
+            }
+        }
+    }
+}
+
+fn entries_of(request: &[u8]) -> Result<Arc<Entries>, Error> {
+    let bytes = request.len();
+    if bytes > QUERY_BYTES_MAX {
+        return Err(Error::new(
+            ErrorKind::TooLarge,
+            format_args!("the query has {bytes} bytes, and the limit is 1 MiB"),
+        ));
+    }
+    Ok(Arc::new(Entries::one(request).expect("an entry may be larger than a query")))
+}
+
+fn response_in(outcome: &LogOutcome) -> Option<Result<Vec<u8>, QueryFailure>> {
+    if let LogOutcome::Queried(response) = outcome { Some(response.clone()) } else { None }
+}
+
+fn describe(error: &LogError) -> Error {
+    match error {
+        LogError::NeedsUpgrade(node) => Error::new(
+            ErrorKind::NeedsUpgrade,
+            format_args!("node {node} runs a release that serves no queries from other processes: upgrade it"),
+        ),
+        error => error.clone().into(),
+    }
+}
