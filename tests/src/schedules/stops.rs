@@ -1,9 +1,10 @@
 //! Graceful shutdown under load: the groups keep a leader, no outcome is unknown, and the shutdown always finishes.
 
-use synod::{Outcome, ProposeError};
+use synod::{Entries, Outcome, ProposeError, RequestId, SubmitError};
 
+use super::embedding::Submitted;
 use super::{Schedule, schedules};
-use crate::shards::{Distance, Setup, Shards, Told, answer};
+use crate::shards::{Distance, MS, Setup, Shards, Told, answer};
 
 /// The longest that a stop may take without progress, in milliseconds.
 const STOP_MS: u64 = 3600;
@@ -35,6 +36,11 @@ impl Seen {
 
 /// Stops nodes as their driver does, each after its delay in milliseconds, while group 1 gets a proposal every millisecond.
 fn stop(world: &mut Shards, nodes: &[(usize, u64)]) -> Seen {
+    stop_while(world, nodes, |_| ())
+}
+
+/// Like [`stop`], with more load in each millisecond.
+fn stop_while(world: &mut Shards, nodes: &[(usize, u64)], mut load: impl FnMut(&mut Shards)) -> Seen {
     const WARM_UP_MS: u64 = 10;
     let mut seen = Seen { outcomes: Vec::new(), took_ms: 0, leaderless_ms: 0 };
     let mut stops: Vec<(Told<usize>, Option<u64>)> = nodes.iter().map(|_| (Told::default(), None)).collect();
@@ -43,6 +49,7 @@ fn stop(world: &mut Shards, nodes: &[(usize, u64)]) -> Seen {
             Some(leader) => seen.outcomes.push(world.propose(leader)),
             None => seen.leaderless_ms += 1,
         }
+        load(world);
         for (&(at, delay_ms), (left, end_ms)) in nodes.iter().zip(&mut stops) {
             if now_ms == WARM_UP_MS + delay_ms {
                 let (result, on_left) = answer();
@@ -127,6 +134,40 @@ fn nodes_that_stop_together_leave_no_outcome_unknown() {
     }
 }
 
+/// Stops nodes while each of them gets a submission, and one with a request id, every millisecond.
+fn check_submissions_in_a_stop(mut world: Shards, nodes: &[(usize, u64)]) {
+    let mut submitted: Vec<Submitted> = Vec::new();
+    let seen = stop_while(&mut world, nodes, |world| {
+        for &(at, _) in nodes {
+            let id = RequestId { client: submitted.len() as u128, sequence: 0 };
+            for id in [None, Some(id)] {
+                if world.nodes[at].is_up() {
+                    let (told, tell) = answer();
+                    world.shard(at).submit(1, id, Entries::one(b"entry").unwrap(), 20_000 * MS, tell);
+                    submitted.push(told);
+                }
+            }
+        }
+    });
+    for told in submitted {
+        let outcome = told.lock().unwrap().take();
+        assert!(matches!(outcome, Some(Ok(_) | Err(SubmitError::Rejected(_)))), "{nodes:?}: {outcome:?}");
+    }
+    assert!(seen.took_ms < 700, "{nodes:?}: {} ms", seen.took_ms);
+}
+
+fn submissions_at_nodes_that_stop_commit_or_are_rejected() {
+    for delays in [[0, 0, 0], [3, 0, 0], [0, 1, 1], [0, 4, 4], [0, 7, 2], [0, 0, 30], [30, 0, 10], [0, 30, 10]] {
+        for distance in [None, Some(Distance::new(4, 1 << 20))] {
+            let mut world = cluster(3, 1);
+            world.distance = distance;
+            check_submissions_in_a_stop(world, &[0, 1, 2].map(|at| (at, delays[at])));
+        }
+    }
+    // The leader stays, but loses its quorum.
+    check_submissions_in_a_stop(cluster(2, 1), &[(1, 0)]);
+}
+
 /// The leader loses its quorum, and refuses what it has not proposed.
 fn a_follower_that_stops_leaves_no_outcome_unknown() {
     let mut world = cluster(2, 1);
@@ -177,6 +218,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_leader_hands_over_where_all_disks_are_slow shows ElectionsOutrunDisks,
     thousands_of_groups_are_spread_over_the_nodes_that_stay,
     nodes_that_stop_together_leave_no_outcome_unknown shows VotersLeaveUnasked,
+    submissions_at_nodes_that_stop_commit_or_are_rejected,
     a_follower_that_stops_leaves_no_outcome_unknown,
     a_stop_without_a_successor_does_not_wait,
     a_stop_tries_another_successor,

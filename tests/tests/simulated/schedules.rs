@@ -76,6 +76,7 @@ tests! {
     a_leader_hands_over_where_all_disks_are_slow,
     thousands_of_groups_are_spread_over_the_nodes_that_stay,
     nodes_that_stop_together_leave_no_outcome_unknown,
+    submissions_at_nodes_that_stop_commit_or_are_rejected,
     a_follower_that_stops_leaves_no_outcome_unknown,
     a_stop_without_a_successor_does_not_wait,
     a_stop_tries_another_successor,
