@@ -13,7 +13,7 @@ use super::transfer::evacuation::TRANSFER_TIMEOUT_NS;
 use super::transfer::shutdown::OnLeft;
 use super::transfer::{CAMPAIGN_RETRY_NS, LeaderTransfer, TAKE_OVER_NS, pauses_proposals};
 use crate::api::membership::{MembershipChange, MembershipError, MembershipOutcome};
-use crate::api::outcome::{GroupId, NodeId, Rejection, TransferError};
+use crate::api::outcome::{GroupId, NodeId, Overload, Rejection, TransferError};
 use crate::api::placement::{Move, NodeLayout};
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
@@ -603,16 +603,32 @@ impl Shard {
         }
     }
 
-    /// Rejects a stopping shard's queued proposals that might not be chosen before the shutdown times out: once
-    /// proposed, their outcomes would be unknown. Called once a turn.
+    /// Rejects the queued proposals that might not be chosen before a shutdown ends: once proposed, their outcomes would
+    /// be unknown. Those of a stopping peer cannot wait for the queue's timeout either. Called once a turn.
     fn reject_late_proposals(&mut self) {
-        if self.cx.stopping {
-            let is_late = |idx: &GroupIdx| {
-                self.cx.now_ns >= self.stopped_ns + SHUTDOWN_TIMEOUT_NS / 2
-                    || self.leadership.quorum_is_leaving(&self.groups[*idx], &self.cx, &self.peers)
-            };
-            let late: Vec<GroupIdx> = self.writes.queued_groups().filter(is_late).collect();
-            late.into_iter().for_each(|idx| self.writes.reject_open(idx, Rejection::Stopping));
+        if !self.cx.stopping && self.cx.now_ns >= self.leadership.transfers.peers_leave_until_ns {
+            return;
         }
+        let is_late = |idx: &GroupIdx| {
+            self.is_stop_half_over() || self.leadership.quorum_is_leaving(&self.groups[*idx], &self.cx, &self.peers)
+        };
+        let rejection = if self.cx.stopping { Rejection::Stopping } else { Overload::Wait.rejection() };
+        for idx in Vec::from_iter(self.writes.queued_groups().filter(is_late)) {
+            self.writes.reject_open(idx, rejection);
+        }
+    }
+
+    fn is_stop_half_over(&self) -> bool {
+        self.cx.stopping && self.cx.now_ns >= self.stopped_ns + SHUTDOWN_TIMEOUT_NS / 2
+    }
+
+    /// Whether a submitter's attempt at this peer, or at this shard, might get no verdict because of a shutdown, and no
+    /// later leader would give one in time.
+    pub(crate) fn withholds_attempts(&self, idx: Option<GroupIdx>, leader: Option<usize>) -> bool {
+        let Some(peer) = leader else { return self.cx.stopping };
+        let quorum_is_leaving = |idx| self.leadership.quorum_is_leaving(&self.groups[idx], &self.cx, &self.peers);
+        self.is_stop_half_over()
+            || self.peers[peer].fitness.is_leaving()
+                && (self.leadership.is_leaving() || idx.is_some_and(quorum_is_leaving))
     }
 }

@@ -545,6 +545,16 @@ impl SessionSubmitter {
         self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
     }
 
+    /// Rejects the submissions that cannot take effect without another attempt. No submission may follow: a later batch
+    /// may still be on its way, and only the gap before it keeps it from taking effect.
+    pub(super) fn give_up(&mut self, error: SubmitError) {
+        let ineffective = self.in_flight.iter().position(|batch| batch.is_open() && batch.open_attempts == 0);
+        if let Some(i) = ineffective {
+            self.requeue(i);
+        }
+        self.fail_unsent(error, |_| true);
+    }
+
     /// Fails all submissions, queued and in flight.
     pub(crate) fn fail_all(&mut self, error: SubmitError) {
         self.fail_unsent(error, |_| true);

@@ -112,11 +112,19 @@ impl Shard {
         let route = match route(group, &mut self.writes.forwarding.locator, &self.cx, &self.groups, &mut self.peers) {
             Some(Ok(route)) => route,
             Some(Err(error)) => return submitter.fail_unsent(error, |_| true),
+            None if self.cx.stopping => return submitter.give_up(Rejection::Stopping.into()),
             None => {
                 let is_stranded = local.is_some_and(|local| local.is_stranded(&self.cx, &self.peers));
                 return submitter.on_no_route(is_stranded);
             }
         };
+        if self.withholds_attempts(idx, route.peer.map(|(peer, _)| peer)) {
+            return if self.cx.stopping {
+                submitter.give_up(Rejection::Stopping.into())
+            } else {
+                submitter.on_no_route(false)
+            };
+        }
         let outdated = route.peer.map(|(peer, _)| &self.peers[peer]).filter(|peer| !peer.fitness.supports_log_calls());
         if let Some(leader) = outdated {
             submitter.fail_unsent(SubmitError::NeedsUpgrade(leader.node), |submission| submission.entries.is_large());

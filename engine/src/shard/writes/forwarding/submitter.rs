@@ -137,6 +137,14 @@ impl Submitter {
         }
     }
 
+    /// Rejects the submissions that cannot take effect without another attempt. No submission may follow.
+    pub(super) fn give_up(&mut self, error: SubmitError) {
+        match &mut self.machine {
+            Machine::Session(session) => session.give_up(error),
+            Machine::Requests(requests) => requests.fail_unsent(error, |_| true),
+        }
+    }
+
     /// Fails all submissions, queued and in flight.
     pub(super) fn fail_all(&mut self, error: SubmitError) {
         match &mut self.machine {
