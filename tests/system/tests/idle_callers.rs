@@ -10,7 +10,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use synod::backup::Source;
 use synod::client::AsyncClient;
 use synod::log::Log;
-use synod::{Consistency, Entries, Handle, RequestId};
+use synod::{Consistency, Entries, Error, ErrorKind, Handle, RequestId};
 use synod_sim::disk::Dice;
 use synod_sim::{Cluster, PATIENCE};
 
@@ -67,7 +67,7 @@ struct Caller<'a> {
     acknowledged: &'a RefCell<Vec<Acknowledged>>,
 }
 
-const KINDS: usize = 24;
+const KINDS: usize = 27;
 const FIRST: &[u8] = b"first";
 
 impl Caller<'_> {
@@ -128,12 +128,23 @@ impl Caller<'_> {
             20 => starts_log(node.read(group, 1, PATIENCE).await.unwrap().entries),
             21 => starts_log(node.subscribe(group, 1).into_stream().next().await.unwrap().unwrap().entries),
             22 => assert!(node.read_index(group, newest, PATIENCE).await.unwrap().index > 0),
+            23 => reaches_machine(client.query_bytes(group, newest, entry).await),
+            24 => reaches_machine(node.query_bytes(group, newest, PATIENCE, entry).await),
+            25 => {
+                node.create_group(*number, PATIENCE).await.unwrap();
+                node.drop_group(*number, PATIENCE).await.unwrap();
+            }
             _ => {
                 node.wait_leader_async(group, PATIENCE).await.unwrap();
                 node.query(group, newest, PATIENCE, |_: &Empty| ()).await.unwrap();
             }
         }
     }
+}
+
+/// `Empty` serves no queries of bytes, which only its replica can tell.
+fn reaches_machine(outcome: Result<Vec<u8>, Error>) {
+    assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[derive(Clone, Copy)]
