@@ -188,11 +188,11 @@ impl Client {
 
     /// Like [`Client::exchange`], but any response other than a [`LogReply`] is an error.
     fn call_log(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<LogReply, ClientError> {
-        match self.exchange(node, request, timeout)? {
+        Deadline::after(timeout).retry_during_migration(|left| match self.exchange(node, request, left)? {
             Response::Log(reply) => Ok(reply),
             Response::V1(ReplyV1::Failed { text }) => Err(ClientError::Failed(format!("node {node}: {text}"))),
             response => Err(unexpected(node, &response)),
-        }
+        })
     }
 
     /// Connects to a node and returns the reason if it permanently rejects this client: a different cluster id, node id
@@ -217,7 +217,7 @@ fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 /// A duration in milliseconds, as requests encode it; saturates.
 fn milliseconds(of: Duration) -> u32 {
-    u32::try_from(of.as_millis()).unwrap_or(u32::MAX)
+    u32::try_from(of.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
 fn member(cluster: &Cluster, node: NodeId) -> Result<Member, ClientError> {

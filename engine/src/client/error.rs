@@ -22,7 +22,7 @@ impl ErrorKind {
 
     /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.
     pub(super) fn of_text(text: &str) -> Self {
-        const KINDS: [(&str, ErrorKind); 17] = [
+        const KINDS: [(&str, ErrorKind); 18] = [
             (texts::OUTCOME_UNKNOWN, ErrorKind::OutcomeUnknown),
             (texts::OLDER_RELEASE, ErrorKind::NeedsUpgrade),
             (texts::MALFORMED, ErrorKind::NeedsUpgrade),
@@ -35,6 +35,7 @@ impl ErrorKind {
             (texts::GROUP_EXISTS, ErrorKind::Exists),
             (texts::NO_GROUP, ErrorKind::NotFound),
             (texts::WITNESS, ErrorKind::Witness),
+            (texts::MIGRATING, ErrorKind::Unavailable),
             (texts::READS_OVERLOADED, ErrorKind::Overloaded),
             (texts::REFUSED, ErrorKind::Refused),
             (texts::TOO_LARGE, ErrorKind::TooLarge),
@@ -135,6 +136,11 @@ impl ClientError {
         }
     }
 
+    /// Whether the node has rejected the request because its replica is between two shards.
+    pub(super) fn is_migrating(&self) -> bool {
+        matches!(self, Self::Failed(text) if text.contains(texts::MIGRATING))
+    }
+
     /// Whether the node's release is too old for the request.
     pub fn is_older_release(&self) -> bool {
         self.kind() == ErrorKind::NeedsUpgrade
@@ -200,6 +206,8 @@ mod tests {
         check(&GroupError::Exists(9), &format!("group 9 {}", texts::GROUP_EXISTS), ErrorKind::Exists);
         check(&GroupError::UnknownGroup(9), "there is no group 9: see `synod group list`", ErrorKind::NotFound);
         check(&ReadError::UnknownGroup(9), "there is no group 9 on this node", ErrorKind::NotFound);
+        let migrating = "the group is migrating to another shard of this node, or to other nodes: retry shortly";
+        check(&ReadError::Moving, migrating, ErrorKind::Unavailable);
         check(&ReadError::Witness, texts::WITNESS, ErrorKind::Witness);
         check(&ReadError::Overloaded, texts::READS_OVERLOADED, ErrorKind::Overloaded);
         check(&texts::MALFORMED, "malformed request", ErrorKind::NeedsUpgrade);

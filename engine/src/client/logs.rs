@@ -7,7 +7,7 @@ use super::incarnation::check_uid;
 use super::listing::PAGES_IN_FLIGHT;
 use super::nodes::take_logs;
 use super::read_ahead::ReadStart;
-use super::retry::GRACE;
+use super::retry::{Deadline, GRACE};
 use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
 use crate::api::batch::Entries;
 use crate::api::groups::{catalog_number, name_of};
@@ -46,9 +46,22 @@ impl Client {
         wait: Duration,
         answer: Duration,
     ) -> Result<CommittedEntries, ClientError> {
-        let (start, timeout) = (ReadStart { node, group, from_index }, wait.saturating_add(answer));
+        let start = ReadStart { node, group, from_index };
+        let wait = Deadline::after(wait);
+        wait.extended(answer).retry_during_migration(|_| self.attempt_read(start, wait.left(), answer))
+    }
+
+    fn attempt_read(
+        &mut self,
+        start: ReadStart,
+        wait: Duration,
+        answer: Duration,
+    ) -> Result<CommittedEntries, ClientError> {
+        let timeout = wait.saturating_add(answer);
         let read = match self.receive_bound(start, timeout)? {
-            Some(reply) => self.finish_read(start, reply, answer).inspect(|read| self.extend_read_end(group, read))?,
+            Some(reply) => {
+                self.finish_read(start, reply, answer).inspect(|read| self.extend_read_end(start.group, read))?
+            }
             None => self.read_same_group(start, timeout, |client| {
                 let reply = client.call_read(start, wait, timeout)?;
                 client.finish_read(start, reply, answer)
@@ -264,12 +277,14 @@ impl Client {
         consistency: Consistency,
         wait: Duration,
     ) -> Result<u64, ClientError> {
-        let request = Request::ReadPoint { group, consistency, wait_ms: milliseconds(wait) };
-        match self.call(node, &request, wait.saturating_add(self.response_timeout()))? {
-            ReplyV1::Point { index, .. } => Ok(index),
-            ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {node}: {text}"))),
-            reply => Err(unexpected(node, &reply)),
-        }
+        Deadline::after(wait).retry_during_migration(|left| {
+            let request = Request::ReadPoint { group, consistency, wait_ms: milliseconds(left) };
+            match self.call(node, &request, left.saturating_add(self.response_timeout()))? {
+                ReplyV1::Point { index, .. } => Ok(index),
+                ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {node}: {text}"))),
+                reply => Err(unexpected(node, &reply)),
+            }
+        })
     }
 
     /// How long a node may be silent after the wait that a request allows it.

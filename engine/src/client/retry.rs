@@ -72,6 +72,10 @@ impl Deadline {
         Self { start: self.start.checked_sub(time).unwrap_or(self.start), ..self }
     }
 
+    pub(super) fn extended(self, time: Duration) -> Self {
+        Self { timeout: self.timeout.saturating_add(time), ..self }
+    }
+
     pub(super) fn restarted(self) -> Self {
         Self::after(self.timeout)
     }
@@ -96,6 +100,17 @@ impl Deadline {
                 return Err(error);
             }
         }
+    }
+
+    /// Repeats a request to one node while the group migrates between that node's shards.
+    pub(super) fn retry_during_migration<T>(
+        self,
+        mut attempt: impl FnMut(Duration) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        self.retry(|left| match attempt(left) {
+            Err(error) if error.is_migrating() => Err(Failure::transient(error)),
+            outcome => Ok(outcome?),
+        })
     }
 
     /// Like [`Deadline::retry`], but cancels an overdue attempt. Fails with `timed_out` if no attempt has finished.

@@ -17,7 +17,8 @@ impl Config {
     /// The sum of the node's budgets. Submitted and proposed large entries have one each. An index whose entries are
     /// still needed grows to twice `index_mib`.
     pub(crate) fn budgets_mib(&self) -> u64 {
-        let shard = self.buffer_mib + self.cache_mib + 2 * self.index_mib + 2 * (self.connection_bytes() >> 20);
+        let connections_mib = 2 * (self.connection_bytes() >> 20);
+        let shard = self.buffer_mib + self.cache_mib + 2 * self.index_mib + self.request_id_mib + connections_mib;
         self.shards as u64 * shard as u64 + 2 * self.large_bytes() as u64 / MIB
     }
 }

@@ -19,7 +19,7 @@ fn warning(config: &Config, cgroups: &str, mount: &Path) -> Option<String> {
     (budgets > limit).then(|| {
         format!(
             "the node's memory budgets total {budgets} MiB, but its cgroup allows {limit} MiB, so overload may get it \
-             killed: lower `buffer_mib`, `cache_mib`, `index_mib` or `shards`, or raise the limit"
+             killed: lower `buffer_mib`, `cache_mib`, `index_mib`, `request_id_mib` or `shards`, or raise the limit"
         )
     })
 }
@@ -43,7 +43,7 @@ mod tests {
         for (file, text) in [
             ("pods/memory.max", "268435456\n"),
             ("pods/node/memory.max", "max\n"),
-            ("large/memory.max", "536870912\n"),
+            ("large/memory.max", "1073741824\n"),
             ("memory/memory.limit_in_bytes", "134217728\n"),
         ] {
             std::fs::create_dir_all(mount.path().join(file).parent().unwrap()).unwrap();
@@ -51,7 +51,7 @@ mod tests {
         }
         let config = Config { shards: 1, buffer_mib: 72, cache_mib: 8, ..Config::new(7, 1, "", Vec::new()) };
         let warning = |cgroups| warning(&config, cgroups, mount.path());
-        assert!(warning("0::/pods/node\n").unwrap().contains("total 496 MiB, but its cgroup allows 256 MiB"));
+        assert!(warning("0::/pods/node\n").unwrap().contains("total 752 MiB, but its cgroup allows 256 MiB"));
         assert!(warning("5:cpu:/\n4:memory:/docker/1f\n0::/\n").unwrap().contains("allows 128 MiB"));
         assert_eq!(["0::/large\n", "0::/\n", ""].map(warning), [None, None, None]);
     }

@@ -18,6 +18,7 @@ pub(crate) const SUPERSEDED: &str = "another leader took over first, so nothing 
 pub(crate) const GROUP_EXISTS: &str = "exists already: drop it first, or choose another number";
 pub(crate) const NO_GROUP: &str = "there is no group ";
 pub(crate) const WITNESS: &str = "this node is a witness: it keeps no entries and answers no reads; ask another";
+pub(crate) const MIGRATING: &str = "the group is migrating to another shard of this node";
 pub(crate) const READS_OVERLOADED: &str = "too many reads wait: read again later";
 /// Precedes the resource in a rejection by admission control.
 pub(crate) const OVERLOADED: &str = "overloaded: ";

@@ -57,7 +57,6 @@ async fn readers_get_each_entry_once_while_the_group_changes_its_shard() {
     let (mut tail, mut next) = (AsyncClient::new(distant).unwrap().with_timeout(PATIENCE).subscribe(GROUP, 1), [1; 2]);
     for (end, shard) in [(100, 1), (ENTRIES, 0)] {
         admin.migrate_group(GROUP, shard).unwrap();
-        synod_sim::wait_until("the group has arrived", || admin.read(1, GROUP, ENTRIES, PATIENCE).is_ok());
         while next[0] <= end {
             check(&client.read(1, GROUP, next[0], PATIENCE).unwrap(), &mut next[0]);
         }

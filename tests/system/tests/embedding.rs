@@ -31,7 +31,11 @@ impl StateMachine for Counter {
                 b"panic" => panic!("it has lost count"),
                 _ => {}
             }
-            batch.answer(index, || if entry == b"huge" { vec![7; 100 << 20] } else { self.count.to_le_bytes().into() });
+            batch.answer(index, || match entry {
+                b"huge" => vec![7; 100 << 20],
+                b"long" => self.count.to_le_bytes().repeat(4 << 10),
+                _ => self.count.to_le_bytes().into(),
+            });
         }
         Ok(())
     }
@@ -120,11 +124,26 @@ fn a_huge_answer_reaches_a_replica_but_not_a_witness() {
 }
 
 #[test]
+fn merged_submissions_at_a_witness_all_get_their_long_responses() {
+    let mut cluster = Cluster::prepare(3, |config| config.witnesses = vec![3]);
+    (1..=3).for_each(|node| cluster.start_with(node, counting(0, &Arc::default())));
+    let witness = cluster.node(3);
+    for _ in 0..3 {
+        for pending in Vec::from_iter((0..100).map(|_| witness.submit(1, b"long", PATIENCE))) {
+            let executed = pending.wait().unwrap();
+            assert!(executed.answer.unwrap() == executed.committed.first_index.to_le_bytes().repeat(4 << 10));
+        }
+    }
+}
+
+#[test]
 fn bad_input_gets_an_error() {
     let cluster = Cluster::start(1, |_| {});
     let (node, entry) = (cluster.leader(1), || Entries::one(b"x").unwrap());
     let rejection = |group, entry: &[u8]| node.submit(group, entry, PATIENCE).wait().unwrap_err();
     assert_eq!(rejection(1, &vec![0; (64 << 20) + 1]), Rejection::TooLarge.into());
+    assert_eq!(node.submit_batch(1, Entries::new(), PATIENCE).wait().unwrap_err(), SubmitError::EmptyBatch);
+    assert_eq!(node.submit(1, b"x", Duration::ZERO).wait().unwrap_err(), SubmitError::ZeroTimeout);
     cluster.leader(synod::admin::catalog_group(0));
     node.create_group(9, PATIENCE).wait().unwrap();
     node.submit(9, &vec![0; 1 << 20], Duration::MAX).wait().unwrap();

@@ -33,6 +33,7 @@ mod producers;
 mod quorums;
 mod recreated;
 mod repair;
+mod request_ids;
 mod router;
 mod shard_streams;
 mod shards;

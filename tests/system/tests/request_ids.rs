@@ -1,0 +1,85 @@
+//! A group's request ids go wherever its log goes, also when their entries are trimmed.
+
+use synod::repair::{Repair, RepairNote, RepairOptions};
+use synod::{Config, GroupId, Handle, Node, Options, RequestId, SubmitError, new_cluster_id};
+use synod_sim::{Cluster, PATIENCE, orders};
+
+use crate::archiver::TestArchive;
+
+const GROUP: GroupId = 3;
+/// More than one page, and more than one command of a restore.
+const CLIENTS: u128 = 20_000;
+
+fn start() -> Cluster {
+    Cluster::start(1, |config| {
+        (config.groups, config.shards, config.pin) = (3, 2, Some(false));
+        (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 256);
+        config.request_id_seconds = 3600;
+    })
+}
+
+/// Submits each client's only request, and returns the indexes.
+fn submit_all(node: &Handle) -> Vec<u64> {
+    let submit = |client| node.submit_once(GROUP, RequestId { client, sequence: 0 }, b"entry", PATIENCE);
+    let mut indexes = Vec::new();
+    for first in (0..CLIENTS).step_by(1000) {
+        for pending in Vec::from_iter((first..first + 1000).map(submit)) {
+            indexes.push(match pending.wait() {
+                Ok(executed) => executed.committed.first_index,
+                Err(SubmitError::AnswerLost(Some(committed))) => committed.first_index,
+                Err(error) => panic!("{error}"),
+            });
+        }
+    }
+    indexes
+}
+
+fn trim_the_requests(node: &Handle) {
+    for _ in 0..1000 {
+        if node.info(GROUP).unwrap().first_index > CLIENTS as u64 {
+            return;
+        }
+        node.submit(GROUP, &vec![7; 256 << 10], PATIENCE).wait().unwrap();
+    }
+    panic!("the log is not trimmed");
+}
+
+#[test]
+fn request_ids_survive_a_resharding_a_migration_and_a_repair() {
+    let mut cluster = start();
+    let indexes = submit_all(&cluster.leader(GROUP));
+    trim_the_requests(&cluster.node(1));
+
+    cluster.stop_node(1);
+    cluster.configs[0].shards = 3;
+    cluster.start_node(1);
+    assert!(submit_all(&cluster.leader(GROUP)) == indexes, "after the resharding");
+
+    orders::place(&cluster.handles(), GROUP, 2).unwrap();
+    synod_sim::wait_until("the migration", || cluster.node(1).info(GROUP).is_some_and(|group| group.shard == 2));
+    cluster.stop_node(1);
+    cluster.start_node(1);
+    assert!(submit_all(&cluster.leader(GROUP)) == indexes, "after the migration");
+
+    cluster.stop_node(1);
+    let old = &cluster.configs[0];
+    let new =
+        Config { cluster: format!("{:032x}", new_cluster_id()), dir: old.dir.with_file_name("new"), ..old.clone() };
+    let repair = Repair::examine(old, &RepairOptions::default()).unwrap();
+    repair.carry_out(&new, &RepairNote { seconds: 0, command: "test".into() }).unwrap();
+    let repaired = Node::start(new, Options::default()).unwrap();
+    assert!(submit_all(&repaired.handle()) == indexes, "after the repair");
+}
+
+#[test]
+fn request_ids_survive_a_restore() {
+    let (old, archive) = (start(), TestArchive::default());
+    let indexes = submit_all(&old.leader(GROUP));
+    trim_the_requests(&old.node(1));
+    archive.start(&old.configs[0], |_| ()).catch_up();
+
+    let new = start();
+    new.leader(GROUP);
+    archive.restore(&new.configs[0], |_| ()).unwrap();
+    assert!(submit_all(&new.node(1)) == indexes);
+}
