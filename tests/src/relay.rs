@@ -2,18 +2,36 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-/// The poll interval during a stall.
-const POLL: Duration = Duration::from_millis(2);
+/// A limited link makes up for sleeps that end this much too late.
+const SLACK: Duration = Duration::from_millis(20);
+
+/// Blocks threads while it is closed.
+#[derive(Debug, Default)]
+struct Gate {
+    is_closed: Mutex<bool>,
+    opened: Condvar,
+}
+
+impl Gate {
+    fn set_closed(&self, is_closed: bool) {
+        *self.is_closed.lock().unwrap() = is_closed;
+        self.opened.notify_all();
+    }
+
+    fn pass(&self) {
+        drop(self.opened.wait_while(self.is_closed.lock().unwrap(), |is_closed| *is_closed).unwrap());
+    }
+}
 
 /// The proxy. Its threads end with their connections, or with the process.
 #[derive(Debug)]
 pub struct Relay {
     address: SocketAddr,
-    still: Arc<AtomicBool>,
+    still: Arc<Gate>,
     uplink: Arc<Uplink>,
 }
 
@@ -21,7 +39,7 @@ pub struct Relay {
 #[derive(Debug, Default)]
 struct Uplink {
     bytes: AtomicU64,
-    is_held: AtomicBool,
+    held: Gate,
     /// The bytes per second, and when the link is free again.
     limit: Mutex<Option<(u32, Instant)>>,
 }
@@ -29,12 +47,9 @@ struct Uplink {
 impl Uplink {
     fn carry(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::SeqCst);
-        while self.is_held.load(Ordering::SeqCst) {
-            std::thread::sleep(POLL);
-        }
+        self.held.pass();
         let arrival = self.limit.lock().unwrap().as_mut().map(|(rate, free_at)| {
-            // The slack makes up for sleeps that end late.
-            *free_at = (Instant::now() - 10 * POLL).max(*free_at) + Duration::from_secs(bytes as u64) / *rate;
+            *free_at = (Instant::now() - SLACK).max(*free_at) + Duration::from_secs(bytes as u64) / *rate;
             *free_at
         });
         std::thread::sleep(arrival.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now())));
@@ -49,7 +64,7 @@ impl Relay {
     pub fn start(address: SocketAddr, target: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).unwrap_or_else(|error| panic!("a relay at {address}: {error}"));
         let address = listener.local_addr().expect("it is bound");
-        let still = Arc::<AtomicBool>::default();
+        let still = Arc::<Gate>::default();
         let uplink = Arc::<Uplink>::default();
         let (stands, shared) = (Arc::clone(&still), Arc::clone(&uplink));
         std::thread::spawn(move || {
@@ -87,34 +102,37 @@ impl Relay {
 
     /// Holds or releases the bytes towards the node. The first of them count as sent, and responses still pass.
     pub fn hold_requests(&self, is_held: bool) {
-        self.uplink.is_held.store(is_held, Ordering::SeqCst);
+        self.uplink.held.set_closed(is_held);
     }
 
     /// Stalls or resumes all connections.
     pub fn stand_still(&self, still: bool) {
-        self.still.store(still, Ordering::SeqCst);
+        self.still.set_closed(still);
     }
 }
 
-fn pump(mut from: &TcpStream, mut to: &TcpStream, still: &AtomicBool, link: &Uplink) -> std::io::Result<()> {
-    from.set_read_timeout(Some(POLL))?;
+impl Drop for Relay {
+    fn drop(&mut self) {
+        // Stalled threads would not notice the end of their connections.
+        self.stand_still(false);
+        self.hold_requests(false);
+    }
+}
+
+fn pump(mut from: &TcpStream, mut to: &TcpStream, still: &Gate, link: &Uplink) -> std::io::Result<()> {
     to.set_nodelay(true)?;
     let mut buffer = vec![0; 64 << 10];
     loop {
-        if still.load(Ordering::SeqCst) {
-            std::thread::sleep(POLL);
-            continue;
-        }
-        match from.read(&mut buffer) {
+        let read = from.read(&mut buffer);
+        // A stall also holds back the end of a connection.
+        still.pass();
+        match read {
             Ok(0) => return Ok(()),
             Ok(read) => {
-                while still.load(Ordering::SeqCst) {
-                    std::thread::sleep(POLL);
-                }
                 link.carry(read);
                 to.write_all(&buffer[..read])?;
             }
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }

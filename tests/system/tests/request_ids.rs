@@ -10,8 +10,9 @@ const GROUP: GroupId = 3;
 /// More than one page, and more than one command of a restore.
 const CLIENTS: u128 = 20_000;
 
-fn start() -> Cluster {
-    Cluster::start(1, |config| {
+fn start(nodes: usize) -> Cluster {
+    Cluster::start(nodes, |config| {
+        config.preferred_leader = Some(1);
         (config.groups, config.shards, config.pin) = (3, 2, Some(false));
         (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 256);
         config.request_id_seconds = 3600;
@@ -44,24 +45,27 @@ fn trim_the_requests(node: &Handle) {
     panic!("the log is not trimmed");
 }
 
+fn restart(cluster: &mut Cluster) {
+    (1..=2).for_each(|node| cluster.stop_node(node));
+    (1..=2).for_each(|node| cluster.start_node(node));
+}
+
 #[test]
 fn request_ids_survive_a_resharding_a_migration_and_a_repair() {
-    let mut cluster = start();
+    let mut cluster = start(2);
     let indexes = submit_all(&cluster.leader(GROUP));
     trim_the_requests(&cluster.node(1));
 
-    cluster.stop_node(1);
-    cluster.configs[0].shards = 3;
-    cluster.start_node(1);
+    cluster.configs.iter_mut().for_each(|config| config.shards = 3);
+    restart(&mut cluster);
     assert!(submit_all(&cluster.leader(GROUP)) == indexes, "after the resharding");
 
     orders::place(&cluster.handles(), GROUP, 2).unwrap();
     synod_sim::wait_until("the migration", || cluster.node(1).info(GROUP).is_some_and(|group| group.shard == 2));
-    cluster.stop_node(1);
-    cluster.start_node(1);
+    restart(&mut cluster);
     assert!(submit_all(&cluster.leader(GROUP)) == indexes, "after the migration");
 
-    cluster.stop_node(1);
+    (1..=2).for_each(|node| cluster.stop_node(node));
     let old = &cluster.configs[0];
     let new =
         Config { cluster: format!("{:032x}", new_cluster_id()), dir: old.dir.with_file_name("new"), ..old.clone() };
@@ -73,12 +77,12 @@ fn request_ids_survive_a_resharding_a_migration_and_a_repair() {
 
 #[test]
 fn request_ids_survive_a_restore() {
-    let (old, archive) = (start(), TestArchive::default());
+    let (old, archive) = (start(1), TestArchive::default());
     let indexes = submit_all(&old.leader(GROUP));
     trim_the_requests(&old.node(1));
     archive.start(&old.configs[0], |_| ()).catch_up();
 
-    let new = start();
+    let new = start(1);
     new.leader(GROUP);
     archive.restore(&new.configs[0], |_| ()).unwrap();
     assert!(submit_all(&new.node(1)) == indexes);

@@ -138,8 +138,11 @@ impl World {
 
     /// Moves replicas between nodes during the fault phase.
     async fn place(&self) {
+        let leads_catalog = |shards: &mut Shards, at| {
+            shards.shard(at).info(catalog_group(0)).is_some_and(|catalog| catalog.leader == at as u64 + 1)
+        };
         for turn in (0..).take_while(|_| NOW_MS.get() < STORM_MS - 1000) {
-            let (first, at) = (self.any_node(), self.leader(catalog_group(0)));
+            let (first, at) = (self.any_node(), self.any_such(leads_catalog));
             let replicas = Replicas::Nodes((first..first + 3).map(|at| (at % self.nodes) as u64 + 1).collect());
             let (order, (told, tell)) =
                 (PlacementCommand::Place { group: 1 + turn % GROUPS, replicas, force: false }, answer());

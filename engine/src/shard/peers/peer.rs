@@ -388,9 +388,12 @@ mod tests {
         peer.connection = Some(1);
         let buffer = synod_wal::buf::AlignedBuf::new(4 << 10);
         let frame = SharedFrame::new(synod_wal::frame::Frame::new(buffer));
+        for number in 0..16 {
+            frame.push(&crate::codec::persist::arrival_header(1, number), &[]);
+        }
         let mut send = |chunk| assert!(peer.push_bulk(chunk) && peer.flush(0));
         send(RecordChunk::Owned(vec![0; 2 * BACKLOG_BYTES]));
-        send(RecordChunk::Shared(Rc::clone(&frame), 0, 8));
+        send(RecordChunk::Shared(Rc::clone(&frame), 0, 64));
         assert_eq!(Rc::strong_count(&frame), 1);
     }
 
