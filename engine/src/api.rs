@@ -22,4 +22,5 @@ pub(crate) mod responses;
 pub(crate) mod roster;
 pub(crate) mod router;
 pub(crate) mod shard_map;
+pub(crate) mod shard_table;
 pub(crate) mod submit;

@@ -201,8 +201,9 @@ pub struct Config {
     /// machines that are migrated or restored.
     #[serde(default)]
     pub quorum_reads: bool,
-    /// Pin each shard to its own CPU; ignored if there are more shards than CPUs. By default, shards are pinned only if
-    /// there are several, exactly one per available CPU, and no more than the CPU quota allows.
+    /// Pin each shard to its own physical core, and keep the node's other threads off those cores. Ignored if there are
+    /// more shards than CPUs. By default, shards are pinned only if there are several, exactly one per available CPU, and
+    /// no more than the CPU quota allows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<bool>,
     /// The listen address, if it differs from this node's advertised address in `members`: in a container or behind

@@ -205,6 +205,8 @@ synod_core::marks!(
         RequestPageWritten,
         /// A replica gets a page of remembered requests from a peer.
         RequestPageFetched,
+        /// A group's new key gives it another counterpart on a node.
+        CounterpartChanged,
         /// A peer needs an on-demand checkpoint.
         CheckpointDemanded,
     }

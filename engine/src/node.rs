@@ -17,7 +17,8 @@ use synod_transport::tls::Tls;
 
 use crate::api::machine::MachineFactory;
 use crate::api::outcome::NodeId;
-use crate::api::shard_map::{ReplicaIds, ShardTable};
+use crate::api::shard_map::ReplicaIds;
+use crate::api::shard_table::ShardTable;
 use crate::clock::{PauseDetector, now_ns, time_text};
 use crate::config::hosts;
 use crate::config::{Config, ConfigError, DiskBackend, Member};
@@ -31,6 +32,7 @@ use crate::data_dir::seen::PeerWatermarks;
 use crate::data_dir::volume;
 use crate::log_store::{CheckedStore, LogStore};
 use crate::monitoring::server::Server;
+use crate::node::cpus::Pinning;
 use crate::node::dialers::{DialerEvent, Dialers};
 use crate::node::handle::Handle;
 use crate::node::mailbox::{Mail, MailSender, Mailbox, mailbox};
@@ -54,6 +56,7 @@ mod calls;
 mod certificates;
 mod checkpoint_thread;
 mod clone_check;
+mod cpus;
 mod data_dir_watch;
 mod descriptors;
 pub(crate) mod dialers;
@@ -71,6 +74,7 @@ pub(crate) mod runtime;
 mod shard_pairs;
 pub(crate) mod shard_stream;
 mod superblock_thread;
+mod thread_limit;
 pub(crate) mod thread_start;
 mod yielding;
 
@@ -192,7 +196,8 @@ struct Shared {
     introduced: IntroductionsFile,
     /// The configured and registered nodes, including this one. Only these are accepted and dialed.
     members: RwLock<Vec<Member>>,
-    seen: Arc<PeerWatermarks>,
+    /// By shard.
+    seen: Vec<Arc<PeerWatermarks>>,
     logs: Arc<dyn LogStore>,
     transport: Option<Arc<dyn Transport>>,
     tls: Option<Arc<Tls>>,
@@ -349,6 +354,7 @@ impl Node {
         let introduced = IntroductionsFile::open(&config.dir, directory.incarnation())?;
         introduced.now().warn_of_conflicts(&config);
         let members = members(&config, &introduced.now());
+        thread_limit::check(&config, members.len() - 1, options.apply_threads)?;
         let own_logs = options.log_store.clone().map(|store| Arc::new(CheckedStore(store)) as Arc<dyn LogStore>);
         if directory.shards() != config.shards {
             // Blocking I/O is fine: nothing else runs yet.
@@ -364,7 +370,7 @@ impl Node {
             peers,
             introduced,
             members: RwLock::new(members),
-            seen: Arc::default(),
+            seen: (0..config.shards).map(|_| Arc::default()).collect(),
             logs,
             transport: options.transport.clone(),
             tls,
@@ -397,6 +403,10 @@ impl Node {
         memory_limit::check(config);
         let large = LargeBudget::new(config.large_bytes());
         let (registrar, registrar_queue) = Registrar::new();
+        // The apply threads run the embedder's code, so they keep its CPUs.
+        let apply_threads = (options.apply_threads > 0).then(|| ApplyThreads::start(options.apply_threads, &senders));
+        let pinning = Pinning::for_node(config);
+        let _starting_helpers = pinning.clone().map(Pinning::start_helpers);
         let mut node = Self {
             handle: Handle::new(
                 senders.clone(),
@@ -405,7 +415,7 @@ impl Node {
                 large.clone(),
                 Arc::clone(&shared.pins),
             ),
-            apply_threads: (options.apply_threads > 0).then(|| ApplyThreads::start(options.apply_threads, &senders)),
+            apply_threads,
             senders,
             listener: None,
             threads: Vec::new(),
@@ -424,7 +434,7 @@ impl Node {
         node.serve_metrics();
         node.watch_certificates();
         node.start_registrar(registrar_queue);
-        node.start_shards(mailboxes, &options, &large, listener.local_addr())?;
+        node.start_shards(mailboxes, &options, &large, listener.local_addr(), pinning)?;
         // The shards may have created or moved their directories.
         node.lock.as_mut().expect("the node has not stopped").claim_disks(&shared.config, &shared.directory)?;
         node.watch =
@@ -471,8 +481,9 @@ impl Node {
         options: &Options,
         large: &LargeBudget,
         listening: SocketAddr,
+        pinning: Option<Arc<Pinning>>,
     ) -> Result<(), StartError> {
-        let (io, cpus) = (self.shared.config.io, self.cpus());
+        let io = self.shared.config.io;
         let with_glommio = !options.without_glommio;
         let mut ready = Vec::new();
         for (shard, mailbox) in mailboxes.into_iter().enumerate() {
@@ -505,9 +516,12 @@ impl Node {
                 jobs: self.apply_threads.as_ref().map(ApplyThreads::sender),
                 ready: tx,
             };
-            let (name, cpu) = (format!("synod-shard-{shard}"), cpus.get(shard).copied());
+            let (name, pinning) = (format!("synod-shard-{shard}"), pinning.clone());
             let run = move |setup| {
-                run_shard(shard, || runtime::run(io, with_glommio, cpu, setup), &senders, on_fatal.as_ref())
+                if let Some(pinning) = &pinning {
+                    Arc::clone(pinning).pin_shard(shard);
+                }
+                run_shard(shard, || runtime::run(io, with_glommio, setup), &senders, on_fatal.as_ref())
             };
             self.shards.push(thread_start::start(&name, setup, thread_start::STARTUP_TIMEOUT, run));
             ready.push(rx);
@@ -551,25 +565,6 @@ impl Node {
                 }
             }
         }));
-    }
-
-    /// The CPUs to pin the shards to; if empty, the OS schedules them.
-    fn cpus(&self) -> Vec<usize> {
-        let config = &self.shared.config;
-        let cpus = crate::platform::allowed_cpus();
-        // Unlike the affinity mask, this takes a container's CPU limit into account.
-        let quota = std::thread::available_parallelism().map_or(usize::MAX, usize::from);
-        if quota < config.shards {
-            tracing::warn!(
-                "`shards = {}`, but this process has a CPU quota of {quota}: under load the shards will be throttled, which \
-                 delays commits and heartbeats. Raise the CPU limit, or set `shards = {quota}`",
-                config.shards
-            );
-        }
-        // Several nodes on one host would pin to the same CPUs, so pin only if configured, or if the node uses all
-        // CPUs.
-        let pin = config.pin.unwrap_or(config.shards > 1 && config.shards == cpus.len() && config.shards <= quota);
-        if pin && config.shards <= cpus.len() { cpus } else { Vec::new() }
     }
 
     /// Returns a handle for using the node from any thread.
@@ -824,7 +819,7 @@ impl Shared {
         verdict: Refusal,
     ) -> HelloReply {
         let me = self.me(shard);
-        let (seen_replica, wal_sequence_seen) = self.seen.of(shard, (node, peer)).unwrap_or_default();
+        let (seen_replica, wal_sequence_seen) = self.seen[shard].of((node, peer)).unwrap_or_default();
         HelloReply {
             status: verdict.status,
             node: self.config.node,
@@ -928,11 +923,11 @@ fn run_shard(
 fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>) -> Result<Built, String> {
     let Shared { config, directory, peers, introduced, seen, logs, shard_table, pins, .. } = shared;
     let nodes = shared.members().len();
-    let machines = machines.cloned().map(|open| Arc::new(move |id| crate::platform::unpinned(|| open(id))) as _);
+    let machines = machines.cloned().map(|open| Arc::new(move |id| cpus::unpinned(|| open(id))) as _);
     let machines = machines.as_ref();
-    let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, shard_table };
+    let opening = Opening { config, nodes, directory, peers, seen: &seen[shard], logs: &**logs, machines, shard_table };
     // Recovery opens and restores state machines, which may start threads.
-    let (mut assembled, recovery, store) = crate::platform::unpinned(|| opening.recover_or_renew(shard))?;
+    let (mut assembled, recovery, store) = cpus::unpinned(|| opening.recover_or_renew(shard))?;
     assembled.set_registrations(introduced.now().list().to_vec());
     assembled.set_now(now_ns());
     assembled.restore_pins(pins.all());
@@ -943,12 +938,15 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     }
 
     // Recovered data may be only in the page cache: opening the store syncs it before any vote depends on it.
-    let disk = logs.open(&opening.place(shard), recovery.tail_generation()).map_err(|error| error.to_string())?;
+    let disk = cpus::as_helper(|| logs.open(&opening.place(shard), recovery.tail_generation()));
+    let disk = disk.map_err(|error| error.to_string())?;
     Ok((assembled, disk, config.spare_segments, store))
 }
 
+/// Starts one of the threads that [`thread_limit`] has checked.
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-    threads::spawn(name, run).expect("the system starts a thread")
+    cpus::as_helper(|| threads::spawn(name, run))
+        .unwrap_or_else(|error| panic!("the system refuses the thread {name} ({error}): {}", thread_limit::ADVICE))
 }
 
 /// The message of a panic.

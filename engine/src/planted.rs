@@ -130,8 +130,12 @@ synod_core::bugs! {
     AnyShardStandsForItsNode,
 /// A group keeps routing to a peer as a voter after the peer's replica has changed.
 RoutesOutliveReplicas,
-    /// A migrated group stays on its shard, where nodes with a different shard count cannot reach it.
+    /// A migrated group stays on its shard, where an earlier release with a different shard count cannot reach it.
     GuestsStayApart,
+    /// On a node with a different shard count, a migrated group is looked for at its home.
+    CounterpartsIgnoreKeys,
+    /// Resharding returns migrated groups to their homes.
+    ReshardingIgnoresKeys,
     /// Thousands of elections restart before a slow host can respond to them.
     CrowdsAreImpatient,
     /// While a node is down, all groups resend their commit index twice a second, however many they are.

@@ -47,7 +47,7 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_ui
 use synod_wal::writer::{WalError, WalEvent, Writer};
 
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
-use crate::api::shard_map::ShardTable;
+use crate::api::shard_table::ShardTable;
 use crate::codec::wire::{self, ACKS, Ack, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, Incoming, RECORDS, UDP_OFFER};
 use crate::config::Config;
 use crate::data_dir::meta::MigratedGroup;
@@ -67,6 +67,7 @@ use catch_up::CatchUp;
 use catch_up::checkpoints::CheckpointPolicy;
 use catch_up::limit::{CatchUpProgress, RateLimit};
 use clients::Clients;
+use context::due::Part;
 use context::{Context, Notice};
 use group::Group;
 use groups::Groups;
@@ -183,6 +184,7 @@ impl Shard {
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
         self.storage.open_wal(spares, &self.groups);
         self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
+        self.cx.due.mark(Part::Catalog);
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             self.reads.audit_machine(idx, &self.cx, &self.groups, &mut self.peers);
@@ -205,24 +207,21 @@ impl Shard {
         self.writes.release_deferred_outcomes(&self.groups, &self.applier);
         self.writes.abort_stale_large(&self.groups);
 
-        // Create, delete and move groups as the applied catalog commands require.
-        self.reconcile_catalogs();
-        self.reconcile_replicas();
-        self.catalog.openings.discard_unclaimed(&self.cx);
+        if self.is_due(Part::Catalog) {
+            self.reconcile_groups();
+        }
 
         // Respond, unless the shard has failed. Producers and submitters may propose again at once.
         self.cx.check_failure()?;
         self.leadership.new_leaders.report_ready(&self.cx, &self.groups);
         self.deliver_completions();
         self.step_submitters();
-        self.catalog.complete_placement_commands(&self.cx, &self.groups);
-        self.resume_postponed_reads();
-        if self.clients.has_streams() {
-            self.serve_streams();
+        if self.is_due(Part::Reads) {
+            self.serve_reads();
         }
-        self.serve_index_reads();
-        self.resume_lookups();
-        self.step_handle_commands();
+        if self.is_due(Part::Catalog) {
+            self.step_catalog_calls();
+        }
 
         // Pass chosen entries to the apply threads, and advance leadership transfers.
         self.applier.start_apply_jobs(&mut self.groups);
@@ -238,6 +237,50 @@ impl Shard {
         self.storage.evict_cache(&self.cx, &mut self.groups);
         self.groups.recycle(|idx| self.catalog.is_arriving(idx));
         Ok(())
+    }
+
+    #[inline]
+    fn is_due(&self, part: Part) -> bool {
+        debug_assert!(self.cx.due.has(part) || !self.has_turn_work(part), "a part that has work is marked");
+        self.cx.due.has(part)
+    }
+
+    fn has_turn_work(&self, part: Part) -> bool {
+        match part {
+            Part::Catalog => self.catalog.has_turn_work(),
+            Part::Reads => self.reads.has_turn_work() || self.clients.has_streams(),
+        }
+    }
+
+    fn clear_if_idle(&self, part: Part) {
+        if !self.has_turn_work(part) {
+            self.cx.due.clear(part);
+        }
+    }
+
+    /// Creates, deletes and moves groups as the applied catalog commands require.
+    #[inline(never)]
+    fn reconcile_groups(&mut self) {
+        self.reconcile_catalogs();
+        self.reconcile_replicas();
+        self.catalog.openings.discard_unclaimed(&self.cx);
+    }
+
+    #[inline(never)]
+    fn serve_reads(&mut self) {
+        self.resume_postponed_reads();
+        self.serve_streams();
+        self.serve_index_reads();
+        self.clear_if_idle(Part::Reads);
+    }
+
+    /// Advances the calls that wait for a catalog.
+    #[inline(never)]
+    fn step_catalog_calls(&mut self) {
+        self.catalog.complete_placement_commands(&self.cx, &self.groups);
+        self.resume_lookups();
+        self.step_handle_commands();
+        self.clear_if_idle(Part::Catalog);
     }
 
     /// Second half of an event loop turn: closes batches, starts WAL frames, fills outboxes. `now_ns` is read afresh.
@@ -282,6 +325,8 @@ impl Shard {
     pub(crate) fn tick(&mut self) {
         self.ticked_ns = self.cx.now_ns;
         self.producers.due = true;
+        // Ticks retry the catalog's unfinished work.
+        self.cx.due.mark(Part::Catalog);
         self.writes.forwarding.tick(self.cx.now_ns);
         self.sleepers.wake(self.cx.now_ns);
         self.retry_preallocation();

@@ -13,12 +13,14 @@ mod files;
 pub mod memory_logs;
 mod node;
 pub mod pipes;
+mod reshard;
 mod writers;
 
 pub use self::backup::SimBackup;
 pub use self::embedding::{SimBinding, SimJob};
 pub use self::files::SimFiles;
 pub use self::node::{SimStoreDone, SimStoreOp};
+pub use self::reshard::SimVolume;
 pub use self::writers::{SimCall, SimOutcome, SimWriter};
 pub use crate::codec::voted::{Voted, vote_of};
 pub use crate::shard::requests::census::Bound;
@@ -28,6 +30,7 @@ use std::sync::{Arc, Mutex};
 
 use synod_core::{Body, Slot};
 use synod_transport::frame::Frame;
+use synod_transport::hello::ReplicaRule;
 use synod_wal::record::{RecordHeader, Records, body_crc};
 
 use crate::api::batch::Entries;
@@ -39,7 +42,8 @@ use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeErro
 use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::roster::Roster;
-use crate::api::shard_map::{ReplicaIds, ShardOf, ShardTable};
+use crate::api::shard_map::{ReplicaIds, ShardOf, add_rule, rules_of_shard};
+use crate::api::shard_table::ShardTable;
 pub use crate::checkpoint::files::Files;
 use crate::codec::wire::kind;
 pub use crate::config::introductions::Introductions;
@@ -207,6 +211,8 @@ pub struct SimPlace {
 pub struct SimMoves {
     durable: Arc<Mutex<Vec<MigratedGroup>>>,
     roster: Arc<Mutex<Roster>>,
+    /// Empty until the first resharding: so far, each group's replica id is its WAL's id.
+    rules: Arc<Mutex<Vec<ReplicaRule>>>,
     /// The number of attempts to persist an update.
     updates: Arc<AtomicU64>,
     shard_table: Arc<ShardTable>,
@@ -216,7 +222,13 @@ impl SimMoves {
     /// A record without migrations.
     pub fn new(config: &Config) -> Self {
         let shard_table = Arc::new(ShardTable::new(config.shard_map(), []));
-        Self { durable: Arc::default(), roster: Arc::default(), updates: Arc::default(), shard_table }
+        Self {
+            durable: Arc::default(),
+            roster: Arc::default(),
+            rules: Arc::default(),
+            updates: Arc::default(),
+            shard_table,
+        }
     }
 
     /// The record after a restart, rebuilt from its durable part.
@@ -227,10 +239,19 @@ impl SimMoves {
         Self { shard_table: Arc::new(ShardTable::new(config.shard_map(), places).with_roster(roster)), ..self.clone() }
     }
 
-    /// Records that a shard's WAL was replaced: all groups on the shard now have this replica id.
-    pub fn renew(&self, shard: usize, replica: u128) {
+    /// Records that the WAL of one of `shards` shards was replaced: all groups on it now have this replica id.
+    pub fn renew(&self, (shard, shards): (usize, usize), replica: u128) {
         let mut moved = self.durable.lock().expect("no holder panics");
         renew_migrated_groups(&mut moved, shard, replica);
+        let mut rules = self.rules.lock().expect("no holder panics");
+        if !rules.is_empty() {
+            add_rule(&mut rules, ReplicaRule { shards: shards as u32, shard: shard as u32, replica });
+        }
+    }
+
+    /// The replica ids that the handshake of one of `shards` shards announces, if its WAL has the id `log`.
+    fn replica_ids(&self, shard: (usize, usize), log: u128) -> ReplicaIds {
+        ReplicaIds::of_shard(shard, log, &rules_of_shard(&self.rules.lock().expect("no holder panics"), shard))
     }
 
     /// The shard that a group is on.
@@ -303,17 +324,34 @@ impl SimShard {
     /// Reports a new connection to the same shard on a node with the same shard count.
     pub fn peer_connected(&mut self, node: NodeId, connection: u64, peer: SimPeer) {
         let ShardOf { shard, shards } = self.shard.probe().peers.own_shard();
-        self.shard_connected((node, shard, shards), connection, peer);
+        self.connected((node, shard, shards), connection, peer, ReplicaIds::all(peer.replica));
     }
 
-    /// Reports a new connection to `shard` on a node with `shards` shards.
-    pub fn shard_connected(&mut self, (node, shard, shards): (NodeId, usize, usize), connection: u64, peer: SimPeer) {
+    /// Reports a new connection to `shard` on a node with `shards` shards, whose record is `moves`.
+    pub fn shard_connected(
+        &mut self,
+        address: (NodeId, usize, usize),
+        connection: u64,
+        peer: SimPeer,
+        moves: &SimMoves,
+    ) {
+        let (_, shard, shards) = address;
+        self.connected(address, connection, peer, moves.replica_ids((shard, shards), peer.replica));
+    }
+
+    fn connected(
+        &mut self,
+        (node, shard, shards): (NodeId, usize, usize),
+        connection: u64,
+        peer: SimPeer,
+        replica_ids: ReplicaIds,
+    ) {
         let SimPeer { boot, replica, seen } = peer;
         let shard = ShardOf { shard, shards };
         self.shard.peer_connected(
             node,
             connection,
-            PeerHello { shard, boot, log: replica, replica_ids: ReplicaIds::all(replica), seen, lost: None },
+            PeerHello { shard, boot, log: replica, replica_ids, seen, lost: None },
         );
     }
 
@@ -326,7 +364,7 @@ impl SimShard {
     /// Like [`seen`](Self::seen), for `shard` on a node with `shards` shards.
     pub fn seen_of(&self, (node, shard, shards): (NodeId, usize, usize), replica: u128) -> u64 {
         self.seen
-            .of(self.shard.probe().cx.shard, (node, ShardOf { shard, shards }))
+            .of((node, ShardOf { shard, shards }))
             .filter(|(of, _)| *of == replica)
             .map_or(0, |(_, sequence)| sequence)
     }

@@ -53,7 +53,9 @@ impl Cluster {
 
     /// The indexes of a node's shards in `world`.
     fn shards(&self, node: usize) -> Vec<usize> {
-        (0..self.world.nodes.len()).filter(|at| self.world.nodes[*at].config.node == node as u64 + 1).collect()
+        (0..self.world.nodes.len())
+            .filter(|at| self.world.nodes[*at].config.node == node as u64 + 1 && self.world.nodes[*at].exists())
+            .collect()
     }
 
     /// Starts a node without running a turn, so that a test sees exactly the recovered state.
@@ -402,9 +404,12 @@ fn one_shard_of_a_node_does_not_stand_for_another() {
     });
 }
 
-/// The group migrates while node 3, which has four shards, is down. Node 3 can reach it only on its home shard.
-fn a_guest_goes_home_to_meet_a_node_with_other_shards() {
+/// The group migrates while node 3, which has four shards, is down. Then node 3 starts and catches up.
+fn join_after_a_migration(is_old: bool) -> Cluster {
     let mut cluster = Cluster::new(&[2, 2, 4]);
+    for at in cluster.shards(2) {
+        cluster.world.nodes[at].is_old = is_old;
+    }
     (0..2).for_each(|node| cluster.start(node));
     cluster.run_until("no command is accepted", |cluster| cluster.others_migrate(1));
     cluster.run_until("nothing is committed on the new shard", |cluster| {
@@ -419,13 +424,52 @@ fn a_guest_goes_home_to_meet_a_node_with_other_shards() {
     cluster.run_until("node 3 gets nothing", |cluster| {
         cluster.host(2, GROUP).info(GROUP).is_some_and(|of| of.next_index > 1)
     });
+    cluster
+}
+
+fn a_migrated_group_meets_a_node_with_other_shards_where_it_is() {
+    let cluster = join_after_a_migration(false);
+    assert_eq!([0, 1, 2].map(|node| cluster.shard_of(node, GROUP)), [1; 3]);
+}
+
+fn a_migrated_group_goes_home_to_meet_an_earlier_release_with_other_shards() {
+    let mut cluster = join_after_a_migration(true);
+    assert_eq!(cluster.shard_of(2, GROUP), GROUP as usize % 4);
     assert!(!cluster.others_migrate(1), "the group may leave its home shard again");
+}
+
+/// The nodes grow from two shards to four, one after the other.
+fn a_migrated_group_keeps_its_shard_while_the_nodes_are_resharded() {
+    let mut cluster = Cluster::new(&[4; 3]);
+    cluster.world.nodes.iter_mut().for_each(|shard| shard.config.shards = SHARDS);
+    (0..3).for_each(|node| cluster.start(node));
+    cluster.run_until("the group does not migrate", |cluster| {
+        (0..3).for_each(|node| drop(cluster.migrate(node, 1)));
+        (0..3).all(|node| cluster.shard_of(node, GROUP) == 1 && cluster.host(node, GROUP).info(GROUP).is_some())
+    });
+    cluster.world.run(2000);
+    for node in 0..3 {
+        cluster.shards(node).into_iter().for_each(|at| cluster.world.kill(at));
+        // The killed node's proposal gets no outcome.
+        cluster.proposed.clear();
+        cluster.world.reshard(node as u64 + 1, 4).unwrap();
+        cluster.start(node);
+        assert_eq!(cluster.shard_of(node, GROUP), 1);
+        let before = cluster.host(node, GROUP).info(GROUP).unwrap().next_index;
+        cluster.run_until("the resharded node gets nothing", |cluster| {
+            (0..3).for_each(|node| cluster.propose(node));
+            assert_eq!([0, 1, 2].map(|node| cluster.shard_of(node, GROUP)), [1; 3]);
+            cluster.host(node, GROUP).info(GROUP).unwrap().next_index > before + 3
+        });
+    }
 }
 
 /// The schedules of this module.
 pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     one_shard_of_a_node_does_not_stand_for_another shows AnyShardStandsForItsNode,
-    a_guest_goes_home_to_meet_a_node_with_other_shards shows GuestsStayApart,
+    a_migrated_group_meets_a_node_with_other_shards_where_it_is shows CounterpartsIgnoreKeys,
+    a_migrated_group_goes_home_to_meet_an_earlier_release_with_other_shards shows GuestsStayApart,
+    a_migrated_group_keeps_its_shard_while_the_nodes_are_resharded shows ReshardingIgnoresKeys,
     a_group_moves_whole_or_not_at_all shows GroupsMoveEarly,
     a_guest_ends_whole_or_not_at_all shows GuestsGoEarly,
     a_voter_that_moves_stays_bound shows MovedVotersAreFree,

@@ -29,6 +29,7 @@ pub use random::{Counts, run};
 pub(crate) use schedules::SCHEDULES;
 
 const STEP_MS: u64 = 5;
+const SHARDS_MAX: usize = 3;
 /// The timeout of every wait, in simulated time.
 const TIMEOUT_MS: u64 = 60_000;
 
@@ -65,12 +66,15 @@ impl World {
         Self::started(shards, has_machines)
     }
 
-    /// Initial members that began with one shard, and now have `counts`. Indexes then name shards, not nodes.
+    /// Initial members that began with one shard, and now have `counts`. Indexes then name shards, not nodes:
+    /// [`SHARDS_MAX`] for each node, whether or not they exist.
     fn sharded(counts: &[usize], seed: u64, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {
-        let shards = Shards::sharded(Setup { seed, ..Setup::default() }, 1, counts).configured(|config| {
-            (config.preferred_leader, config.zone) = (None, Some(format!("zone {}", config.node % 3)));
-            configure(config);
-        });
+        let shards = Shards::sharded(Setup { seed, ..Setup::default() }, 1, &vec![SHARDS_MAX; counts.len()])
+            .configured(|config| {
+                config.shards = counts[config.node as usize - 1];
+                (config.preferred_leader, config.zone) = (None, Some(format!("zone {}", config.node % 3)));
+                configure(config);
+            });
         Self::started(shards, has_machines)
     }
 
@@ -95,7 +99,7 @@ impl World {
 
     fn start_all(&mut self) {
         for at in 0..self.shards.nodes.len() {
-            if !self.shards.nodes[at].is_up() {
+            if !self.shards.nodes[at].is_up() && self.shards.nodes[at].exists() {
                 self.shards.start(at);
             }
         }
@@ -110,12 +114,23 @@ impl World {
         }
     }
 
+    /// Cuts the power of the node that has this shard, and changes its shard count. Returns false if the node refuses.
+    fn reshard(&mut self, at: usize, shards: usize, choice: &mut dyn CrashChoice) -> bool {
+        self.cut_power(at, choice);
+        let node = self.node_at(at);
+        let is_done = self.shards.reshard(node, shards).is_ok();
+        if is_done {
+            self.checker.on_resharded(node, &self.shards);
+        }
+        is_done
+    }
+
     /// Gives a stopped shard an empty WAL.
     fn replace_wal(&mut self, at: usize) {
         let shard = (0..at).filter(|other| self.node_at(*other) == self.node_at(at)).count();
         let lost = &mut self.shards.nodes[at];
         (lost.disk, lost.replica) = (SimDisk::new(1 << 20), lost.replica + 1000 * (shard as u128 + 1));
-        lost.moves.renew(shard, lost.replica);
+        lost.moves.renew((shard, lost.config.shards), lost.replica);
     }
 
     fn step(&mut self) {

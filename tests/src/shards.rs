@@ -19,6 +19,7 @@ use synod_wal::record::Records;
 
 mod datagrams;
 mod distance;
+mod reshard;
 mod tls;
 
 pub use datagrams::InFlightDatagram;
@@ -114,6 +115,8 @@ pub struct Node {
     pub drift_ppm: u64,
     /// The replica id of its WAL; initially the node id.
     pub replica: u128,
+    /// The id of the WAL, if resharding has made it.
+    copied_log: Option<u128>,
     /// From its next start on, it acts as an earlier release.
     pub is_old: bool,
     /// Its process is paused.
@@ -166,6 +169,7 @@ impl Node {
             ahead_ns: 0,
             drift_ppm: 0,
             replica: u128::from(node),
+            copied_log: None,
             is_old: false,
             paused: false,
             ended: None,
@@ -182,6 +186,11 @@ impl Node {
     /// Whether it runs.
     pub fn is_up(&self) -> bool {
         self.shard.is_some()
+    }
+
+    /// Whether the node's current shard count includes this shard. Other shards must not be started.
+    pub fn exists(&self) -> bool {
+        self.index < self.config.shards
     }
 
     /// Its peer address: node id, shard, and the node's shard count.
@@ -332,7 +341,8 @@ impl Shards {
         }
         node.boot += 1;
         let (config, founders) = (&node.config, 1..=setup.nodes as u64);
-        let founds = node.replica == first_replica(config, config.node, node.index) && founders.contains(&config.node);
+        let first = node.copied_log.unwrap_or(first_replica(config, config.node, node.index));
+        let founds = node.replica == first && founders.contains(&config.node);
         let founders_of = |shard| (shard, founders.clone().map(|of| (of, first_replica(config, of, shard))).collect());
         let place = SimPlace {
             shard: node.index,
@@ -400,8 +410,9 @@ impl Shards {
             let (own, other) = (&self.nodes[of], &self.nodes[to]);
             let seen = other.shard.as_ref().map_or(0, |peer| peer.seen_of(own.address(), own.replica));
             let (address, peer) = (other.address(), SimPeer { boot: other.boot, replica: other.replica, seen });
+            let moves = other.moves.clone();
             self.shard(of).disconnected(Self::conn(a, b));
-            self.shard(of).shard_connected(address, Self::conn(a, b), peer);
+            self.shard(of).shard_connected(address, Self::conn(a, b), peer, &moves);
         }
     }
 

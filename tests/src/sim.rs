@@ -29,6 +29,7 @@ pub mod plan;
 mod process;
 mod queue;
 pub mod reads;
+mod reshard;
 mod rot;
 mod stops;
 pub mod world;

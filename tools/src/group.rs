@@ -43,9 +43,9 @@ group, which gets a new uid.
 By default, each node uses `keep` from its own config, but a group with an exclusive writer has `until_trimmed`. \
 `synod status` shows the setting.
 
-`move` relieves a busy shard (thread) by migrating a group to another shard, on every node. The assignment holds until \
-any node's shard count differs. Nodes that are down migrate the group later. A replica is unavailable while its node \
-copies its log.
+`move` relieves a busy shard (thread) by migrating a group to another shard, on every node. A node with fewer shards \
+takes the shard's number modulo its own count. Nodes that are down migrate the group later. A replica is unavailable \
+while its node copies its log. A group that would not fit into the shard's WAL is refused.
 
 `synod status` shows each group's shard. The default is the group number modulo the shard count. A dynamic group's \
 number is first reduced modulo the cluster's initial shard count.

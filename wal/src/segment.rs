@@ -184,6 +184,11 @@ pub(crate) fn frame_bytes_max(segment_bytes: u64) -> u64 {
     half.min(FRAME_BYTES_MAX as u64)
 }
 
+/// A lower bound on the frame bytes in a segment of this size, which is sealed once a maximum-size frame might not fit.
+pub fn capacity(segment_bytes: u64) -> u64 {
+    segment_bytes - frame_bytes_max(segment_bytes) - PAGE_BYTES as u64
+}
+
 /// The disk usage of a sealed (finished) segment, in bytes. A segment that a restart sealed early frees the rest of its
 /// file, once its successor's header durably records its end.
 pub(crate) fn sealed_disk_usage(segment_bytes: u64, bytes_used: u64) -> u64 {

@@ -283,9 +283,9 @@ impl Writer {
         open + self.spares_ready() as u64 * self.segment_capacity()
     }
 
-    /// A lower bound on the frame bytes per segment, which is sealed once a maximum-size frame might not fit.
+    /// The [`capacity`](crate::segment::capacity) of a segment.
     pub fn segment_capacity(&self) -> u64 {
-        self.config.segment_bytes - (self.frame_bytes_max() + PAGE_BYTES) as u64
+        crate::segment::capacity(self.config.segment_bytes)
     }
 
     /// The size of a new segment's file, in bytes.

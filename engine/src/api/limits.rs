@@ -75,6 +75,8 @@ pub const READ_BYTES_MAX: usize = 1 << 20;
 pub(crate) const QUERY_BYTES_MAX: usize = 1 << 20;
 /// Maximum sessions per group.
 pub const SESSIONS_MAX: usize = 1024;
+/// From this bit on, the id of a session or a `Proposer` tells apart the groups that have had one group id.
+pub(crate) const PREFIX_SHIFT: u32 = 40;
 /// Batches per session whose log positions are remembered for retries; also the limit on a session's batches in flight.
 pub const POSITIONS_MAX: usize = 8;
 /// Log positions that a group remembers for session retries, in addition to each session's latest.

@@ -1,26 +1,21 @@
 //! Maps groups to shards and to replica ids.
 //!
-//! Every group has a *home*, a sharding key that never changes: the group's home shard is its home modulo the node's
+//! Every group has a *home*, its default sharding key: the group's home shard is its home modulo the node's
 //! shard count. A static group's home is its id. A dynamic group's home is its catalog's number; the number of catalogs
 //! is fixed at the cluster's initial shard count.
 //!
 //! A replica keeps its id when resharding copies it into another WAL, so the groups in one WAL may have different
 //! replica ids. *Rules* map homes to replica ids; the last matching rule wins.
 //!
-//! A group migrated to another shard at run time ([`crate::shard::catalog::migration`]) keeps its home and its replica id, which
-//! that shard's rules do not cover.
+//! A [migration](crate::shard::catalog::migration) gives a group another *key* than its home, which each node maps to a
+//! shard in the same way. The group keeps its home and its replica id, which that shard's rules do not cover.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
-use synod_core::Slot;
 use synod_transport::hello::ReplicaRule;
 
-use crate::api::backup::Claim;
 use crate::api::groups::catalog_number;
 use crate::api::outcome::GroupId;
-use crate::api::roster::{GroupKey, Roster, RosterEntry};
 
 /// Maps groups to their home (default) shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +29,7 @@ pub(crate) struct ShardMap {
 }
 
 impl ShardMap {
-    /// A group's sharding key.
+    /// A group's default sharding key.
     pub(crate) fn home(&self, group: GroupId) -> u64 {
         match catalog_number(group) {
             Some(directory) => directory,
@@ -58,10 +53,10 @@ impl ShardMap {
         self.shard(group) == self.shard_of(self.catalog(group))
     }
 
-    /// The shard that a sharding key (`home`) maps to.
-    pub(crate) fn shard_of(&self, home: u64) -> usize {
+    /// The shard that a sharding key maps to.
+    pub(crate) fn shard_of(&self, key: u64) -> usize {
         // Hot path, called several times per slot: avoid the division if possible.
-        (if self.shards.is_power_of_two() { home & (self.shards - 1) } else { home % self.shards }) as usize
+        (if self.shards.is_power_of_two() { key & (self.shards - 1) } else { key % self.shards }) as usize
     }
 
     /// The catalogs that a shard hosts.
@@ -80,6 +75,11 @@ pub(crate) struct ShardOf {
 }
 
 impl ShardOf {
+    /// Whether a sharding key maps to this shard.
+    pub(crate) fn has_key(self, key: u64) -> bool {
+        key % self.shards as u64 == self.shard as u64
+    }
+
     /// Whether the two shards can have groups in common: some sharding key maps to both.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         let step = self.step(other.shards);
@@ -94,159 +94,6 @@ impl ShardOf {
 
     fn step(self, shards: usize) -> usize {
         gcd(self.shards as u64, shards as u64) as usize
-    }
-}
-
-/// A group that has migrated away from its default shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct MigratedTo {
-    /// The catalog slot that created the group; 0 for a static group.
-    pub(crate) created_slot: Slot,
-    /// The group's current shard.
-    pub(crate) shard: usize,
-}
-
-/// The current shard of each group on a running node, including migrations.
-#[derive(Debug)]
-pub(crate) struct ShardTable {
-    shard_map: ShardMap,
-    /// The groups that have migrated away from their default shards.
-    away: RwLock<BTreeMap<GroupId, MigratedTo>>,
-    /// Whether `away` may be non-empty: lets lookups skip the lock.
-    has_migrated_groups: AtomicBool,
-    /// The shards of migrated groups that are placed only on other nodes. Only those shards reach their replicas.
-    routes: RwLock<BTreeMap<GroupId, MigratedTo>>,
-    has_routes: AtomicBool,
-    /// The entries that are durable.
-    roster: RwLock<Roster>,
-    /// The claims of the catalogs, for new groups that have migrated away from theirs.
-    claims: RwLock<BTreeMap<u64, Option<Claim>>>,
-}
-
-impl ShardTable {
-    /// All groups are on their default shards, except those in `away`.
-    pub(crate) fn new(shard_map: ShardMap, away: impl IntoIterator<Item = (GroupId, MigratedTo)>) -> Self {
-        let away: BTreeMap<GroupId, MigratedTo> = away.into_iter().collect();
-        Self {
-            shard_map,
-            has_migrated_groups: AtomicBool::new(!away.is_empty()),
-            away: RwLock::new(away),
-            routes: RwLock::default(),
-            has_routes: AtomicBool::new(false),
-            roster: RwLock::default(),
-            claims: RwLock::default(),
-        }
-    }
-
-    pub(crate) fn with_roster(self, roster: Roster) -> Self {
-        Self { roster: RwLock::new(roster), ..self }
-    }
-
-    pub(crate) fn roster(&self) -> RwLockReadGuard<'_, Roster> {
-        self.roster.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn roster_entry(&self, group: GroupKey) -> Option<RosterEntry> {
-        self.roster().get(group)
-    }
-
-    /// Publishes entries that have become durable.
-    pub(crate) fn advance_roster(&self, entries: impl IntoIterator<Item = (GroupKey, RosterEntry)>) {
-        self.roster.write().unwrap_or_else(PoisonError::into_inner).advance(entries);
-    }
-
-    /// Sets the shard that handles the requests for a group without a replica on this node.
-    pub(crate) fn set_route(&self, group: GroupId, route: Option<MigratedTo>) {
-        let mut routes = self.routes.write().unwrap_or_else(PoisonError::into_inner);
-        match route {
-            Some(route) => routes.insert(group, route),
-            None => routes.remove(&group),
-        };
-        self.has_routes.store(!routes.is_empty(), Ordering::Release);
-    }
-
-    /// Where a group's requests go, if a migration has decided that, on this node or on the group's nodes.
-    pub(crate) fn route(&self, group: GroupId) -> Option<MigratedTo> {
-        let route = || self.routes.read().unwrap_or_else(PoisonError::into_inner).get(&group).copied();
-        self.has_routes.load(Ordering::Acquire).then(route).flatten().or_else(|| self.away(group))
-    }
-
-    pub(crate) fn publish_claim(&self, catalog: u64, claim: Option<Claim>) {
-        self.claims.write().unwrap_or_else(PoisonError::into_inner).insert(catalog, claim);
-    }
-
-    /// The claim of a group's catalog; `None` until the catalog's shard has published it.
-    pub(crate) fn published_claim(&self, group: GroupId) -> Option<Option<Claim>> {
-        self.claims.read().unwrap_or_else(PoisonError::into_inner).get(&self.shard_map.catalog(group)).copied()
-    }
-
-    /// The shard that a group is on now.
-    pub(crate) fn shard(&self, group: GroupId) -> usize {
-        self.route(group).map_or_else(|| self.shard_map.shard(group), |away| away.shard)
-    }
-
-    /// The group's location, if it has migrated away from its default shard.
-    pub(crate) fn away(&self, group: GroupId) -> Option<MigratedTo> {
-        self.has_migrated_groups.load(Ordering::Acquire).then(|| self.migrated().get(&group).copied()).flatten()
-    }
-
-    /// The dynamic groups that have migrated to another shard.
-    pub(crate) fn migrated_dynamic_groups(&self) -> Vec<(GroupId, MigratedTo)> {
-        let made = |(group, away): (&GroupId, &MigratedTo)| (away.created_slot > Slot::ZERO).then_some((*group, *away));
-        self.migrated().iter().filter_map(made).collect()
-    }
-
-    /// The shard of the dynamic group that a catalog created in `slot`. Visits all migrated groups.
-    pub(crate) fn shard_of_created(&self, catalog: u64, slot: Slot) -> usize {
-        let away = self.migrated();
-        let found = away.iter().find(|(id, to)| to.created_slot == slot && self.shard_map.catalog(**id) == catalog);
-        found.map_or_else(|| self.shard_map.shard_of(catalog), |(_, to)| to.shard)
-    }
-
-    /// The shard that handles requests for `target`.
-    pub(crate) fn shard_for(&self, target: Target) -> usize {
-        match target {
-            Target::Group(group) => self.shard(group),
-            Target::Catalog(group) => self.catalog_shard(group),
-            Target::Shard(shard) => shard,
-        }
-    }
-
-    /// The shard that hosts a group's catalog.
-    pub(crate) fn catalog_shard(&self, group: GroupId) -> usize {
-        self.shard_map.shard_of(self.shard_map.catalog(group))
-    }
-
-    /// Records a group's new shard.
-    pub(crate) fn put(&self, group: GroupId, there: MigratedTo) {
-        self.change(|away| {
-            if there.shard == self.shard_map.shard(group) {
-                away.remove(&group);
-            } else {
-                away.insert(group, there);
-            }
-        });
-    }
-
-    /// Removes a dropped group, identified by the catalog slot that created it.
-    pub(crate) fn forget(&self, group: GroupId, made: Slot) {
-        self.roster.write().unwrap_or_else(PoisonError::into_inner).forget((group, made));
-        self.change(|away| {
-            if away.get(&group).is_some_and(|away| away.created_slot == made) {
-                away.remove(&group);
-            }
-        });
-    }
-
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<GroupId, MigratedTo>)) {
-        let mut away = self.away.write().unwrap_or_else(PoisonError::into_inner);
-        change(&mut away);
-        self.has_migrated_groups.store(!away.is_empty(), Ordering::Release);
-    }
-
-    fn migrated(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, MigratedTo>> {
-        // Poisoning is harmless: no update is left half done.
-        self.away.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -345,7 +192,7 @@ pub(crate) fn add_rule(rules: &mut Vec<ReplicaRule>, new: ReplicaRule) {
     rules.push(new);
 }
 
-fn gcd(a: u64, b: u64) -> u64 {
+pub(crate) fn gcd(a: u64, b: u64) -> u64 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 

@@ -20,6 +20,9 @@ use crate::protocol::log_requests::{AdminReply, AdminRequest, LogReply, LogReque
 use crate::protocol::message::Response;
 use crate::protocol::v1::{MadeGroupV1, RejectionV1, ReplyV1, Request};
 
+/// How long a node has to say whether a migration fits.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl Client {
     /// Changes a group's membership if it is still at `version`. Retries across leader changes until the timeout.
     ///
@@ -105,15 +108,18 @@ impl Client {
     /// Migrates a group to another shard on every node. Once the command is committed, each node acts on its own.
     ///
     /// # Errors
-    /// If no leader responds in time, or the command is rejected: the text says why.
+    /// If no leader responds in time, or the command is rejected: the text says why. So it is if the group would not fit
+    /// into the WAL of that shard on one of the nodes.
     #[doc(alias = "place_group")]
     pub fn migrate_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
         let _call = self.begin_call(self.timeout);
+        self.check_migration(group, shard)?;
         self.catalog_command(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;
             match self.locate(group) {
                 _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
-                    "groups migrate between shards only while all nodes have the same number of shards".into(),
+                    "the nodes have different numbers of shards, so groups migrate only once all nodes are upgraded"
+                        .into(),
                 ),
                 Ok(Some(of)) if is_busy && of.policy.is_some() => ClientError::Failed(format!(
                     "group {group} is placed on nodes, so it migrates only if it is a dynamic group, all nodes are \
@@ -122,6 +128,24 @@ impl Client {
                 _ => error,
             }
         })
+    }
+
+    /// Asks each node with a replica whether the group fits. A node that does not respond checks before it migrates.
+    fn check_migration(&mut self, group: GroupId, shard: u32) -> Result<(), ClientError> {
+        let nodes = match self.locate(group) {
+            Ok(Some(placed)) if placed.policy.is_some() => placed.nodes,
+            _ => self.candidates(),
+        };
+        for node in nodes {
+            let timeout = self.deadline().share(CHECK_TIMEOUT);
+            if let Err(refusal @ ClientError::Failed(_)) =
+                self.call_log(node, &LogRequest::CheckMigration { group, shard }, timeout)
+                && !refusal.is_older_release()
+            {
+                return Err(refusal);
+            }
+        }
+        Ok(())
     }
 
     /// Whether the responding nodes have different shard counts.

@@ -30,7 +30,8 @@ use super::superblock::SuperblockFile;
 use crate::api::formats::Format;
 use crate::api::outcome::GroupId;
 use crate::api::roster::{Roster, RosterEntry};
-use crate::api::shard_map::{self, MigratedTo, ReplicaIds, ShardMap};
+use crate::api::shard_map::{self, ReplicaIds, ShardMap};
+use crate::api::shard_table::MigratedTo;
 use crate::config::Config;
 use crate::data_dir::disks;
 use crate::data_dir::error::{DataDirError, io_error};
@@ -303,6 +304,7 @@ impl MetaV8 {
     }
 
     /// The `meta` after resharding to `shards`. `ends` has the last WAL frame's sequence number for each current WAL.
+    /// The caller must set the migrated groups' new shards.
     pub(crate) fn next_era(&self, shards: usize, ends: &[u64]) -> Self {
         let of = self.logs.len() as u32;
         let now = (0..of).zip(&self.logs).zip(ends);
@@ -310,10 +312,7 @@ impl MetaV8 {
         let mut past: Vec<PastLog> = self.past.iter().copied().chain(now).collect();
         past.drain(..past.len().saturating_sub(PAST_LOGS_MAX));
         let logs = (0..shards).map(|_| LogIds::new(random_replica_id(self.witness))).collect();
-        // Resharding returns all groups to their default shards.
-        let home = |moved: &MigratedGroup| MigratedGroup { shard: self.home_shard(moved, shards), ..moved.clone() };
-        let moved = self.moved.iter().map(home).collect();
-        Self { era: self.era + 1, logs, past, moved, ..self.clone() }
+        Self { era: self.era + 1, logs, past, ..self.clone() }
     }
 
     /// Whether a shard's WAL replaced a quarantined one.
@@ -328,12 +327,6 @@ impl MetaV8 {
         let (shards, shard) = (self.logs.len() as u32, shard as u32);
         self.renewed.retain(|old| (old.shards, old.shard) != (shards, shard));
         self.renewed.extend(renewed.map(|replica| Renewed { shards, shard, replica }));
-    }
-
-    /// A group's default shard, given `shards` shards.
-    fn home_shard(&self, moved: &MigratedGroup, shards: usize) -> u32 {
-        let home = if moved.made.is_some() { moved.group % self.first.len() as u64 } else { moved.group };
-        (home % shards as u64) as u32
     }
 
     /// The static groups on a shard, sorted.

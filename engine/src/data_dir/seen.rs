@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 
-/// By local shard and peer node: the peer's shards, each with its WAL id and watermark, most recently seen last.
-type WatermarkTable = FxHashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
+/// By peer node: the peer's shards, each with its WAL id and watermark, most recently seen last.
+type WatermarkTable = FxHashMap<NodeId, Vec<(ShardOf, u128, u64)>>;
 
 /// The watermark of one of a peer's WALs, as a superblock stores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -24,35 +24,37 @@ pub(crate) struct Watermark {
     pub(crate) sequence: u64,
 }
 
-/// The highest sequence number seen of each peer's WAL, shared by the node and its shards.
+/// The highest sequence number that one shard has seen of each peer's WAL. The shard updates it for every vote, so it has
+/// its own cache lines; other threads read it for handshakes.
 #[derive(Default, Debug)]
+#[repr(align(128))]
 pub(crate) struct PeerWatermarks {
     highest: Mutex<WatermarkTable>,
 }
 
 impl PeerWatermarks {
-    /// Records that a shard received a vote that depends on this sequence number of a peer's WAL.
-    pub(crate) fn record(&self, shard: usize, (node, peer): (NodeId, ShardOf), log: u128, sequence: u64) {
+    /// Records that the shard received a vote that depends on this sequence number of a peer's WAL.
+    pub(crate) fn record(&self, (node, peer): (NodeId, ShardOf), log: u128, sequence: u64) {
         let mut highest = self.highest();
-        let all = highest.entry((shard, node)).or_default();
+        let all = highest.entry(node).or_default();
         let before = all.iter().position(|(of, ..)| *of == peer).map(|at| all.remove(at));
         // A new WAL restarts its sequence numbers.
         let before = before.filter(|(_, of, _)| *of == log).map_or(0, |(.., sequence)| sequence);
         all.push((peer, log, before.max(sequence)));
     }
 
-    /// The id of the peer WAL that a shard saw last, and its highest sequence number seen. If the peer has resharded
+    /// The id of the peer WAL that the shard saw last, and its highest sequence number seen. If the peer has resharded
     /// since, this is a WAL that its current one was copied from.
-    pub(crate) fn of(&self, shard: usize, (node, peer): (NodeId, ShardOf)) -> Option<(u128, u64)> {
+    pub(crate) fn of(&self, (node, peer): (NodeId, ShardOf)) -> Option<(u128, u64)> {
         let highest = self.highest();
-        let (_, log, sequence) = highest.get(&(shard, node))?.iter().rfind(|(of, ..)| of.overlaps(peer))?;
+        let (_, log, sequence) = highest.get(&node)?.iter().rfind(|(of, ..)| of.overlaps(peer))?;
         Some((*log, *sequence))
     }
 
-    /// A shard's watermarks, by node.
-    pub(crate) fn list(&self, local: usize) -> Vec<Watermark> {
+    /// The watermarks, by node.
+    pub(crate) fn list(&self) -> Vec<Watermark> {
         let mut list = Vec::new();
-        for (&(_, node), all) in self.highest().iter().filter(|((of, _), _)| *of == local) {
+        for (&node, all) in self.highest().iter() {
             let stored = |&(ShardOf { shard, shards }, log, sequence)| Watermark { node, shard, shards, log, sequence };
             list.extend(all.iter().map(stored));
         }
@@ -61,9 +63,9 @@ impl PeerWatermarks {
     }
 
     /// The inverse of [`Self::list`].
-    pub(crate) fn restore(&self, local: usize, list: &[Watermark]) {
+    pub(crate) fn restore(&self, list: &[Watermark]) {
         for &Watermark { node, shard, shards, log, sequence } in list {
-            self.record(local, (node, ShardOf { shard, shards }), log, sequence);
+            self.record((node, ShardOf { shard, shards }), log, sequence);
         }
     }
 
@@ -84,20 +86,20 @@ mod tests {
     #[test]
     fn the_highest_sequence_of_the_latest_log_is_kept() {
         let (seen, one) = (PeerWatermarks::default(), peer(0, 1));
-        assert_eq!(seen.of(0, one), None);
-        seen.record(0, one, 7, 5);
-        seen.record(0, one, 7, 3);
-        assert_eq!(seen.of(0, one), Some((7, 5)));
-        seen.record(0, one, 8, 2);
-        assert_eq!(seen.of(0, one), Some((8, 2)));
-        assert_eq!((seen.of(1, one), seen.of(0, (2, one.1))), (None, None));
+        assert_eq!(seen.of(one), None);
+        seen.record(one, 7, 5);
+        seen.record(one, 7, 3);
+        assert_eq!(seen.of(one), Some((7, 5)));
+        seen.record(one, 8, 2);
+        assert_eq!(seen.of(one), Some((8, 2)));
+        assert_eq!(seen.of((2, one.1)), None);
     }
 
     #[test]
     fn a_copied_log_is_told_to_each_shard_that_has_a_part_of_it_until_that_votes() {
         let seen = PeerWatermarks::default();
-        seen.record(0, peer(0, 2), 7, 5);
-        seen.record(0, peer(2, 4), 8, 1);
-        assert_eq!([0, 1, 2].map(|shard| seen.of(0, peer(shard, 4))), [Some((7, 5)), None, Some((8, 1))]);
+        seen.record(peer(0, 2), 7, 5);
+        seen.record(peer(2, 4), 8, 1);
+        assert_eq!([0, 1, 2].map(|shard| seen.of(peer(shard, 4))), [Some((7, 5)), None, Some((8, 1))]);
     }
 }

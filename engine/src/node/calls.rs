@@ -75,7 +75,7 @@ enum Outgoing {
 }
 
 fn spawn(run: impl FnOnce() + Send + 'static) -> Result<(), RpcError> {
-    threads::spawn("synod-calls", run)
+    super::cpus::as_helper(|| threads::spawn("synod-calls", run))
         .map(drop)
         .map_err(|error| RpcError::Unreachable(format!("cannot start a thread for the connection: {error}")))
 }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
+use super::thread_limit::ADVICE;
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreOp, WRITES_MAX};
 use crate::node::mailbox::{Mail, MailSender};
@@ -83,8 +84,10 @@ fn serve(store: &mut Store, ops: &mpsc::Receiver<Option<StoreOp>>, results: &Sen
                     Some(ControlFlow::Continue(op)) => short.push(op),
                     Some(ControlFlow::Break(work)) => {
                         let run = move || report_panic(sender, || drop(results.send(Some(work()))));
-                        threads::spawn_with(name, |builder| builder.spawn_scoped(scope, run))
-                            .expect("the system starts a thread");
+                        if let Err(error) = threads::spawn_with(name, |builder| builder.spawn_scoped(scope, run)) {
+                            let reason = format!("the system refuses a thread for a checkpoint ({error}): {ADVICE}");
+                            sender.send_wait(Mail::Failed(reason));
+                        }
                     }
                     None => is_last = true,
                 }

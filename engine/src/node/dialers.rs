@@ -5,6 +5,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
+use super::thread_limit::ADVICE;
 use crate::api::outcome::NodeId;
 use crate::node::shard_pairs::Pair;
 
@@ -39,7 +40,11 @@ struct Running {
 
 impl Dialers {
     /// Starts a peer's dialer, unless it has one or the node is stopping. `spawn` gets the dialer's event channel.
-    pub(crate) fn start(&self, node: NodeId, spawn: impl FnOnce(Receiver<DialerEvent>) -> JoinHandle<()>) {
+    pub(crate) fn start(
+        &self,
+        node: NodeId,
+        spawn: impl FnOnce(Receiver<DialerEvent>) -> std::io::Result<JoinHandle<()>>,
+    ) {
         let mut running = self.running();
         if running.stopped || running.by_node.contains_key(&node) {
             return;
@@ -48,8 +53,10 @@ impl Dialers {
         for (shard, needed) in running.early.remove(&node).unwrap_or_default() {
             let _ = send.send(DialerEvent::Needed(shard, needed));
         }
-        let thread = spawn(receive);
-        running.by_node.insert(node, (send, thread));
+        match spawn(receive) {
+            Ok(thread) => _ = running.by_node.insert(node, (send, thread)),
+            Err(error) => tracing::error!(node, %error, "no thread can dial a node: {ADVICE}, and restart this node"),
+        }
     }
 
     /// Sends an event to a peer's dialer, if there is one.

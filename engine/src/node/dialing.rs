@@ -376,7 +376,7 @@ impl Shared {
 
     fn hello(&self, node: NodeId, Pair { own: shard, peer }: Pair) -> Hello {
         let me = self.me(shard);
-        let (seen_replica, wal_sequence_seen) = self.seen.of(shard, (node, peer)).unwrap_or_default();
+        let (seen_replica, wal_sequence_seen) = self.seen[shard].of((node, peer)).unwrap_or_default();
         Hello {
             role: Role::Peer,
             version_min: PROTOCOL_VERSION_MIN,

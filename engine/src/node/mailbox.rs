@@ -454,7 +454,8 @@ mod tests {
     use crate::api::membership::MembershipChange;
     use crate::api::outcome::{Committed, Outcome, ProposeError};
     use crate::api::reads::ReadError;
-    use crate::api::shard_map::{ShardMap, ShardTable};
+    use crate::api::shard_map::ShardMap;
+    use crate::api::shard_table::ShardTable;
     use crate::data_dir::pins::Pins;
     use crate::shard::writes::batches::ProposalReply;
     use crate::state::large::LargeBudget;

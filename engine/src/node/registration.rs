@@ -124,7 +124,9 @@ impl Shared {
         for Member { node, .. } in self.members().into_iter().filter(other) {
             dialers.start(node, |news| {
                 let (shared, senders) = (Arc::clone(self), senders.to_vec());
-                spawn(&format!("synod-dial-{node}"), move || shared.keep_connected(node, &news, &senders))
+                crate::platform::threads::spawn(&format!("synod-dial-{node}"), move || {
+                    shared.keep_connected(node, &news, &senders)
+                })
             });
         }
     }

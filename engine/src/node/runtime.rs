@@ -32,11 +32,11 @@ use crate::config::IoDriver;
 use crate::data_dir::pins::Pins;
 use crate::node::apply_threads::JobSender;
 use crate::node::checkpoint_thread::CheckpointThread;
+use crate::node::cpus;
 use crate::node::dialers::DialerEvent;
 use crate::node::mailbox::{MailSender, Mailbox};
 use crate::node::registration::Registrar;
 use crate::node::thread_start::Startup;
-use crate::platform::pin_thread;
 use crate::platform::uring::Executor;
 use crate::random::random_u128;
 use crate::shard::Shard;
@@ -89,16 +89,13 @@ pub(crate) struct Setup {
     pub(crate) ready: mpsc::Sender<Result<(), String>>,
 }
 
-/// Runs a shard until it is stopped, pinned to `cpu` if one is given. An error is fatal.
-pub(crate) fn run(io: IoDriver, with_glommio: bool, cpu: Option<usize>, setup: Startup<Setup>) -> Result<(), String> {
-    if let Some(Err(error)) = cpu.map(pin_thread) {
-        tracing::warn!(cpu, %error, "cannot pin the shard to its CPU: it runs unpinned");
-    }
+/// Runs a shard until it is stopped. An error is fatal.
+pub(crate) fn run(io: IoDriver, with_glommio: bool, setup: Startup<Setup>) -> Result<(), String> {
     if io == IoDriver::Portable || !with_glommio {
         let install_reactor = if io == IoDriver::Portable { Reactor::install_portable } else { Reactor::install };
         return serve(setup, install_reactor, None).now_or_never().expect("the loop yields only to embedder tasks");
     }
-    match Executor::new() {
+    match cpus::as_helper(Executor::new) {
         Ok(executor) => executor.run(serve(setup, Reactor::install, Some(EmbedderTasks::default()))),
         Err(reason) => {
             if let Some(setup) = setup.take() {
@@ -148,8 +145,7 @@ async fn serve(
     let number = shard.number();
     senders[number].shard().claim_this_thread();
     // A restore may reopen a database, which starts threads.
-    let checkpoint_thread =
-        crate::platform::unpinned(|| CheckpointThread::start(number, store, senders[number].clone()));
+    let checkpoint_thread = cpus::unpinned(|| CheckpointThread::start(number, store, senders[number].clone()));
     let syncs = shard.config().sync == Durability::Durable;
     let superblock_thread = SuperblockThread::start(&logs, number, syncs, senders[number].clone());
     let driver = Rc::new(Driver {

@@ -14,12 +14,8 @@ pub(crate) fn allowed_cpus() -> Vec<usize> {
     Vec::new()
 }
 
-pub(crate) fn pin_thread(_: usize) -> io::Result<()> {
+pub(crate) fn set_allowed_cpus(_: &[usize]) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
-}
-
-pub(crate) fn unpinned<R>(run: impl FnOnce() -> R) -> R {
-    run()
 }
 
 /// No event announces that a virtual machine was restored.

@@ -40,6 +40,7 @@ const HOLD: u8 = 110;
 const ADMIN: u8 = 120;
 const STATISTICS: u8 = 121;
 const PLACE_READER_BY_UID: u8 = 122;
+const CHECK_MIGRATION: u8 = 123;
 
 pub(crate) const MAGIC: [u8; 8] = *b"SYNODLOG";
 /// As `after` in a [`LogRequest::Logs`] for one group: omit [`LogInfo::room_bytes`], which takes a scan of all groups.
@@ -186,6 +187,13 @@ pub enum LogRequest {
         /// The reader's name.
         name: String,
     },
+    /// Fails if the node's replica of a group would not fit into the WAL of another shard.
+    CheckMigration {
+        /// The group.
+        group: GroupId,
+        /// The target shard.
+        shard: u32,
+    },
 }
 
 impl LogRequest {
@@ -195,6 +203,7 @@ impl LogRequest {
             Self::Keep { group, .. } | Self::Logs { group, .. } | Self::Readers { group, .. } => *group,
             Self::PlaceReader { group, .. } | Self::DropReader { group, .. } => *group,
             Self::Hold { group, .. } | Self::Statistics { group } | Self::PlaceReaderByUid { group, .. } => *group,
+            Self::CheckMigration { group, .. } => *group,
             Self::Peers | Self::Health => SHARDS,
             Self::Place { order, .. } => order.key(),
             Self::Layout { group, .. } | Self::DropGroup { group, .. } | Self::Admin { group, .. } => *group,
@@ -211,6 +220,7 @@ impl LogRequest {
             Self::PlaceReaderByUid { index, name, .. } => (PLACE_READER_BY_UID, Some(*index), &**name),
             Self::DropReader { name, .. } => (DROP_READER, None, &**name),
             Self::Hold { lease_ms, .. } => (HOLD, Some((*lease_ms).into()), ""),
+            Self::CheckMigration { shard, .. } => (CHECK_MIGRATION, Some((*shard).into()), ""),
             Self::Peers => (PEERS, None, ""),
             Self::Health => (HEALTH, None, ""),
             Self::Statistics { .. } => (STATISTICS, None, ""),
@@ -252,6 +262,7 @@ impl LogRequest {
                 let lease_ms = take(&mut rest)?.try_into().ok()?;
                 Self::Hold { group, id: take(&mut rest)?, index: take(&mut rest)?, lease_ms }
             }
+            CHECK_MIGRATION => Self::CheckMigration { group, shard: take(&mut rest)?.try_into().ok()? },
             PEERS => Self::Peers,
             HEALTH => Self::Health,
             STATISTICS => Self::Statistics { group },
@@ -709,6 +720,7 @@ mod tests {
             LogRequest::Peers,
             LogRequest::Health,
             LogRequest::DropGroup { group: 9, uid: u128::MAX - 5, wait_ms: 700 },
+            LogRequest::CheckMigration { group: 9, shard: 3 },
             LogRequest::Hold { group: 9, id: u64::MAX, index: 17, lease_ms: 30_000 },
         ]
     }

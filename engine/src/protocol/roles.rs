@@ -37,7 +37,7 @@ impl LogRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health | Self::Layout { .. } => Access::Read,
-            Self::Statistics { .. } => Access::Read,
+            Self::Statistics { .. } | Self::CheckMigration { .. } => Access::Read,
             // A hold (temporary pin on the log) expires, and is released before the WAL is full.
             Self::Hold { .. } => Access::Read,
             // A reader's cursor prevents trimming, so it can fill the disk.
@@ -53,7 +53,9 @@ impl SubmitRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::Terms { group: KNOWS_QUERIES } => Access::Read,
-            Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } | Self::Fragment { .. } => Access::Write,
+            Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } | Self::Fragment { .. } => {
+                Access::Write
+            }
             Self::Log { call, .. } => match call.operation {
                 Operation::Bounds | Operation::Read { .. } | Operation::Backup(BackupCall::State { .. }) => {
                     Access::Read

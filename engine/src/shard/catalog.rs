@@ -95,6 +95,15 @@ impl Catalog {
         self.placing.has_command_naming(node)
     }
 
+    /// Whether the [part](super::context::due) has work for a turn.
+    pub(crate) fn has_turn_work(&self) -> bool {
+        !self.dynamic.changed.is_empty()
+            || self.placing.has_turn_work()
+            || self.openings.has_opened()
+            || !self.lookups.is_empty()
+            || !self.handle_commands.is_empty()
+    }
+
     /// Whether catalog work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
         self.dynamic.is_busy()

@@ -34,6 +34,7 @@ use crate::protocol::roles::denial;
 use crate::protocol::streams::StreamRead;
 use crate::protocol::submissions::SubmitResponse;
 use crate::protocol::v1::{ArchivedReplyV1, ReplyV1};
+use crate::shard::context::due::Part;
 use crate::state::large::LargePermit;
 use ready_responses::{ReadyResponse, ReadyResponses};
 use receiving::ReceiveBudget;
@@ -198,6 +199,7 @@ impl Clients {
     pub(crate) fn queue_stream_read(&mut self, connection: u64, request: u64, read: StreamRead, cx: &mut Context) {
         if self.connections.get_mut(&connection).is_some_and(|client| client.streams.queue(request, read)) {
             self.streaming.insert(connection);
+            cx.due.mark(Part::Reads);
         } else {
             self.reply(connection, request, &ReplyV1::Failed { text: ReadError::Overloaded.to_string() }, cx);
         }

@@ -4,6 +4,7 @@
 //! Invariant: time and randomness come only from the driver and the seed, so the simulator can replay a run.
 
 pub(crate) mod counters;
+pub(crate) mod due;
 pub(crate) mod events;
 pub(crate) mod timeouts;
 
@@ -11,13 +12,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::api::outcome::{GroupId, NodeId};
-use crate::api::shard_map::{ShardMap, ShardTable};
+use crate::api::shard_map::ShardMap;
+use crate::api::shard_table::ShardTable;
 use crate::config::Config;
 use crate::config::introductions::NodeRegistration;
 use crate::metrics::Phases;
 use crate::protocol::message::ClientRequest;
 use crate::state::large::LargePermit;
 use counters::ShardCounters;
+use due::Due;
 use events::OnEvent;
 use timeouts::Timeouts;
 
@@ -45,6 +48,7 @@ pub(crate) struct Context {
     pub(crate) counters: ShardCounters,
     /// The driver's last clock reading. The shard never reads a clock itself.
     pub(crate) now_ns: u64,
+    pub(crate) due: Due,
     /// The WAL has opened its first segment, so timers run.
     pub(crate) started: bool,
     pub(crate) node: u64,
@@ -80,6 +84,7 @@ impl Context {
             shard_table,
             timeouts: Timeouts::new(config.leader_timeout_ms),
             config,
+            due: Due::default(),
             started: false,
             stopping: false,
             random: seed | 1,

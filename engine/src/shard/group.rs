@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use synod_core::{Ballot, Replica, Slot};
 use synod_wal::record::RecordHeader;
 
+use crate::api::limits::PREFIX_SHIFT;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::{Epoch, GroupId, Overload, Rejection};
 use crate::codec::persist::Summary;
@@ -32,9 +33,6 @@ use checkpoints::GroupCheckpoints;
 use delivery::GroupDelivery;
 use routes::VoterRoutes;
 use stored::{GroupRecords, GroupRetention};
-
-/// The position of [`GroupKind::session_id_prefix`] in the ids of sessions and of `Proposer`s.
-pub(crate) const PREFIX_SHIFT: u32 = 40;
 
 /// How a group came to exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -29,6 +29,7 @@ use super::group::Group;
 use super::groups::Groups;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardMap;
+use crate::api::shard_table::ShardingKeys;
 use crate::codec::wire;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
@@ -68,6 +69,8 @@ pub(crate) struct Peers {
     /// For the driver: nodes to start (`true`) or stop dialing.
     needed_changes: Vec<(NodeId, bool)>,
     shard_map: ShardMap,
+    /// The keys by which this shard finds its groups' counterparts.
+    keys: Arc<ShardingKeys>,
     shard: usize,
     shards: usize,
 }
@@ -86,6 +89,7 @@ impl Peers {
             own_release: Release::CURRENT,
             needed_changes: Vec::new(),
             shard_map: cx.shard_map,
+            keys: Arc::default(),
             shard: cx.shard,
             shards: cx.shards,
         };
@@ -138,12 +142,12 @@ impl Peers {
     }
 
     pub(crate) fn watermarks(&self) -> Vec<Watermark> {
-        self.seen.list(self.shard)
+        self.seen.list()
     }
 
     pub(crate) fn restore_watermarks(&self, stored: &[Watermark]) {
         if !is(Bug::WatermarksAreForgotten) {
-            self.seen.restore(self.shard, stored);
+            self.seen.restore(stored);
         }
     }
 
@@ -156,7 +160,7 @@ impl Peers {
         let peer = &mut self.all[peer];
         if let Some(shard) = peer.shard.filter(|_| log_end > peer.log_end) {
             peer.log_end = log_end;
-            self.seen.record(self.shard, (peer.node, shard), peer.log, log_end);
+            self.seen.record((peer.node, shard), peer.log, log_end);
         }
     }
 

@@ -51,6 +51,11 @@ impl Reads {
         self.read_index.waiting > 0 || !self.tailing.waiting.is_empty() || !self.postponed.is_empty()
     }
 
+    /// Whether the [part](super::context::due) has work for a turn.
+    pub(crate) fn has_turn_work(&self) -> bool {
+        self.read_index.waiting > 0 || !self.postponed.is_empty()
+    }
+
     /// Whether a read that waits for memory can be served now.
     pub(crate) fn may_resume(&self) -> bool {
         self.postponed.may_resume()

@@ -30,6 +30,7 @@ use crate::api::groups::page_after;
 use crate::api::outcome::{GroupId, Overload};
 use crate::api::reads::ReadError;
 use crate::protocol::log_requests::LogRequest;
+use crate::shard::context::due::Part;
 
 impl Shard {
     /// Handles a request about a group, or about this shard; `group` is the number of its
@@ -52,6 +53,7 @@ impl Shard {
 
     fn start_lookup(&mut self, group: GroupId, request: ShardRequest, call: (Option<u128>, u64)) {
         let Self { cx, groups, peers, reads, catalog, clients, .. } = self;
+        cx.due.mark(Part::Catalog);
         match catalog.lookups.start((group, request), call, cx, groups, peers, reads) {
             None => {}
             Some(ShardRequest::Submit(mut submission)) => submission.fail(Overload::Group.rejection().into()),

@@ -11,7 +11,6 @@ use super::disk::SUPERBLOCK;
 use super::disk::{Dice, SimDisk};
 use super::{NoShard, SimDatagram, SimFiles, SimJob, SimPass, SimPlace, SimShard};
 use crate::api::machine::MachineFactory;
-use crate::api::shard_map::ReplicaIds;
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreDone, StoreOp};
 use crate::config::Config;
@@ -90,7 +89,8 @@ impl SimShard {
         let seen: Arc<PeerWatermarks> = Arc::default();
         let seen_here = Arc::clone(&seen);
         let moved = moves.moved();
-        let (log, names) = (replica, ReplicaIds::all(replica).with(named_on(&moved, config, shard)));
+        let (log, names) =
+            (replica, moves.replica_ids((shard, config.shards), replica).with(named_on(&moved, config, shard)));
         let superblock = disk.superblock();
         let place = ShardSpec {
             boot: superblock.boot + 1,

@@ -11,7 +11,7 @@ use crate::api::groups::{catalog_group, name_of};
 use crate::api::limits::MIB;
 use crate::api::machine::MachineFactory;
 use crate::api::outcome::GroupId;
-use crate::api::shard_map::ShardTable;
+use crate::api::shard_table::ShardTable;
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::checkpoints::PULL_BYTES_MAX;

@@ -1,6 +1,6 @@
 //! Resharding: changes a node's shard count by copying its WALs into a new *era*, a generation of the on-disk layout.
 //!
-//! A group's shard is its home modulo the shard count, so a new count moves most groups. Resharding runs offline, at
+//! A group's shard is its sharding key modulo the shard count, so a new count moves most groups. Resharding runs offline, at
 //! startup. All records are copied, in order and unchanged, into new WALs next to the old ones. The copies are read
 //! back and verified, and then one durable write of `meta` switches to them. The replica ids stay the same (see
 //! [`crate::api::shard_map`]), so no other node has to agree.
@@ -8,40 +8,37 @@
 //! Invariants:
 //! - Before the switch the old era is unchanged, and a partial new era is discarded unread. After it the new era is
 //!   complete, and the old one is discarded unread. Nothing votes in between.
-//! - If any WAL is damaged, suspect or missing, there is no new era.
+//! - If any WAL is damaged, suspect or missing, or a new one would be full, there is no new era.
 //! - The switch happens only if every group's state digest is the same after the copy.
 //! - The end of each old WAL is recorded, so a peer that has seen votes beyond that end still reveals their loss.
 
-mod copy;
+pub(crate) mod checkpoints;
+pub(crate) mod copy;
+pub(crate) mod survey;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use synod_core::Slot;
 use synod_transport::hello::REPLICA_RULES_MAX;
 use synod_wal::disk::SyncMode;
 use synod_wal::record::RecordHeader;
 use synod_wal::recover::{Expect, RecoverError, Recovery, Verdict, recover};
 
 use crate::api::limits::MIB;
-use crate::api::roster::Roster;
-use crate::checkpoint::contents::{Contents, own_file_name};
-use crate::checkpoint::files::{Files, SystemFiles};
-use crate::checkpoint::packs::pack_name;
-use crate::checkpoint::sets::owner_of;
+use crate::checkpoint::files::SystemFiles;
 use crate::config::Config;
-use crate::config::uids::Origin;
 use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDir, MetaV8};
 use crate::data_dir::peers::Peers;
 use crate::data_dir::sealed;
 use crate::data_dir::superblock::SuperblockFile;
 use crate::log_store::{LogPlace, LogStore};
-use crate::shard::storage::recovery::{GroupDigest, Recoverer};
+use crate::shard::storage::recovery::Recoverer;
 use crate::start::new_log::NewLog;
+use checkpoints::{Link, Linker};
 use copy::Copier;
+use survey::{NewLayout, OldLayout, Survey};
 
 /// Why a data directory cannot be resharded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -61,10 +58,8 @@ struct Resharding<'a> {
     directory: &'a DataDir,
     now: MetaV8,
     next: MetaV8,
-    /// The sharding key (home) of every existing group, by group uid.
-    home_of: HashMap<u128, u64>,
-    /// The state digest of each group that has records, by group uid.
-    digests: HashMap<u128, GroupDigest>,
+    old: OldLayout,
+    new: NewLayout,
     logs: &'a dyn LogStore,
 }
 
@@ -175,26 +170,19 @@ impl<'a> Resharding<'a> {
                 peers.missing(shard)
             ));
         }
-        let mut recoverer = Recoverer::default();
+        let old = OldLayout::new(config, from, &now.moved);
+        let mut survey = Survey::new(&old);
         let mut ends = Vec::new();
         for (shard, ids) in now.logs.iter().enumerate() {
             let place = place(config, &directory.logs(), shard, ids.log);
-            let mut is_elsewhere = elsewhere(config, &now, shard);
-            ends.push(read_log(logs, &directory.logs(), &place, from, &mut is_elsewhere, &mut recoverer)?);
+            ends.push(read_log(logs, &directory.logs(), &place, from, &mut survey)?);
+            let dir = checkpoint_dir(&directory.logs(), shard);
+            survey.add_checkpoints(&mut SystemFiles::read_only(dir.clone())).map_err(at(&dir))?;
         }
-        check_catalogs(config, &now, &recoverer)?;
-        let mut next = now.next_era(config.shards, &ends);
-        enroll_separated(config, &recoverer, &mut next.roster);
-        let home_of = homes_of_groups(config, &recoverer, &next.roster);
-        let mut digests = HashMap::new();
-        for uid in home_of.keys() {
-            let Some(group) = recoverer.group(*uid) else { continue };
-            if let Some(slot) = group.hole() {
-                return Err(damaged(&format!("slot {slot} of group {uid:032x} is missing"), from));
-            }
-            digests.insert(*uid, group.digest(*uid));
-        }
-        Ok(Self { config, directory, now, next, home_of, digests, logs })
+        let new = survey.finish(now.roster.clone(), config.segment_mib * MIB)?;
+        let next =
+            MetaV8 { moved: new.moved.clone(), roster: new.roster.clone(), ..now.next_era(config.shards, &ends) };
+        Ok(Self { config, directory, now, next, old, new, logs })
     }
 
     fn new_logs(&self) -> PathBuf {
@@ -228,7 +216,7 @@ impl<'a> Resharding<'a> {
             let disk = self.logs.open(&place, None).map_err(|error| error.to_string())?;
             logs.push(NewLog::create(disk, shard, ids.log, place.segment_bytes)?);
         }
-        let mut copier = Copier::new(self.config.shard_map(), &self.home_of, logs);
+        let mut copier = Copier::new(&self.new.shards, logs);
         for (shard, ids) in self.now.logs.iter().enumerate() {
             let place = self.place(&old, shard, ids.log);
             let dir = &place.directory;
@@ -237,9 +225,8 @@ impl<'a> Resharding<'a> {
             }
             let mut outcome = Ok(());
             let mut segments = self.logs.segments(&place).map_err(at(dir))?;
-            let mut is_elsewhere = elsewhere(self.config, &self.now, shard);
             recover(&mut *segments, expect(&place), &mut |place, _, header, body| {
-                if outcome.is_ok() && !is_elsewhere(header.uid) {
+                if outcome.is_ok() && !self.old.is_elsewhere(header.uid, shard) {
                     outcome = copier.take(place, header, body);
                 }
             })
@@ -253,40 +240,13 @@ impl<'a> Resharding<'a> {
     /// Checkpoints are immutable, so on one file system hard links replace copies.
     fn link_checkpoints(&self) -> Result<(), String> {
         let (old, new) = (self.directory.logs(), self.new_logs());
-        let dir_of = |logs: &Path, shard: usize| meta::log_dir(logs, shard).join("checkpoints");
-        let mut next_packs = vec![0; self.config.shards];
-        for shard in 0..self.now.logs.len() {
-            let dir = dir_of(&old, shard);
-            let contents = Contents::find(&mut SystemFiles::read_only(dir.clone())).map_err(at(&dir))?;
-            let shard_of = |uid: &u128| self.home_of.get(uid).map(|home| self.config.shard_map().shard_of(*home));
-            let mut is_elsewhere = elsewhere(self.config, &self.now, shard);
-            let names = SystemFiles::read_only(dir.clone()).list().map_err(at(&dir))?;
-            let mut members: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
-            for (name, (owner, _)) in names.iter().filter_map(|name| Some((name, owner_of(name)?))) {
-                members.entry(owner).or_default().push(name);
-            }
-            for (uid, slot) in contents.in_own_files().filter(|(uid, _)| !is_elsewhere(*uid)) {
-                let Some(shard) = shard_of(&uid) else { continue };
-                let name = own_file_name(uid, slot);
-                for name in members.remove(&*name).into_iter().flatten().chain([&name]) {
-                    let to = dir_of(&new, shard).join(name);
-                    disks::link_or_copy(&dir.join(name), &to).map_err(at(&to))?;
-                }
-            }
-            let damaged = contents.damaged_packs();
-            for number in contents.packs() {
-                // A checkpoint file (pack) holds several groups; each shard ignores those of other shards.
-                let mut shards: BTreeSet<usize> =
-                    contents.members(number).filter_map(|(uid, _)| shard_of(&uid)).collect();
-                if damaged.contains(&number) {
-                    // The damage may hide the only checkpoint of any group.
-                    shards.extend(0..self.config.shards);
-                }
-                for shard in shards {
-                    let to = dir_of(&new, shard).join(pack_name(next_packs[shard]));
-                    next_packs[shard] += 1;
-                    disks::link_or_copy(&dir.join(pack_name(number)), &to).map_err(at(&to))?;
-                }
+        let mut linker = Linker::new(&self.old, &self.new, self.config.shards);
+        for old_shard in 0..self.now.logs.len() {
+            let dir = checkpoint_dir(&old, old_shard);
+            let links = linker.links(old_shard, &mut SystemFiles::read_only(dir.clone())).map_err(at(&dir))?;
+            for Link { from, shard, to } in links {
+                let to = checkpoint_dir(&new, shard).join(to);
+                disks::link_or_copy(&dir.join(from), &to).map_err(at(&to))?;
             }
         }
         Ok(())
@@ -297,8 +257,7 @@ impl<'a> Resharding<'a> {
         let new = self.new_logs();
         for shard in 0..self.config.shards {
             meta::mark_opened(&new, shard).map_err(at(&new))?;
-            let dir = meta::log_dir(&new, shard);
-            for dir in [dir.join("checkpoints"), dir] {
+            for dir in [checkpoint_dir(&new, shard), meta::log_dir(&new, shard)] {
                 sealed::sync_dir(&dir).map_err(at(&dir))?;
             }
         }
@@ -312,11 +271,10 @@ impl<'a> Resharding<'a> {
         for (shard, ids) in self.next.logs.iter().enumerate() {
             let place = self.place(&new, shard, ids.log);
             let dir = &place.directory;
-            let shard_map = self.config.shard_map();
             let mut misplaced = false;
             let mut segments = self.logs.segments(&place).map_err(at(dir))?;
             let recovery = recover(&mut *segments, expect(&place), &mut |place, _, header, body| {
-                misplaced |= self.home_of.get(&header.uid).is_none_or(|home| shard_map.shard_of(*home) != shard);
+                misplaced |= self.new.shards.get(&header.uid) != Some(&shard);
                 recoverer.replay_unindexed(place, header, body);
             })
             .map_err(|error| error.to_string())?;
@@ -324,8 +282,8 @@ impl<'a> Resharding<'a> {
                 return Err(format!("{}: the new log is not what was written", dir.display()));
             }
         }
-        for uid in self.home_of.keys() {
-            if recoverer.group(*uid).map(|group| group.digest(*uid)).as_ref() != self.digests.get(uid) {
+        for uid in self.new.shards.keys() {
+            if recoverer.group(*uid).map(|group| group.digest(*uid)).as_ref() != self.new.digests.get(uid) {
                 return Err(format!("a bug: group {uid:032x} is not the same in the new logs"));
             }
         }
@@ -359,6 +317,10 @@ fn place(config: &Config, logs: &Path, shard: usize, log: u128) -> LogPlace {
     }
 }
 
+fn checkpoint_dir(logs: &Path, shard: usize) -> PathBuf {
+    meta::log_dir(logs, shard).join("checkpoints")
+}
+
 fn expect(place: &LogPlace) -> Expect {
     Expect::new(place.shard as u32, place.log, place.segment_bytes)
 }
@@ -369,8 +331,7 @@ fn read_log(
     logs: &Path,
     place: &LogPlace,
     shards: usize,
-    is_elsewhere: &mut impl FnMut(u128) -> bool,
-    recoverer: &mut Recoverer,
+    survey: &mut Survey<'_>,
 ) -> Result<u64, String> {
     let (shard, dir) = (place.shard, &place.directory);
     if let Some(reason) = meta::suspect_reason(logs, shard).map_err(at(dir))? {
@@ -378,11 +339,7 @@ fn read_log(
     }
     let mut recovery = Recovery::empty();
     if dir.try_exists().map_err(at(dir))? {
-        let visit = &mut |place, _, header: &RecordHeader, body: &_| {
-            if !is_elsewhere(header.uid) {
-                recoverer.replay_unindexed(place, header, body);
-            }
-        };
+        let visit = &mut |place, _, header: &RecordHeader, body: &_| survey.add_record(shard, place, header, body);
         let mut segments = store.segments(place).map_err(at(dir))?;
         let extent = SuperblockFile::new(logs, shard).extent(place.log, 0);
         recovery = recover(&mut *segments, expect(place).with(extent), visit).map_err(|error| match &error {
@@ -393,7 +350,7 @@ fn read_log(
     if recovery.segments.is_empty() && meta::was_opened(logs, shard).map_err(at(dir))? {
         return Err(format!("the log in {} is lost: restore its files (is its disk mounted?)", dir.display()));
     }
-    if recoverer.malformed.is_some() {
+    if survey.has_malformed_record() {
         return Err(format!(
             "{} holds records that this version cannot read: run the one that wrote them",
             dir.display()
@@ -403,61 +360,6 @@ fn read_log(
         tracing::warn!(file, offset, "the WAL ends with a torn tail: skipping it");
     }
     Ok(recovery.durable_through)
-}
-
-/// Tells by uid whether a group is on another shard. Its records in this shard's WAL are then stale: from before a
-/// migration, or from one that was aborted.
-fn elsewhere<'a>(config: &'a Config, now: &MetaV8, shard: usize) -> impl FnMut(u128) -> bool + use<'a> {
-    let mut known: HashMap<u128, bool> = now.moved.iter().map(|of| (of.uid(config), !of.is_on(shard))).collect();
-    let (shards, catalogs) = (now.logs.len() as u64, now.first.len() as u64);
-    move |uid| {
-        *known.entry(uid).or_insert_with(|| match config.origin_of(uid) {
-            Origin::Config(id) => id <= config.groups && id % shards != shard as u64,
-            Origin::Catalog(number, _) => number < catalogs && number % shards != shard as u64,
-        })
-    }
-}
-
-/// Fails if a catalog has yet to relearn a group on another shard, whose votes would be discarded as a dropped group's.
-fn check_catalogs(config: &Config, now: &MetaV8, recoverer: &Recoverer) -> Result<(), String> {
-    for moved in &now.moved {
-        let catalog = recoverer.group(config.catalog_uid(config.shard_map().catalog(moved.group)));
-        if catalog.map_or(Slot::ZERO, |catalog| catalog.apply.slot) < moved.made() {
-            return Err(format!(
-                "the catalog of group {} has not caught up: start the node with `shards = {}` first, and let it run \
-                 until `synod status --wait` succeeds",
-                moved.group,
-                now.logs.len()
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Adds to the roster the placed static groups that the new shard count separates from their catalogs.
-fn enroll_separated(config: &Config, recoverer: &Recoverer, roster: &mut Roster) {
-    let shard_map = config.shard_map();
-    for id in (1..=config.groups).filter(|id| !shard_map.is_with_catalog(*id)) {
-        let catalog = recoverer.group(config.catalog_uid(shard_map.catalog(id)));
-        let entry = catalog.and_then(|of| of.apply.catalog.assignment(id)).map(|of| of.roster_entry(config.node));
-        roster.advance(entry.map(|entry| ((id, Slot::ZERO), entry)));
-    }
-}
-
-/// The sharding keys (homes) of all existing groups, by group uid.
-fn homes_of_groups(config: &Config, recoverer: &Recoverer, roster: &Roster) -> HashMap<u128, u64> {
-    let shard_map = config.shard_map();
-    let mut by_uid: HashMap<u128, u64> =
-        (1..=config.groups).map(|id| (config.group_uid(id), shard_map.home(id))).collect();
-    for number in 0..shard_map.first_shards {
-        let uid = config.catalog_uid(number);
-        by_uid.insert(uid, number);
-        let made = recoverer.group(uid).into_iter().flat_map(|group| group.apply.catalog.iter());
-        by_uid.extend(made.map(|(slot, made)| (config.uid_of_group(made.id, slot), number)));
-    }
-    let absent = recoverer.absent(config, roster);
-    by_uid.retain(|uid, _| !absent.contains(uid));
-    by_uid
 }
 
 #[cfg(test)]

@@ -266,6 +266,12 @@ impl ApplyState {
         }
     }
 
+    /// The group's retention policy, given the config's.
+    pub(crate) fn retention(&self, configured: Retention) -> Retention {
+        let has_writer = self.control().epoch() > 0 && !is(Bug::WritersLogsHaveAWindow);
+        self.keep.unwrap_or(if has_writer { Retention::UntilTrimmed } else { configured })
+    }
+
     pub(crate) fn control(&self) -> &LogControl {
         self.control.as_deref().unwrap_or(&LogControl::UNUSED)
     }

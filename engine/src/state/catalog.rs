@@ -68,7 +68,8 @@ pub(crate) enum CatalogCommand {
     Piece(Piece),
 }
 
-/// The shard that a group is assigned to, and the shard count at the time of the assignment.
+/// The shard that a group is assigned to, and the shard count at the time of the assignment. The shard's number becomes
+/// the group's sharding key, so the assignment has a meaning for any shard count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TargetShard {
     shard: u16,
@@ -85,19 +86,29 @@ impl TargetShard {
         Self { shard: shard as u16, shards: shards as u16 | if is_placed { FOR_PLACED } else { 0 } }
     }
 
-    /// The target shard, unless the shard count has changed since the assignment, or whether the group is placed.
-    pub(crate) fn among(self, shards: usize, is_placed: bool) -> Option<usize> {
+    /// The sharding key of a group with this `home`. An assignment to its default shard restores its home, and so does a
+    /// placement of the group after the assignment.
+    pub(crate) fn key(self, home: u64, is_placed: bool) -> u64 {
+        let shards = self.shards() as u64;
         // An earlier release's recall does not reduce the shard by the true count.
-        (self.shards == Self::new(0, shards, is_placed).shards).then(|| usize::from(self.shard) % shards)
+        match u64::from(self.shard).checked_rem(shards) {
+            Some(shard) if shard != home % shards && self.is_for_placed() == is_placed => shard,
+            _ => home,
+        }
+    }
+
+    /// The shard count at the time of the assignment.
+    pub(crate) fn shards(self) -> usize {
+        usize::from(self.shards & !FOR_PLACED)
     }
 
     pub(crate) fn is_for_placed(self) -> bool {
         self.shards & FOR_PLACED != 0
     }
 
-    /// The assignment that returns a group with this sharding key to its default shard.
+    /// The assignment that returns a group with this home to its default shard.
     pub(crate) fn recalled(self, home: u64) -> Self {
-        Self { shard: home.checked_rem(u64::from(self.shards & !FOR_PLACED)).unwrap_or(0) as u16, ..self }
+        Self { shard: home.checked_rem(self.shards() as u64).unwrap_or(0) as u16, ..self }
     }
 
     fn pack(self) -> u64 {
@@ -288,11 +299,19 @@ impl CatalogState {
 
     /// The slot of a group's latest shard assignment. The optional slot is that of a dynamic group's create command.
     pub(crate) fn placed_by(&self, id: GroupId, made: Option<Slot>) -> Option<Slot> {
-        let placed = match made {
-            Some(made) => self.get(made)?.placed,
-            None => self.placed.get(&id).copied(),
-        };
-        placed.map(|(slot, _)| slot)
+        self.shard_assignment(id, made.unwrap_or(Slot::ZERO)).map(|(slot, _)| slot)
+    }
+
+    /// The sharding key of the group with this home that was created in slot `made`, which is 0 for a static group.
+    pub(crate) fn key_of(&self, id: GroupId, made: Slot, home: u64) -> u64 {
+        self.shard_assignment(id, made).map_or(home, |(_, on)| on.key(home, self.assignment(id).is_some()))
+    }
+
+    fn shard_assignment(&self, id: GroupId, made: Slot) -> Option<(Slot, TargetShard)> {
+        match made {
+            Slot::ZERO => self.placed.get(&id).copied(),
+            _ => self.get(made)?.placed,
+        }
     }
 
     /// The number of dynamic groups.

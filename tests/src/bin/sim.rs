@@ -49,6 +49,9 @@ struct Args {
     /// Fault kinds to disable.
     #[arg(long, value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(FAULTS))]
     without: Vec<String>,
+    /// Change the nodes' shard counts in every plan that has up to five nodes, not just in one of ten.
+    #[arg(long, conflicts_with_all = ["plan", "placement", "database"])]
+    reshard: bool,
     /// Simulate clusters of 3 to 12 nodes whose replicas move between nodes.
     #[arg(long, conflicts_with_all = ["plan", "print", "without", "require_marks"])]
     placement: bool,
@@ -92,6 +95,9 @@ impl Args {
 
     fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
+        if self.reshard {
+            plan = plan.with_resharding(1);
+        }
         for fault in &self.without {
             *plan.mean_ns(fault).expect("one of the possible values") = 0;
         }

@@ -540,6 +540,7 @@ impl Cluster {
         self.nodes[node].volumes = empty_volumes(self.shards());
         self.nodes[node].losses += 1;
         self.nodes[node].has_rotted = false;
-        (0..self.shards()).for_each(|shard| self.nodes[node].moves.renew(shard, self.replica((node, shard))));
+        (0..self.shards())
+            .for_each(|shard| self.nodes[node].moves.renew((shard, self.shards()), self.replica((node, shard))));
     }
 }

@@ -69,6 +69,17 @@ impl Checker {
         self.reads.push((group, self.acknowledged(group), told));
     }
 
+    /// Lets a node's voters continue in its new WALs. The next look finds the one that holds each.
+    pub(super) fn on_resharded(&mut self, node: NodeId, shards: &Shards) {
+        let first = shards.nodes.iter().position(|shard| shard.config.node == node).expect("the node exists");
+        for voter in self.groups.values_mut().flat_map(|history| history.voters.values_mut()) {
+            if shards.nodes[voter.at].config.node == node {
+                voter.at = first;
+                voter.log = shards.nodes[first].replica;
+            }
+        }
+    }
+
     pub(super) fn look(&mut self, shards: &Shards) {
         self.take_answers();
         for (&group, history) in &mut self.groups {

@@ -1,5 +1,6 @@
 //! Randomised placement runs: 3 to 12 nodes under load, with admin commands and faults generated from a seed.
-//! With an even seed, up to 6 nodes have several shards, and groups also migrate between them.
+//! With an even seed, up to 6 nodes have several shards, groups also migrate between them, and in half of
+//! those runs the shard counts change.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use synod::placement::{PlacementCommand, Replicas, plan};
 use synod::simulation::DIRECTORIES;
 use synod::{Config, GroupId, MembershipChange, NodeId};
 
-use super::World;
+use super::{SHARDS_MAX, World};
 use crate::disk::Dice;
 use crate::shards::MS;
 
@@ -57,6 +58,9 @@ pub fn run(seed: u64) -> Counts {
         if is_sharded && run.dice.below(60) == 0 {
             run.migrate();
         }
+        if seed.is_multiple_of(4) && run.dice.below(300) == 0 {
+            run.reshard();
+        }
         if run.dice.below(faults_every) == 0 {
             run.fault();
         }
@@ -94,7 +98,15 @@ impl Run {
     }
 
     fn shard(&mut self) -> usize {
-        self.dice.below(self.world.shards.nodes.len())
+        let shards = &self.world.shards.nodes;
+        let existing = Vec::from_iter((0..shards.len()).filter(|at| shards[*at].exists()));
+        existing[self.dice.below(existing.len())]
+    }
+
+    fn reshard(&mut self) {
+        let (at, shards) = (self.shard(), 1 + self.dice.below(SHARDS_MAX));
+        let is_done = self.world.reshard(at, shards, &mut self.dice);
+        self.count(if is_done { "nodes resharded" } else { "reshardings refused" });
     }
 
     fn migrate(&mut self) {
@@ -174,7 +186,7 @@ impl Run {
         for at in 0..self.world.shards.nodes.len() {
             self.world.shards.nodes[at].paused = false;
             self.world.end_lag(at);
-            if !self.world.shards.nodes[at].is_up() {
+            if !self.world.shards.nodes[at].is_up() && self.world.shards.nodes[at].exists() {
                 self.world.shards.start(at);
             }
         }

@@ -48,7 +48,7 @@ impl World {
 
     /// Delivers a datagram, unless the direction is blocked or no process listens on its port.
     pub(super) fn take_datagram(&mut self, (from, to): (usize, usize), shard: usize, datagram: &Datagram) {
-        let port = self.nodes[to].process.as_ref().map(|process| process.ports[shard]);
+        let port = self.nodes[to].process.as_ref().and_then(|process| process.ports.get(shard).copied());
         if !self.network.passes_datagrams(from, to) || port != Some(datagram.port) {
             return self.mark("datagram lost");
         }

@@ -51,7 +51,7 @@ impl World {
             // The engine uses the wall clock for one decision: a forward step may mean that the host was suspended.
             "time-of-day" if !self.nodes[node].paused => {
                 self.mark("time of day set ahead");
-                for shard in 0..self.plan.shards_of(node) {
+                for shard in 0..self.shards_of(node) {
                     self.with_shard(node, shard, SimShard::doubt_leases);
                 }
             }
@@ -124,6 +124,7 @@ impl World {
             "members" => self.change_voters()?,
             "groups" => self.change_groups()?,
             "moves" => self.migrate_a_group(),
+            "reshard" => self.reshard(node)?,
             "disk-error" => self.nodes[node].fail_next = true,
             "full" => {
                 self.nodes[node].full = true;

@@ -168,7 +168,7 @@ impl World {
     /// Checks after a restart that the node still has every group it has voted in, unless a drop was requested.
     pub(super) fn check_dynamic_groups(&mut self, node: usize, shard: usize, sim: &SimShard) -> Result<(), String> {
         let here: BTreeSet<u128> = sim.made_groups().iter().map(|made| made.uid).collect();
-        let (shards, config) = (self.plan.shards_of(node) as u64, &self.nodes[node].config);
+        let (shards, config) = (self.shards_of(node) as u64, &self.nodes[node].config);
         for (uid, name) in &self.uids {
             let directory = directory_uid(config, directory_of(config, *uid));
             let is_made = *name >= NAMES && *name % shards == shard as u64 && *uid != directory;
@@ -186,7 +186,7 @@ impl World {
         // After a migration, a group and its catalog may be on different shards.
         let listed = sim.made_groups().into_iter().map(|made| made.group);
         let here = listed.filter(|group| moves.shard(*group) == shard);
-        let directories = (shard as u64..self.plan.shards as u64).step_by(self.plan.shards_of(node)).map(catalog_group);
+        let directories = (shard as u64..self.plan.shards as u64).step_by(self.shards_of(node)).map(catalog_group);
         let groups: Vec<GroupId> = here.chain(moves.guests(shard)).chain(directories).collect();
         for group in groups {
             let (Some(uid), Some(held)) = (sim.uid(group), sim.held(group)) else {

@@ -67,7 +67,7 @@ impl World {
     /// Passes a node's registrations, which are durable now, to its shards.
     fn follow_introductions(&mut self, at: usize) {
         let known = self.nodes[at].known.clone();
-        for shard in 0..self.plan.shards_of(at) {
+        for shard in 0..self.shards_of(at) {
             self.with_shard(at, shard, |sim| sim.introduce(&known));
         }
     }

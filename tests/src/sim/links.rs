@@ -18,7 +18,8 @@ impl World {
         let nodes = self.network.links[link].nodes;
         let [low, high] = nodes;
         self.network.links[link].dialing = false;
-        if self.nodes[high].process.is_none() || self.network.links[link].believes[1].is_some() {
+        let is_connected = self.network.links[link].believes[1].is_some();
+        if self.nodes[high].process.is_none() || is_connected || !self.network.is_current(link) {
             return;
         }
         let passes = self.network.passes(low, high) && self.network.passes(high, low);
@@ -37,7 +38,7 @@ impl World {
 
     /// A shard's peer address: node id, shard, and the node's shard count.
     pub(super) fn peer(&self, node: usize, shard: usize) -> (u64, usize, usize) {
-        (node as u64 + 1, shard, self.plan.shards_of(node))
+        (node as u64 + 1, shard, self.shards_of(node))
     }
 
     /// Gives one end of a link the connection and the other end's hello.
@@ -48,12 +49,13 @@ impl World {
         let (own, log) = (self.peer(to, to_shard), self.nodes[to].replicas[to_shard]);
         let seen = process.as_ref().map_or(0, |process| process.shards[shard].seen_of(own, log));
         let (peer, hello) = (self.peer(from, shard), SimPeer { boot: *boot, replica: replicas[shard], seen });
-        self.with_shard(to, to_shard, |sim| sim.shard_connected(peer, conn, hello));
+        let moves = self.nodes[from].moves.clone();
+        self.with_shard(to, to_shard, |sim| sim.shard_connected(peer, conn, hello, &moves));
     }
 
     pub(super) fn accept(&mut self, link: usize, conn: ConnId, lives: [u64; 2]) {
         let nodes = self.network.links[link].nodes;
-        if self.nodes[nodes[0]].life == lives[0] {
+        if self.nodes[nodes[0]].life == lives[0] && self.network.is_current(link) {
             if let Some(old) = self.network.links[link].believes[0].replace(conn) {
                 self.mark("connection replaced");
                 let after = around(&mut self.dice, self.plan.delay_ns);
@@ -77,7 +79,7 @@ impl World {
         }
         self.network.links[link].dialing = false;
         let accepted = self.network.links[link].believes[0] == Some(conn);
-        if !accepted || !self.network.passes(nodes[0], nodes[1]) {
+        if !accepted || !self.network.is_current(link) || !self.network.passes(nodes[0], nodes[1]) {
             // The handshake response is lost, which leaves the accepting end with a half-open connection.
             self.network.forget_dead(conn);
             return self.redial(link);

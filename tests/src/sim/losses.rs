@@ -13,7 +13,7 @@ impl World {
             return;
         }
         self.lost.log = true;
-        let shard = self.dice.below(self.plan.shards_of(node));
+        let shard = self.dice.below(self.shards_of(node));
         match self.dice.below(8) {
             0 => {
                 self.mark("superblock lost");

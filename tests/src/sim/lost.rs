@@ -49,6 +49,13 @@ pub(super) struct LogState {
     earlier: Option<SimDisk>,
 }
 
+impl LogState {
+    /// The state of a WAL that resharding has made of these sound ones.
+    pub(super) fn copied_from(logs: &[Self]) -> Self {
+        Self { knows_no_founders: logs.iter().any(|log| log.knows_no_founders), ..Self::default() }
+    }
+}
+
 /// The kinds of data lost so far. After trimming, a checkpoint may be the only other copy of a WAL's data. So a run
 /// loses either WALs or checkpoints, and gives up no node after losing a checkpoint.
 #[derive(Default)]
@@ -133,7 +140,7 @@ impl World {
         self.mark("node wiped");
         self.crash(node, true);
         let (machines, founders) = (self.dice.below(2) == 0, self.dice.below(2) == 0);
-        for shard in 0..self.plan.shards_of(node) {
+        for shard in 0..self.shards_of(node) {
             if is(Bug::WipedReplicaVotes) {
                 self.nodes[node].disks[shard] = SimDisk::new(self.plan.segment_bytes);
                 self.nodes[node].acknowledged[shard] = 0;
@@ -165,7 +172,7 @@ impl World {
         let power = self.dice.below(2) == 0;
         self.crash(node, power);
         self.start_later(node);
-        let shard = self.dice.below(self.plan.shards_of(node));
+        let shard = self.dice.below(self.shards_of(node));
         let mut rotten = self.nodes[node].disks[shard].clone();
         let mut records = Vec::new();
         let seen = recover(&mut rotten, self.expect(node, shard), &mut |place, sequence, _, _| {
@@ -202,7 +209,7 @@ impl World {
     /// Corrupts a few bytes of a checkpoint.
     fn rot_checkpoint(&mut self) {
         let node = self.rotting_node();
-        let shard = self.dice.below(self.plan.shards_of(node));
+        let shard = self.dice.below(self.shards_of(node));
         let mut dice = Dice::new(self.dice.roll());
         if !self.lost.log && self.nodes[node].files[shard].rot(&mut dice) {
             self.mark("checkpoint rotten");
@@ -216,7 +223,7 @@ impl World {
 
     /// Saves a crash image of a WAL, and schedules a rollback to that image.
     pub(super) fn remember_log(&mut self, node: usize) {
-        let shard = self.dice.below(self.plan.shards_of(node));
+        let shard = self.dice.below(self.shards_of(node));
         let mut copy = self.nodes[node].disks[shard].clone();
         copy.crash(&mut false);
         self.nodes[node].logs[shard].earlier = Some(copy);
@@ -230,7 +237,7 @@ impl World {
         if !self.faults_on || self.is_calm() || !self.may_lose(node) {
             return;
         }
-        let Some(earlier) = self.nodes[node].logs[shard].earlier.take() else { return };
+        let Some(earlier) = self.nodes[node].logs.get_mut(shard).and_then(|log| log.earlier.take()) else { return };
         self.lost.log = true;
         self.crash(node, true);
         self.start_later(node);
@@ -296,7 +303,8 @@ impl World {
         let segment_bytes = self.plan.segment_bytes;
         let groups: Vec<_> = self.uids.iter().map(|(uid, name)| (*name, self.is_on(node, *uid, shard))).collect();
         let state = &mut self.nodes[node];
-        state.moves.renew(shard, replica);
+        let shards = state.config.shards;
+        state.moves.renew((shard, shards), replica);
         state.replicas[shard] = replica;
         state.disks[shard] = SimDisk::new(segment_bytes);
         // Checkpoints are stored beside the WAL and are lost with it.
@@ -304,13 +312,13 @@ impl World {
         state.acknowledged[shard] = 0;
         let log = &mut state.logs[shard];
         *log = LogState { knows_no_founders: log.knows_no_founders, ..LogState::default() };
-        self.observer.replaced(node, shard, replica, &groups);
+        self.observer.replaced(node, (shard, shards), replica, &groups);
     }
 
     /// Whether a node may start. A node with a rolled-back WAL waits until all peers are there to detect the rollback.
     pub(super) fn may_start(&mut self, node: usize) -> bool {
         let mut waits = false;
-        for shard in 0..self.plan.shards_of(node) {
+        for shard in 0..self.shards_of(node) {
             let log = &self.nodes[node].logs[shard];
             let Some(Corruption::EndsAt(end)) = log.corruption else { continue };
             if log.notice_by_ns.is_some() || !self.is_known(node, shard, end) {
@@ -386,7 +394,7 @@ impl World {
     pub(super) fn replace_corrupted_logs(&mut self) {
         self.rotten_nodes().into_iter().for_each(|node| self.crash(node, false));
         for node in 0..self.plan.nodes {
-            for shard in 0..self.plan.shards_of(node) {
+            for shard in 0..self.shards_of(node) {
                 if self.nodes[node].logs[shard].corruption.is_some() {
                     self.crash(node, true);
                     self.renew(node, shard);

@@ -5,6 +5,7 @@ use synod::simulation::SimShard;
 
 use super::groups::NUMBERS;
 use super::plan::{S, US};
+use super::reshard::SHARDS_MAX;
 use super::world::{Event, World};
 
 /// The timeout of an admin command.
@@ -15,7 +16,7 @@ impl World {
     pub(super) fn migrate_a_group(&mut self) {
         let made = if self.plan.groups_ns > 0 { NUMBERS } else { 0 };
         let group = 1 + self.dice.below(self.plan.groups as usize + made) as GroupId;
-        let to = self.dice.below(self.plan.shards);
+        let to = self.dice.below(if self.plan.reshard_ns > 0 { SHARDS_MAX } else { self.plan.shards });
         self.mark("group placed");
         for node in 0..self.plan.nodes {
             if !self.nodes[node].paused {
@@ -52,8 +53,7 @@ impl World {
         let nodes = || (0..self.plan.nodes).filter(|node| !self.nodes[*node].given_up);
         let places = |group: GroupId| nodes().map(move |node| self.shard_of(node, group)).collect::<Vec<_>>();
         let differ = |group, one, other| {
-            self.plan.shards_of(one) == self.plan.shards_of(other)
-                && self.shard_of(one, group) != self.shard_of(other, group)
+            self.shards_of(one) == self.shards_of(other) && self.shard_of(one, group) != self.shard_of(other, group)
         };
         let apart = (1..=self.plan.groups + NUMBERS as GroupId)
             .find(|group| nodes().any(|one| nodes().any(|other| differ(*group, one, other))));

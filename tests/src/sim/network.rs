@@ -21,6 +21,8 @@ pub struct Link {
     pub nodes: [usize; 2],
     /// Their shards.
     pub shards: [usize; 2],
+    /// Their nodes' shard counts. After a resharding, the other node may still believe in the link's connection.
+    counts: [usize; 2],
     /// The connection that each end considers open.
     pub believes: [Option<ConnId>; 2],
     /// Whether a dial is in progress or scheduled.
@@ -66,49 +68,70 @@ pub struct Network {
     lag_ns: BTreeMap<(usize, usize), u64>,
     next: ConnId,
     /// By node and shard: its links, and which end of each it is.
-    ends: Vec<Vec<(usize, usize)>>,
-    shards: usize,
+    ends: Vec<Vec<Vec<(usize, usize)>>>,
+    /// Each node's shard count.
+    counts: Vec<usize>,
 }
 
 impl Network {
     /// A network without connections. `counts` has each node's shard count.
     pub fn new(counts: &[usize]) -> Self {
-        let (nodes, shards) = (counts.len(), counts.iter().copied().max().unwrap_or(0));
-        let mut links = Vec::new();
-        for low in 0..nodes {
-            for high in low + 1..nodes {
-                let pairs = (0..shards * shards).map(|home| [home % counts[low], home % counts[high]]);
-                for shards in BTreeSet::from_iter(pairs) {
-                    links.push(Link { nodes: [low, high], shards, believes: [None; 2], dialing: false });
-                }
-            }
-        }
-        let mut ends = vec![Vec::new(); nodes * shards];
-        for (at, link) in links.iter().enumerate() {
-            for end in 0..2 {
-                ends[link.nodes[end] * shards + link.shards[end]].push((at, end));
-            }
-        }
-        Self {
-            links,
+        let mut network = Self {
+            links: Vec::new(),
             conns: BTreeMap::new(),
             blocked: BTreeSet::new(),
             udp_blocked: BTreeSet::new(),
             lag_ns: BTreeMap::new(),
             next: 1,
-            ends,
-            shards,
+            ends: Vec::new(),
+            counts: counts.to_vec(),
+        };
+        network.add_links();
+        network
+    }
+
+    /// Changes a stopped node's shard count, and returns its links.
+    pub fn set_shards(&mut self, node: usize, shards: usize) -> Vec<usize> {
+        self.counts[node] = shards;
+        self.add_links();
+        (0..self.links.len()).filter(|link| self.links[*link].nodes.contains(&node) && self.is_current(*link)).collect()
+    }
+
+    /// Adds the links that the current shard counts need.
+    fn add_links(&mut self) {
+        for low in 0..self.counts.len() {
+            for high in low + 1..self.counts.len() {
+                let (nodes, counts) = ([low, high], [self.counts[low], self.counts[high]]);
+                if self.links.iter().any(|link| (link.nodes, link.counts) == (nodes, counts)) {
+                    continue;
+                }
+                for shards in BTreeSet::from_iter((0..counts[0] * counts[1]).map(|key| counts.map(|count| key % count)))
+                {
+                    self.links.push(Link { nodes, shards, counts, believes: [None; 2], dialing: false });
+                }
+            }
         }
+        self.ends = self.counts.iter().map(|count| vec![Vec::new(); *count]).collect();
+        for (at, link) in self.links.iter().enumerate() {
+            for end in (0..2).filter(|end| link.counts[*end] == self.counts[link.nodes[*end]]) {
+                self.ends[link.nodes[end]][link.shards[end]].push((at, end));
+            }
+        }
+    }
+
+    /// Whether both ends of a link still have the shard counts that it was made for.
+    pub fn is_current(&self, link: usize) -> bool {
+        self.links[link].counts == self.links[link].nodes.map(|node| self.counts[node])
     }
 
     /// How many links a node's shard has.
     pub fn ends(&self, node: usize, shard: usize) -> usize {
-        self.ends[node * self.shards + shard].len()
+        self.ends[node][shard].len()
     }
 
     /// One of a shard's links, and which end of it the shard is.
     pub fn end(&self, node: usize, shard: usize, at: usize) -> (usize, usize) {
-        self.ends[node * self.shards + shard][at]
+        self.ends[node][shard][at]
     }
 
     /// Whether bytes get from one node to another.

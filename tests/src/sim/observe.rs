@@ -14,6 +14,9 @@ use crate::check::oracle::{Member, Oracle, Restarted, Vote, quorum_of};
 use crate::check::stream::Streams;
 use crate::disk::Dice;
 
+/// A multiple of every shard count that a plan draws.
+const HOMES: usize = 12;
+
 /// The checkers of a run and their shared view of the agreed logs.
 pub struct Observer {
     oracle: Oracle,
@@ -26,9 +29,7 @@ pub struct Observer {
     kind: Kind,
     held: BTreeMap<(usize, u64), Arc<Mutex<MachineState>>>,
     delivered: Vec<Delivered>,
-    /// The shard count of each node.
-    shards: Vec<usize>,
-    /// The oracle's member id for each (node, shard). A replaced WAL gets a new id.
+    /// The oracle's member id for each node and home, modulo [`HOMES`]. A replaced WAL gives its homes a new id.
     voters: BTreeMap<(usize, usize), Member>,
     /// By (node, group): overrides `voters`, because a migrated group does not share its home shard's WAL.
     moved: BTreeMap<(usize, u64), Member>,
@@ -71,13 +72,11 @@ pub fn entry_of(payload: u64, bytes: usize) -> Vec<u8> {
 impl Observer {
     /// An observer of `groups` groups. `replicas` has the replica ids, by node and shard.
     pub fn new(replicas: &[Vec<u128>], groups: u64, kind: Kind) -> Self {
-        let (nodes, shards) = (replicas.len(), replicas.iter().map(Vec::len).collect());
+        let nodes = replicas.len();
         let witnesses = (0..nodes).filter(|node| ReplicaId(replicas[*node][0]).is_witness()).map(|node| node as Member);
         let all = replicas.iter().enumerate().flat_map(|(node, of)| of.iter().map(move |id| (*id, node as Member)));
-        let places =
-            (0..nodes).flat_map(|node| (0..replicas[node].len()).map(move |shard| ((node, shard), node as Member)));
+        let places = (0..nodes).flat_map(|node| (0..HOMES).map(move |home| ((node, home), node as Member)));
         Self {
-            shards,
             voters: places.collect(),
             moved: BTreeMap::new(),
             by_replica: all.collect(),
@@ -112,9 +111,9 @@ impl Observer {
         Arc::clone(self.held.entry((node, group)).or_default())
     }
 
-    /// Records that a shard has a new WAL, and so is a new member. `groups` says for each group whether it is on that
+    /// Records that one of `shards` shards has a new WAL, and so is a new member. `groups` says for each group whether it is on that
     /// shard.
-    pub fn replaced(&mut self, node: usize, shard: usize, replica: u128, groups: &[(u64, bool)]) {
+    pub fn replaced(&mut self, node: usize, (shard, shards): (usize, usize), replica: u128, groups: &[(u64, bool)]) {
         let number = 1000 + self.by_replica.len() as Member;
         if ReplicaId(replica).is_witness() {
             self.oracle.witness(number);
@@ -124,12 +123,14 @@ impl Observer {
             let is = if *is_here { number } else { self.member(node, *group) };
             self.moved.insert((node, *group), is);
         }
-        self.voters.insert((node, shard), number);
+        for home in (shard..HOMES).step_by(shards) {
+            self.voters.insert((node, home), number);
+        }
     }
 
     /// A node's member id in a group.
     fn member(&self, node: usize, group: u64) -> Member {
-        let at_home = || self.voters[&(node, group as usize % self.shards[node])];
+        let at_home = || self.voters[&(node, group as usize % HOMES)];
         self.moved.get(&(node, group)).copied().unwrap_or_else(at_home)
     }
 

@@ -204,10 +204,12 @@ plan! {
     old_boots: u64,
     /// `request_id_seconds`; 0: the default.
     id_seconds: u64,
+    /// The mean time between restarts of nodes with another shard count.
+    reshard_ns: u64,
 }
 
 /// The fault kinds, as `sim --without` names them.
-pub const FAULTS: [&str; 22] = [
+pub const FAULTS: [&str; 23] = [
     "crash",
     "partition",
     "swizzle",
@@ -230,6 +232,7 @@ pub const FAULTS: [&str; 22] = [
     "drown",
     "stop",
     "time-of-day",
+    "reshard",
 ];
 
 /// A retention, in MiB, that exceeds what any run writes.
@@ -342,6 +345,18 @@ impl Plan {
         .with_stops()
         .with_drill()
         .with_embedding()
+        .with_resharding(10)
+    }
+
+    /// 1 in `of` of the plans with up to five nodes changes their shard counts, and migrates groups.
+    #[must_use]
+    pub fn with_resharding(mut self, of: usize) -> Self {
+        let mut dice = Dice::new(self.seed ^ 0x2e5a_a2d5);
+        if self.nodes <= 5 && dice.below(of) == 0 {
+            self.reshard_ns = self.safety_ns / pick(&mut dice, &[3, 10]);
+            self.moves_ns = self.safety_ns / pick(&mut dice, &[10, 40]);
+        }
+        self
     }
 
     /// Of the plans without a drill, 1 in 4 uses apply threads, 1 in 4 uses `submit`, and 1 in 12 has unequal leader
@@ -709,6 +724,7 @@ impl Plan {
             "drown" => &mut self.drown_ns,
             "stop" => &mut self.stop_ns,
             "time-of-day" => &mut self.time_of_day_ns,
+            "reshard" => &mut self.reshard_ns,
             _ => return None,
         })
     }

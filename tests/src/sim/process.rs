@@ -143,7 +143,7 @@ impl World {
         let machines = self.observer.machines(node);
         self.nodes[node].moves = self.nodes[node].moves.started(&self.nodes[node].config);
         let (mut shards, mut stores) = (Vec::new(), Vec::new());
-        for shard in 0..self.plan.shards_of(node) {
+        for shard in 0..self.shards_of(node) {
             let seed = self.dice.roll();
             let place = self.place(node, shard, seed);
             let state = &mut self.nodes[node];
@@ -202,24 +202,25 @@ impl World {
             let power = (self.dice.below(100) as u64) < self.plan.power_percent;
             self.queue.put(self.now_ns + soon, Event::CrashAgain { node, life, power });
         }
+        let shard_count = shards.len();
         let state = &mut self.nodes[node];
         state.process = Some(Process {
             shards,
             stores,
             jobs: BTreeMap::new(),
-            turn_due: vec![false; self.plan.shards_of(node)],
-            scheduled: vec![BTreeSet::new(); self.plan.shards_of(node)],
-            votes: vec![VecDeque::new(); self.plan.shards_of(node)],
-            count_due: vec![false; self.plan.shards_of(node)],
+            turn_due: vec![false; shard_count],
+            scheduled: vec![BTreeSet::new(); shard_count],
+            votes: vec![VecDeque::new(); shard_count],
+            count_due: vec![false; shard_count],
             passes: VecDeque::new(),
-            ports: vec![0; self.plan.shards_of(node)],
+            ports: vec![0; shard_count],
             stop: None,
         });
         self.open_lanes(node);
         for group in 1..=self.plan.groups {
             self.observer.starts(node, group)?;
         }
-        for shard in 0..self.plan.shards_of(node) {
+        for shard in 0..self.shards_of(node) {
             self.with_shard(node, shard, |shard| shard.start(2));
             let after = self.dice.below(self.plan.tick_ns as usize) as u64;
             self.after(after, Event::Tick { node, shard, life });
@@ -366,7 +367,7 @@ impl World {
     /// Ends a slow-disk fault, and reschedules the operations in flight with the normal latency.
     pub(super) fn end_slow_disk(&mut self, node: usize) {
         self.nodes[node].slow_ns = 0;
-        for shard in 0..self.plan.shards_of(node) {
+        for shard in 0..self.shards_of(node) {
             if let Some(process) = &mut self.nodes[node].process {
                 process.scheduled[shard].clear();
             }

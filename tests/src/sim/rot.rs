@@ -90,7 +90,7 @@ impl World {
     /// The nodes that still have a damaged segment in a WAL that votes.
     pub(super) fn rotten_nodes(&mut self) -> Vec<usize> {
         for node in 0..self.plan.nodes {
-            for shard in 0..self.plan.shards_of(node) {
+            for shard in 0..self.shards_of(node) {
                 let (expect, state) = (self.expect(node, shard), &mut self.nodes[node]);
                 if state.logs[shard].is_rotten {
                     // A reclaimed segment can come back after a power cut.

@@ -29,7 +29,7 @@ impl World {
             return;
         }
         let (shards_left, groups) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
-        for shard in 0..self.plan.shards_of(node) {
+        for shard in 0..self.shards_of(node) {
             let (shards_left, groups) = (Arc::clone(&shards_left), Arc::clone(&groups));
             let on_left = move |transferred| {
                 groups.fetch_add(transferred, Ordering::Relaxed);
@@ -43,7 +43,7 @@ impl World {
 
     /// Advances a node's shutdown, after a turn of one of its shards.
     pub(super) fn step_stop(&mut self, node: usize) -> Result<(), String> {
-        let (now_ns, shards) = (self.local_ns(node), self.plan.shards_of(node));
+        let (now_ns, shards) = (self.local_ns(node), self.shards_of(node));
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
         match &process.stop {
             Some(Stop::Leaving { shards_left, groups, .. }) if shards_left.load(Ordering::Relaxed) == shards => {
@@ -79,7 +79,7 @@ impl World {
     fn end_stop(&mut self, node: usize) -> Result<(), String> {
         tracing::trace!(node = node + 1, "a stop has ended");
         self.drills.led_at_stop += self.groups_led_by(node);
-        for shard in 0..self.plan.shards_of(node) {
+        for shard in 0..self.shards_of(node) {
             self.with_shard(node, shard, SimShard::resign_all);
             self.turn(node, shard)?;
         }

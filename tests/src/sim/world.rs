@@ -672,7 +672,7 @@ impl World {
             Event::Resume { node } => self.resume(node),
             Event::Unhang { node } => {
                 self.nodes[node].hung = false;
-                (0..self.plan.shards_of(node)).for_each(|shard| {
+                (0..self.shards_of(node)).for_each(|shard| {
                     self.schedule_disk(node, shard);
                     self.schedule_store(node, shard);
                 });

@@ -89,8 +89,8 @@ fn a_group_moves_under_load_with_all_that_its_log_holds() {
     }
     let logs: Vec<_> = (1..=3).map(|node| log(&cluster, node, sequence)).collect();
     assert!(logs[0].len() as u64 == sequence && logs.iter().all(|log| *log == logs[0]));
-    // Another number of shards brings it home; with the old number, it is placed as before.
-    for (shards, at) in [(3, 2), (2, 1)] {
+    // It keeps its key with any number of shards.
+    for (shards, at) in [(3, 1), (1, 0), (2, 1)] {
         (1..=3).for_each(|node| cluster.stop_node(node));
         cluster.configs.iter_mut().for_each(|config| config.shards = shards);
         (1..=3).for_each(|node| cluster.start_node(node));
@@ -184,8 +184,8 @@ fn a_group_made_at_run_time_moves_and_ends_where_it_is() {
     let count = write(&cluster, 1);
     let logs: Vec<_> = (1..=3).map(|node| log(&cluster, node, count)).collect();
     assert!(logs[0].len() as u64 == count && logs.iter().all(|log| *log == logs[0]), "all nodes have the same");
-    // Another number of shards brings it home; with the old number, it is placed as before.
-    for (shards, at) in [(3, 1), (2, 0)] {
+    // It keeps its key with any number of shards.
+    for (shards, at) in [(3, 0), (2, 0)] {
         (1..=3).for_each(|node| cluster.stop_node(node));
         cluster.configs.iter_mut().for_each(|config| (config.shards, config.first_shards) = (shards, Some(2)));
         (1..=3).for_each(|node| cluster.start_node(node));

@@ -56,7 +56,7 @@ fn request_ids_survive_a_resharding_a_migration_and_a_repair() {
     let indexes = submit_all(&cluster.leader(GROUP));
     trim_the_requests(&cluster.node(1));
 
-    cluster.configs.iter_mut().for_each(|config| config.shards = 3);
+    cluster.configs.iter_mut().for_each(|config| (config.shards, config.first_shards) = (3, Some(2)));
     restart(&mut cluster);
     assert!(submit_all(&cluster.leader(GROUP)) == indexes, "after the resharding");
 

@@ -135,9 +135,9 @@ fn nodes_are_given_another_number_one_after_the_other() {
         all.set_shards(&[node], shards);
         all.cluster.start_node(node);
         all.write(&format!("node {node} with {shards}"));
-        // Both go home, and cannot be read on the way.
-        all.wait_on(2, |shards| 2 % shards);
-        all.wait_on(7, |shards| 1 % shards);
+        // Both keep the keys that their migrations gave them.
+        all.wait_on(2, |shards| 1 % shards);
+        all.wait_on(7, |_| 0);
         all.check();
         for (handle, (group, log)) in
             all.cluster.handles().iter().flat_map(|handle| all.logs.iter().map(move |of| (handle, of)))

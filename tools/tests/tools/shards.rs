@@ -5,7 +5,7 @@ use std::path::Path;
 use synod::{Config, NodeId};
 
 use crate::cluster::{TestCluster, input};
-use crate::process::{arg, run, wait_for};
+use crate::process::{arg, run};
 
 pub(crate) fn set_shards(cluster: &TestCluster, node: NodeId, shards: usize) {
     let file = cluster.config_file(node);
@@ -62,9 +62,7 @@ fn a_cluster_is_started_with_another_number_of_shards() {
     cluster.serve(3);
     cluster.wait_whole();
     assert_eq!(cluster.log_lines(1, &["a connection is refused"]), [""; 0]);
-    // The directory's leader may not have met node 3 yet.
-    let refused = || Some(cluster.run("group move --group 1 --to-shard 0")).filter(|moved| !moved.status.success());
-    wait_for("a refusal", refused).check_failure(&["all nodes have the same number"]);
+    cluster.run("group move --group 9 --to-shard 2").success();
     cluster.append_all(9, b"mixed\n").success();
     all[2].extend(b"mixed\n");
     cluster.check_tails(9, &all[2]);

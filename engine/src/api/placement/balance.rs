@@ -54,13 +54,14 @@ pub fn plan(layout: &Layout, loads: &BTreeMap<GroupId, Load>, copies: Option<usi
         }
     }
     while planner.balance_replicas() || planner.balance_loads() {}
+    // The groups that stay unplaced take no part from here on: their ids spread their leaders.
+    planner.groups.retain(|Planned { was, on, fixed, .. }| {
+        was.policy.is_some() || !fixed && (copies.is_some() || on.len() < layout.nodes.len())
+    });
     planner.balance_leaders();
-    let moves = planner.groups.iter().filter_map(|Planned { was, on, fixed, .. }| {
+    let moves = planner.groups.iter().filter_map(|Planned { was, on, .. }| {
         let nodes: Vec<_> = on.iter().map(|node| layout.nodes[*node].node).collect();
-        let changes = match was.policy {
-            Some(_) => nodes != was.nodes,
-            None => !fixed && (copies.is_some() || nodes.len() < layout.nodes.len()),
-        };
+        let changes = was.policy.is_none() || nodes != was.nodes;
         changes.then_some(Move { group: was.group, version: was.version, nodes })
     });
     Plan { moves: moves.collect(), obstacles }

@@ -8,6 +8,7 @@ use synod_core::replica::VOTERS_MAX;
 use super::{NodeLayout, Replicas};
 use crate::api::limits::ZONE_BYTES_MAX;
 use crate::api::outcome::NodeId;
+use crate::api::shard_map::gcd;
 
 /// Each node's number of replicas and of preferred leaderships.
 #[derive(Default, Debug)]
@@ -53,6 +54,16 @@ pub(crate) fn check_quorum(copies: usize, phase_2: usize) -> Result<(), String> 
         return Err(format!("{phase_2} voters choose an entry, so the group needs at least {phase_2} copies"));
     }
     Ok(())
+}
+
+/// The position among `nodes` nodes that a catalog prefers if their counts are equal.
+///
+/// Each catalog counts only its own groups. So each starts after the nodes of its predecessor's first group, and one node
+/// further whenever that would repeat an earlier catalog's leader.
+pub(crate) fn first_choice(catalog: u64, copies: usize, nodes: usize) -> usize {
+    let (copies, nodes) = (copies.clamp(1, VOTERS_MAX) as u64, nodes as u64);
+    let period = nodes / gcd(nodes, copies);
+    ((catalog * copies + catalog / period) % nodes) as usize
 }
 
 /// Selects nodes for a group that is currently on the nodes `now`. The first is the preferred leader.
@@ -127,5 +138,19 @@ fn possible(nodes: &[NodeLayout]) -> String {
         (numbers, _) if numbers.is_empty() => "no node can accept replicas now".into(),
         (numbers, zones) if zones.is_empty() => format!("replicas can go to nodes {numbers}"),
         (numbers, zones) => format!("replicas can go to nodes {numbers}, in zones {zones}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_catalogs_first_groups_have_different_leaders() {
+        for (nodes, copies) in (1..=12).flat_map(|nodes| (1..=5).map(move |copies| (nodes, copies))) {
+            let leaders = BTreeSet::from_iter((0..nodes).map(|catalog| first_choice(catalog as u64, copies, nodes)));
+            assert_eq!(leaders.len(), nodes, "{copies} copies on {nodes} nodes");
+        }
+        assert_eq!([0, 1, 2, 3].map(|catalog| first_choice(catalog, 3, 9)), [0, 3, 6, 1]);
     }
 }

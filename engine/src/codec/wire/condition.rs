@@ -51,12 +51,14 @@ pub(crate) enum Release {
     Forwarding,
     /// 3e7a3fe: log calls, archives and compression.
     Writers,
-    /// The release after 252f41d: requests that share a slot, and responses of any size.
+    /// The release after 252f41d: requests that share a slot, responses of any size, and sharding keys for migrated groups.
     SharedRequests,
 }
 
 impl Release {
     pub(crate) const CURRENT: Self = Self::SharedRequests;
+    /// The first release that finds a migrated group on a node with another shard count.
+    pub(crate) const SHARDING_KEYS: Self = Self::SharedRequests;
 
     /// A later release counts as the current one.
     pub(crate) fn of_number(number: u8) -> Self {

@@ -15,7 +15,7 @@ use crate::clock::now_ns;
 use crate::platform::process::PerProcess;
 
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
-const STRIPES: usize = 32;
+const STRIPES: usize = 256;
 
 #[derive(Default)]
 struct Alarms {
@@ -42,14 +42,26 @@ struct Scanner {
 }
 
 static SCANNER: PerProcess<Scanner> = PerProcess::new(|| Scanner {
-    stripes: Default::default(),
+    stripes: std::array::from_fn(|_| Stripe::default()),
     is_notified: false.into(),
     thread: crate::node::spawn("synod-alarms", scan).thread().clone(),
 });
 static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES;
+    static THREAD_ALARMS: AlarmSet = AlarmSet::default();
+}
+
+/// The alarms of one thread or one mailbox. Each set has a lock of its own, until there are more sets than stripes.
+#[derive(Clone, Copy)]
+pub(crate) struct AlarmSet {
+    stripe: usize,
+}
+
+impl Default for AlarmSet {
+    fn default() -> Self {
+        Self { stripe: NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES }
+    }
 }
 
 /// A wake-up soon after a deadline. Dropping the alarm cancels it.
@@ -60,8 +72,12 @@ pub(in crate::node) struct Alarm {
 
 impl Alarm {
     pub(in crate::node) fn set(deadline_ns: u64, waker: Waker) -> Self {
+        Self::set_in(THREAD_ALARMS.with(|set| *set), deadline_ns, waker)
+    }
+
+    pub(in crate::node) fn set_in(set: AlarmSet, deadline_ns: u64, waker: Waker) -> Self {
         let Scanner { stripes, is_notified, thread } = SCANNER.get();
-        let stripe = &stripes[STRIPE.with(|stripe| *stripe)];
+        let stripe = &stripes[set.stripe];
         let mut alarms = stripe.lock();
         alarms.last_key += 1;
         let key = alarms.last_key;

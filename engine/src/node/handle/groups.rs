@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use super::{Handle, Pending, nanoseconds, some};
 use crate::api::groups::{DynamicGroup, GroupChange, GroupError, GroupOutcome};
-use crate::api::outcome::{GroupId, Rejection};
+use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::shard_map::Target;
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
+use crate::node::mailbox::Mail;
+use crate::protocol::log_requests::{LogReply, LogRequest};
+use crate::shard::clients::replies::Callback;
 use crate::shard::request::ShardRequest;
 
 /// # Groups
@@ -45,11 +48,30 @@ impl Handle {
     /// group is unavailable on that node while its part of the WAL is copied. See [`Handle::shard_of`] and
     /// [`Event::GroupMoved`](crate::Event::GroupMoved).
     ///
-    /// Fails with [`GroupError::Busy`] while nodes have different shard counts. So it does for a group that is
-    /// [placed on nodes](crate::placement), if the group is static or a node runs release 0.1.1 or earlier.
+    /// A node with another shard count takes `shard` modulo its count.
+    ///
+    /// Fails with [`Overload::Log`] if this node's replica would not fit into that shard's WAL; the node logs the sizes.
+    /// Fails with [`GroupError::Busy`] if shard counts differ and a node runs release 0.1.2 or earlier. So it does for a
+    /// group that is [placed on nodes](crate::placement), if the group is static or a node runs release 0.1.1 or earlier.
     #[doc(alias = "place_group")]
     pub fn migrate_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
-        self.change_groups(GroupChange::Migrate(group, shard), timeout)
+        let request = LogRequest::CheckMigration { group, shard: u32::try_from(shard).unwrap_or(u32::MAX) };
+        let catalog = self.senders[self.shard_table.catalog_shard(group)].clone();
+        self.request_or_reject(Target::Group(group), GroupError::Unknown, |reply| {
+            let on_checked = move |checked| match checked {
+                Ok(LogReply::Failed { text }) => {
+                    tracing::warn!(group, reason = text, "a migration is refused");
+                    reply(Err(Overload::Log.rejection().into()));
+                }
+                _ => {
+                    let command = group_command(GroupChange::Migrate(group, shard), timeout, reply);
+                    // A request that is not delivered ends with its fallback.
+                    let _ = catalog.send(Mail::Request(Target::Catalog(group), command));
+                }
+            };
+            ShardRequest::Log { request, reply: Box::new(on_checked) }
+        })
+        .or_after(timeout, || Err(GroupError::Unknown))
     }
 
     /// The group's current shard on this node, numbered from 0.
@@ -58,12 +80,9 @@ impl Handle {
     }
 
     fn change_groups(&self, change: GroupChange, timeout: Duration) -> Pending<GroupOutcome> {
-        let wait_ns = nanoseconds(timeout);
-        self.request_or_reject(Target::Catalog(change.group()), GroupError::Unknown, |reply| {
-            let reply = Box::new(|outcome: CommandOutcome| reply(outcome.of_change()));
-            ShardRequest::GroupCommand { command: GroupCommand::Change(change), wait_ns, reply }
-        })
-        .or_after(timeout, || Err(GroupError::Unknown))
+        let target = Target::Catalog(change.group());
+        self.request_or_reject(target, GroupError::Unknown, |reply| group_command(change, timeout, reply))
+            .or_after(timeout, || Err(GroupError::Unknown))
     }
 
     /// The dynamic groups (those created at run time) known to this node, sorted by id.
@@ -80,4 +99,9 @@ impl Handle {
         groups.sort_unstable_by_key(|made: &DynamicGroup| made.group);
         Ok(groups)
     }
+}
+
+fn group_command(change: GroupChange, timeout: Duration, reply: Callback<GroupOutcome>) -> ShardRequest {
+    let reply = Box::new(|outcome: CommandOutcome| reply(outcome.of_change()));
+    ShardRequest::GroupCommand { command: GroupCommand::Change(change), wait_ns: nanoseconds(timeout), reply }
 }

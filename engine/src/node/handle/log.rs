@@ -16,13 +16,14 @@ use crate::client::log::{Link, Log};
 use crate::clock::now_ns;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome};
 use crate::node::mailbox::Mail;
+use crate::node::{cpus, thread_limit};
 use crate::platform::process::PerProcess;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
 
 /// Not a shard's thread, so that timeouts hold while a shard is blocked.
 pub(super) static WRITERS: PerProcess<Arc<Background>> =
-    PerProcess::new(|| Background::start("synod-writers").expect("the system starts a thread").into());
+    PerProcess::new(|| cpus::as_helper(|| Background::start("synod-writers")).expect(thread_limit::ADVICE).into());
 
 /// # A database's write-ahead log
 impl Handle {

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{Handle, Pending, answered, callback, refused, session};
 use crate::api::batch::Entries;
 use crate::api::limits::MAIL_BYTES_UNCOUNTED;
+use crate::api::limits::PREFIX_SHIFT;
 use crate::api::oneshot::Completer;
 use crate::api::outcome::{Committed, Epoch, Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
 use crate::node::mailbox::ShortCall;
-use crate::shard::group::PREFIX_SHIFT;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 

@@ -14,7 +14,7 @@ use crate::api::limits::MAILBOX_MAX;
 use crate::api::outcome::{Executed, GroupId, Outcome, ProposeError};
 use crate::api::responses::{Response, Responses};
 use crate::api::submit::{RequestId, SubmitError};
-use crate::node::handle::alarms::Alarm;
+use crate::node::handle::alarms::{Alarm, AlarmSet};
 use crate::node::handle::pending::GRACE;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::WriteRequest;
@@ -34,14 +34,14 @@ type Submitted = Result<Executed, SubmitError>;
 /// The outcome of a kind of call.
 pub(crate) trait CallKind: Sized + Send + 'static {
     /// The batch's responses for this kind; `None` if a call with this time cannot join them.
-    fn responses(batch: &mut CallBatch, time_ns: u64) -> Option<&Arc<Responses<Self>>>;
+    fn responses(batch: &mut CallBatch, time_ns: u64, alarms: AlarmSet) -> Option<&Arc<Responses<Self>>>;
     const IS_SUBMIT: bool;
 }
 
 impl CallKind for Outcome {
     const IS_SUBMIT: bool = false;
 
-    fn responses(batch: &mut CallBatch, _: u64) -> Option<&Arc<Responses<Self>>> {
+    fn responses(batch: &mut CallBatch, _: u64, _: AlarmSet) -> Option<&Arc<Responses<Self>>> {
         Some(batch.proposed.get_or_insert_with(|| Responses::new(|| Err(ProposeError::Unknown), batch.expected_calls)))
     }
 }
@@ -49,10 +49,11 @@ impl CallKind for Outcome {
 impl CallKind for Submitted {
     const IS_SUBMIT: bool = true;
 
-    fn responses(batch: &mut CallBatch, deadline_ns: u64) -> Option<&Arc<Responses<Self>>> {
+    fn responses(batch: &mut CallBatch, deadline_ns: u64, alarms: AlarmSet) -> Option<&Arc<Responses<Self>>> {
         let (responses, first_ns) = batch.submitted.get_or_insert_with(|| {
             let responses = Responses::new(|| Err(SubmitError::Unknown), batch.expected_calls);
-            responses.expire_by(|waker| Alarm::set(deadline_ns.saturating_add(GRACE.as_nanos() as u64), waker));
+            let expiry_ns = deadline_ns.saturating_add(GRACE.as_nanos() as u64);
+            responses.expire_by(|waker| Alarm::set_in(alarms, expiry_ns, waker));
             (responses, deadline_ns)
         });
         (first_ns.abs_diff(deadline_ns) < ALARM_SPAN_NS).then_some(responses)
@@ -90,10 +91,14 @@ pub(crate) struct CallBatch {
 }
 
 impl CallBatch {
-    fn add<T: CallKind>(&mut self, ShortCall { group, entry, time_ns, id }: ShortCall<'_>) -> Option<Response<T>> {
+    fn add<T: CallKind>(
+        &mut self,
+        ShortCall { group, entry, time_ns, id }: ShortCall<'_>,
+        alarms: AlarmSet,
+    ) -> Option<Response<T>> {
         let number = Some(self.entries.len())
             .filter(|calls| *calls < CALLS_MAX && self.entries.bytes.len() + entry.len() <= BYTES_MAX)?;
-        let response = T::responses(self, time_ns)?.response(number);
+        let response = T::responses(self, time_ns, alarms)?.response(number);
         self.entries.append_one(entry);
         match self.runs.last_mut() {
             Some(run)
@@ -152,6 +157,8 @@ pub(super) struct CallBatches {
     queue: Mutex<Queue>,
     /// Whether the newest batch's token is the last message in the channel.
     is_open: AtomicBool,
+    /// The shard cancels most of its batches' alarms, so it must not share them with another shard.
+    alarms: AlarmSet,
 }
 
 impl CallBatches {
@@ -170,7 +177,7 @@ impl CallBatches {
             return None;
         }
         let open = batches.back_mut().filter(|_| self.is_open.load(Ordering::SeqCst));
-        let response = open.and_then(|batch| batch.add(call)).or_else(|| {
+        let response = open.and_then(|batch| batch.add(call, self.alarms)).or_else(|| {
             // Opened first, so that any message behind the token closes the batch.
             self.is_open.store(true, Ordering::SeqCst);
             if !post_token() {
@@ -179,7 +186,7 @@ impl CallBatches {
             }
             let mut batch =
                 CallBatch { expected_calls: std::mem::take(last_calls), ..spares.pop().unwrap_or_default() };
-            let response = batch.add(call).expect("an empty batch has room");
+            let response = batch.add(call, self.alarms).expect("an empty batch has room");
             batches.push_back(batch);
             Some(response)
         })?;

@@ -10,6 +10,7 @@ use crate::api::outcome::Committed;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
+use crate::shard::context::due::Part;
 use crate::shard::group::apply_job::ApplyDone;
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor};
@@ -141,6 +142,7 @@ impl Shard {
                     catalog.record_creation(created.id, slot, batch.header().crc);
                 }
                 catalog.schedule_placed(idx, false, groups, peers);
+                cx.due.mark(Part::Catalog);
             }
             // A beginning leaves the state machine behind the log's start, so it requests the checkpoint.
             Effect::Command if matches!(kind, BatchKind::Backup(BackupCommand::Begin(_))) => {

@@ -33,6 +33,7 @@ use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
 use crate::shard::clients::Clients;
 use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Context;
+use crate::shard::context::due::Part;
 use crate::shard::group::checkpoints::GroupCheckpoints;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::groups::Groups;
@@ -275,6 +276,7 @@ impl Catalog {
     /// Takes a state machine from the apply thread that has opened it.
     pub(crate) fn on_opened(&mut self, id: GroupId, machine: Machine, cx: &Context, groups: &Groups) {
         self.openings.finish(id, machine);
+        cx.due.mark(Part::Catalog);
         // The catalog may place the group before this turn's reconciliation.
         self.placing.schedule(id);
         if groups.assignment_of(id).is_none() {

@@ -1,7 +1,7 @@
 //! Migration: moving a group between the shards of a running node.
 //!
-//! The catalog ([`crate::state::catalog`]) assigns a group to the same shard on all nodes. Each node migrates its
-//! replica independently, by messages between the two shards:
+//! The catalog ([`crate::state::catalog`]) assigns a group a sharding key ([`assignments`]). Each node migrates its
+//! replica to that key's shard independently, by messages between the two shards:
 //!
 //! 1. The source shard ([`depart`]) freezes the group: it steps down, stops sending and receiving, and waits until its
 //!    records are durable.
@@ -24,8 +24,10 @@
 //! - A lease promise made on the source shard binds the voter for just as long on the target.
 
 pub(crate) mod arrive;
+pub(crate) mod assignments;
 pub(crate) mod depart;
 pub(crate) mod repair_traffic;
+pub(crate) mod room;
 pub(crate) mod steps;
 
 use std::collections::BTreeMap;
@@ -144,6 +146,8 @@ pub(crate) struct Handoff {
     /// The initial members of the group's original shard.
     initial_members: Option<Configuration>,
     summary: Summary,
+    /// The [`room`] that the group needs.
+    needed_bytes: u64,
     checkpoint: Option<Exported>,
 }
 

@@ -85,6 +85,10 @@ impl Openings {
         &mut self.jobs
     }
 
+    pub(super) fn has_opened(&self) -> bool {
+        !self.opened.is_empty()
+    }
+
     pub(super) fn contains(&self, id: GroupId) -> bool {
         self.in_flight.contains(&id) || self.opened.contains_key(&id)
     }

@@ -62,6 +62,10 @@ impl PlacementState {
         self.changed.insert(id);
     }
 
+    pub(super) fn has_turn_work(&self) -> bool {
+        !self.changed.is_empty() || !self.commands.pending.is_empty() || self.roster_writer.has_requests()
+    }
+
     pub(crate) fn is_busy(&self) -> bool {
         !self.commands.pending.is_empty() || !self.deferred.is_empty() || !self.moving.is_empty()
     }

@@ -17,6 +17,7 @@ use crate::api::reads::ReadError;
 use crate::data_dir::peers::Genesis;
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
+use crate::shard::catalog::migration::assignments::needs_homes;
 use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Notice;
 use crate::shard::context::events::Event;
@@ -367,10 +368,7 @@ impl Shard {
             GroupChange::Migrate(_, shard) if shard >= self.cx.shards => {
                 return Err(GroupError::NoSuchShard { shard, shards: self.cx.shards });
             }
-            // Nodes with a different shard count could not reach the group on the target shard.
-            GroupChange::Migrate(_, shard)
-                if shard != self.cx.shard_map.shard(id) && self.peers.other_shard_counts().next().is_some() =>
-            {
+            GroupChange::Migrate(_, shard) if shard != self.cx.shard_map.shard(id) && needs_homes(&self.peers) => {
                 return Err(GroupError::Busy);
             }
             GroupChange::Create(..) | GroupChange::Drop(..) | GroupChange::Migrate(..) => {}

@@ -121,12 +121,19 @@ pub(crate) struct LearnState {
     ahead: Option<Slot>,
     /// The group's last record when the replica made its current request.
     requested_at: RecordSeq,
+    /// When a response last brought the replica within [`LAG_MAX`] slots of its sender.
+    reached_ns: Option<u64>,
 }
+
+/// A replica that lags by at most this many slots counts as caught up: under load it always lags a little.
+const LAG_MAX: u64 = 64;
+/// So does a replica that was that close this recently. A learner polls, so under load it falls behind again and again.
+const LAG_NS: u64 = 2_000_000_000;
 
 impl LearnState {
     /// Ends a catch-up. The group's entry in the queue remains, as a stale one.
     pub(super) fn reset(&mut self) {
-        *self = Self { queued: self.queued, ..Self::default() };
+        *self = Self { queued: self.queued, reached_ns: self.reached_ns, ..Self::default() };
     }
 
     /// Whether the last response was close to full, which suggests a large backlog.
@@ -446,12 +453,21 @@ impl CatchUp {
                 self.limit.deficit.count(slot == group.replica.log().chosen().next(), newly_chosen, cx.now_ns);
             }
         }
+        if slot == group.replica.log().chosen().next() && chosen.0.saturating_sub(slot.0) <= LAG_MAX {
+            state.reached_ns = Some(cx.now_ns);
+        }
         state.response_bytes += bytes;
         if slot >= through {
             state.last_bytes = std::mem::take(&mut state.response_bytes);
             self.limit.received.add(state.last_bytes);
             self.limit.received.sample(self.limit.round_trip_ns, cx.now_ns);
         }
+    }
+
+    /// Whether a replica's log has not caught up. All health checks use this rule, for every kind of replica.
+    pub(crate) fn is_behind(&self, group: &Group, cx: &Context) -> bool {
+        let is_recent = |reached_ns| cx.now_ns < reached_ns + cx.timeouts.scaled(LAG_NS);
+        group.replica.lag() > LAG_MAX && !self.learning[group.idx].reached_ns.is_some_and(is_recent)
     }
 
     /// Records an accepted value: the rate limit holds only while this shard takes part in commits.

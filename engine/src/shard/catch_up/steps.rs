@@ -19,6 +19,7 @@ use crate::codec::wire;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
+use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::{GroupKind, ReplicaPlacement};
 use crate::shard::storage::disk_reads::ReadPurpose;
@@ -376,6 +377,7 @@ impl Shard {
         let group = &self.groups[idx];
         if group.kind == GroupKind::Catalog {
             self.catalog.on_catalog_changed(group.ids.home);
+            self.cx.due.mark(Part::Catalog);
         }
     }
 

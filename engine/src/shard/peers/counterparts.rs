@@ -1,12 +1,14 @@
 //! Finds the shard of another node that hosts a group.
 //!
 //! A shard has one peer on a node with the same shard count. On any other node it has one peer per shard with which it
-//! shares a group home. A group's *counterpart* on a node is the peer that owns the group's home.
+//! shares a sharding key. A group's *counterpart* on a node is the peer to which the group's key maps.
 //!
 //! Invariants:
 //! - A group has at most one counterpart per node, and ignores all other peers. Replica ids alone would not ensure
 //!   that: all WALs resharded from one WAL share them.
 //! - A node's active peers all have the same shard count; retired peers have no shard and no connection.
+
+use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
@@ -15,6 +17,7 @@ use super::grants::IssuedGrant;
 use super::peer::Peer;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardOf;
+use crate::api::shard_table::ShardingKeys;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -72,24 +75,41 @@ impl Peers {
             .map(|peer| &self.all[*peer])
     }
 
-    /// Whether a peer hosts a group on its node. A migrated group has no counterpart on a node with a different shard
-    /// count.
+    /// Whether a peer hosts a group on its node.
     pub(crate) fn is_counterpart(&self, group: &Group, peer: &Peer) -> bool {
-        self.hosts(group.ids.home, peer)
+        self.hosts(group.ids.id, &self.keys, peer)
     }
 
     /// Like [`Self::peer_on`], for a group without a replica on this node.
     pub(crate) fn peer_for_absent(&self, id: GroupId, node: NodeId) -> Option<usize> {
         let peers = self.nodes.peers(self.nodes.index_of(node)?);
-        peers.iter().copied().find(|peer| self.hosts(self.shard_map.home(id), &self.all[*peer]))
+        peers.iter().copied().find(|peer| self.hosts(id, &self.keys, &self.all[*peer]))
     }
 
-    fn hosts(&self, home: u64, peer: &Peer) -> bool {
-        peer.shard.is_some_and(|ShardOf { shard, shards }| {
-            shards == self.shards
-                || home % shards as u64 == shard as u64 && self.shard_map.shard_of(home) == self.shard
-                || is(Bug::AnyShardStandsForItsNode)
-        })
+    fn hosts(&self, id: GroupId, keys: &ShardingKeys, peer: &Peer) -> bool {
+        let Some(shard) = peer.shard else { return false };
+        if shard.shards == self.shards || is(Bug::AnyShardStandsForItsNode) {
+            return true;
+        }
+        let key = keys.get(&id).copied().unwrap_or_else(|| self.shard_map.home(id));
+        shard.has_key(key) && self.own_shard().has_key(key)
+    }
+
+    pub(crate) fn keys(&self) -> &Arc<ShardingKeys> {
+        &self.keys
+    }
+
+    /// The groups that have other counterparts under the `next` keys.
+    pub(crate) fn rerouted_by(&self, next: &ShardingKeys) -> Vec<GroupId> {
+        let rekeyed = next.iter().filter(|(id, key)| self.keys.get(id) != Some(key)).map(|(id, _)| *id);
+        let restored = self.keys.keys().filter(|id| !next.contains_key(id)).copied();
+        let differs = |id, peer| self.hosts(id, &self.keys, peer) != self.hosts(id, next, peer);
+        rekeyed.chain(restored).filter(|id| self.all.iter().any(|peer| differs(*id, peer))).collect()
+    }
+
+    pub(crate) fn set_keys(&mut self, keys: Arc<ShardingKeys>) {
+        self.keys = keys;
+        self.revision += 1;
     }
 
     /// The peer that hosts a group on the node with this index.

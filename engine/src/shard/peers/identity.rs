@@ -80,14 +80,14 @@ impl Peers {
     }
 
     /// Like [`Self::replica_of`]. For a migrated group the id is unknown until the peer announces it: the handshake's
-    /// rules cover only groups whose home is this shard.
+    /// rules cover only groups whose home is the peer's shard.
     pub(crate) fn replica_on(&self, group: &Group, peer: &Peer) -> ReplicaId {
         if !self.is_counterpart(group, peer) {
             return ReplicaId(0);
         }
         let GroupIds { uid, home, .. } = group.ids;
-        let by_rule =
-            || if self.shard_map.shard_of(home) == self.shard { peer.identity.replica_ids.of(home) } else { 0 };
+        let is_at_home = || peer.shard.is_some_and(|shard| shard.has_key(home));
+        let by_rule = || if is_at_home() { peer.identity.replica_ids.of(home) } else { 0 };
         replica_in(
             ReplicaId(peer.identity.replica_ids.override_of(uid).unwrap_or_else(by_rule)),
             peer.incarnation_of(uid),

@@ -54,6 +54,19 @@ impl Peers {
         self.all_have_reached(Release::SharedRequests)
     }
 
+    /// Whether this shard or a connected peer runs a release before sharding keys. `None` until a peer has sent a
+    /// heartbeat.
+    pub(crate) fn lacks_sharding_keys(&self) -> Option<bool> {
+        if self.own_release < Release::SHARDING_KEYS {
+            return Some(true);
+        }
+        if self.iter().all(|peer| peer.shard.is_none()) {
+            return Some(false);
+        }
+        let connected = (0..self.len()).filter(|peer| self.all[*peer].connection.is_some());
+        connected.filter_map(|peer| self.runs(peer, Release::SHARDING_KEYS)).map(|has_keys| !has_keys).max()
+    }
+
     /// The connected peers whose release needs each placed group on the shard of its catalog.
     pub(crate) fn without_roster(&self) -> impl Iterator<Item = &Peer> {
         self.iter().filter(|peer| peer.connection.is_some() && peer.has_roster == Some(false))

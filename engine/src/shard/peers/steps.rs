@@ -16,6 +16,7 @@ use crate::marks::{Mark, mark};
 use crate::protocol::log_requests::{AdminReply, retry};
 use crate::shard::Shard;
 use crate::shard::context::Notice;
+use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::state::group_idx::GroupIdx;
 
@@ -71,6 +72,7 @@ impl Shard {
         if has_changed {
             self.on_nodes_changed();
             self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
+            self.cx.due.mark(Part::Catalog);
         }
         (0..self.peers.len()).for_each(|peer| self.peers.send_registrations(peer));
     }

@@ -13,6 +13,7 @@ use crate::protocol::v1::ReplyV1;
 use crate::shard::clients::replies::{ReadRequest, ReplyTo};
 use crate::shard::clients::{ClientLiveness, Clients};
 use crate::shard::context::Context;
+use crate::shard::context::due::Part;
 use crate::shard::group::Group;
 
 pub(super) enum PostponedRead {
@@ -59,6 +60,7 @@ impl PostponedReads {
         let (PostponedRead::Entries(ReadRequest { client, .. }) | PostponedRead::Part { client, .. }) = &mut read;
         client.set_charge(0);
         self.queue.push_back((group.ids.id, group.ids.uid, read));
+        cx.due.mark(Part::Reads);
     }
 
     pub(super) fn may_resume(&self) -> bool {

@@ -23,6 +23,7 @@ use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
+use crate::shard::context::due::Part;
 use crate::shard::group::apply_job::AtReadIndex;
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
@@ -114,6 +115,7 @@ impl Reads {
             self.read_index.groups.push(idx);
         }
         reads.push(read);
+        cx.due.mark(Part::Reads);
         debug_assert!(self.read_index.waiting < POINT_READS_MAX);
         self.read_index.waiting += 1;
         self.subscribe_to_hints(idx, cx, groups, peers);

@@ -10,6 +10,7 @@ use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::handle_commands::{HandleCommand, Step};
 use crate::shard::clients::replies::{Callback, ReplyTo};
+use crate::shard::context::due::Part;
 use crate::shard::reads::read_index::{IndexReadReply, possible_leaders};
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Relayed, Served, Waiter};
 use crate::state::group_idx::GroupIdx;
@@ -52,6 +53,7 @@ impl Shard {
             Step::Respond(outcome) => return command.respond(outcome),
         }
         self.catalog.handle_commands.keep(command);
+        self.cx.due.mark(Part::Catalog);
     }
 
     /// Begins an attempt at another node.

@@ -16,6 +16,7 @@ use crate::planted::{Bug, is};
 use crate::protocol::log_requests::{Cursor, LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, WITHOUT_ROOM};
 use crate::protocol::v1::{GroupInfoV1, SHARDS};
 use crate::shard::Shard;
+use crate::shard::catalog::migration::room;
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::leadership::refusals::leader_refuses;
@@ -69,6 +70,13 @@ impl Shard {
                     readers.extend(self.groups[idx].cursors().map(|(name, index)| Cursor::new(&log, name, index)));
                 }
                 LogReply::Readers { readers }
+            }
+            LogRequest::CheckMigration { group, shard } => {
+                let check = |idx| room::check(&self.groups[idx], shard as usize, &self.cx, &self.storage);
+                match self.groups.find(group).map(check) {
+                    Some(Err(text)) => LogReply::Failed { text },
+                    Some(Ok(())) | None => LogReply::Done,
+                }
             }
             LogRequest::Keep { .. }
             | LogRequest::PlaceReader { .. }
@@ -342,7 +350,7 @@ impl Shard {
         let checkpoints = &group.checkpoints;
         let is_applying = group.delivery.replaying || self.applier.is_applying(idx, &self.groups);
         let replays = is_applying && group.apply.next_index.saturating_sub(group.delivery.machine_next) > REPLAY_MAX;
-        group.replica.lag() > LAG_MAX
+        self.catch_up.is_behind(group, &self.cx)
             || replays
             || group.retention.replay_awaits_repair
             || checkpoints.restoring
@@ -360,8 +368,6 @@ fn groups_with_cursors_after(after: GroupId, groups: &Groups) -> Vec<GroupIdx> {
     indexes
 }
 
-/// A replica that lags by at most this many slots counts as caught up: under load it always lags a little.
-const LAG_MAX: u64 = 64;
 /// A state machine that is replaying the log counts as caught up if it lags by at most this many entries.
 const REPLAY_MAX: u64 = 1024;
 

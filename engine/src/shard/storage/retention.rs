@@ -60,8 +60,7 @@ pub(super) enum TrimBlocker {
 impl Group {
     /// The group's own retention policy, or else the default. An exclusive writer truncates its log itself.
     pub(crate) fn keep(&self, cx: &Context) -> Retention {
-        let has_writer = self.apply.control().epoch() > 0 && !is(Bug::WritersLogsHaveAWindow);
-        self.apply.keep.unwrap_or(if has_writer { Retention::UntilTrimmed } else { cx.config.keep })
+        self.apply.retention(cx.config.keep)
     }
 
     /// The entries before this index are trimmed or truncated, so no retention policy covers them.

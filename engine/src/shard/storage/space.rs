@@ -18,7 +18,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 
 /// Segments reserved for values in flight and compaction copies.
-const RESERVED_SEGMENTS: u64 = 4;
+pub(crate) const RESERVED_SEGMENTS: u64 = 4;
 /// The WAL shrinks once groups that have left the shard take more than 1/N of it.
 const DEPARTED_DIVISOR: u64 = 4;
 /// The interval between log messages about rejected sessions, and between those about a full WAL.
@@ -173,15 +173,18 @@ impl Storage {
         segments * self.writer.segment_capacity().saturating_sub(self.segment_overhead(groups))
     }
 
+    /// The WAL bytes of a group's entries that are neither trimmed nor truncated.
+    pub(crate) fn untrimmed_bytes(&self, group: &Group) -> u64 {
+        let released = group.last_slot_before(group.released_index());
+        self.copy_bytes(group, released, group.replica.log().last())
+    }
+
     /// Bytes that `until_trimmed` groups may still write before their proposals are rejected.
     pub(crate) fn room_until_trimmed(&self, cx: &Context, groups: &Groups) -> u64 {
         let (mut kept, mut others) = (0, 0);
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
-                Some(Retention::UntilTrimmed) => {
-                    let released = group.last_slot_before(group.released_index());
-                    kept += self.copy_bytes(group, released, group.replica.log().last());
-                }
+                Some(Retention::UntilTrimmed) => kept += self.untrimmed_bytes(group),
                 Some(Retention::Window) | None => others += 1,
             }
         }

@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
 
-use crate::api::shard_map::ShardMap;
 use crate::shard::storage::recovery::Recoverer;
 use crate::start::new_log::NewLog;
 
@@ -22,10 +21,9 @@ struct Target {
 }
 
 /// Writes all new WALs in one pass.
-pub(super) struct Copier<'a> {
-    shard_map: ShardMap,
-    /// Each group's sharding key, by group uid. Records of groups that no longer exist are skipped.
-    home_of: &'a HashMap<u128, u64>,
+pub(crate) struct Copier<'a> {
+    /// Each group's new shard, by group uid. Records of groups that no longer exist are skipped.
+    shards: &'a HashMap<u128, usize>,
     targets: Vec<Target>,
     /// The state recovered from the records copied so far.
     so_far: Recoverer,
@@ -33,19 +31,19 @@ pub(super) struct Copier<'a> {
 }
 
 impl<'a> Copier<'a> {
-    pub(super) fn new(shard_map: ShardMap, home_of: &'a HashMap<u128, u64>, logs: Vec<NewLog>) -> Self {
+    pub(crate) fn new(shards: &'a HashMap<u128, usize>, logs: Vec<NewLog>) -> Self {
         let targets = logs.into_iter().map(|log| Target { log, uids: Vec::new() }).collect();
-        Self { shard_map, home_of, targets, so_far: Recoverer::default(), bytes: 0 }
+        Self { shards, targets, so_far: Recoverer::default(), bytes: 0 }
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Copies the next record of an old WAL.
-    pub(super) fn take(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) -> Result<(), String> {
-        let Some(home) = self.home_of.get(&header.uid) else { return Ok(()) };
-        let Target { log, uids } = &mut self.targets[self.shard_map.shard_of(*home)];
+    pub(crate) fn take(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) -> Result<(), String> {
+        let Some(shard) = self.shards.get(&header.uid) else { return Ok(()) };
+        let Target { log, uids } = &mut self.targets[*shard];
         if !log.has_room(body.len()) {
             // Group summaries cover only the preceding records, so they exclude the record being copied.
             let summary = |uid: &u128| self.so_far.group(*uid).expect("it has records").summary().encode(*uid);
@@ -65,7 +63,7 @@ impl<'a> Copier<'a> {
     }
 
     /// Makes everything durable.
-    pub(super) fn finish(self) -> Result<(), String> {
+    pub(crate) fn finish(self) -> Result<(), String> {
         self.targets.into_iter().try_for_each(|target| target.log.finish())
     }
 }

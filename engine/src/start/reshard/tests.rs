@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,6 +17,7 @@ use crate::data_dir::meta::{DataDirLock, MigratedGroup, MigrationUpdate};
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity};
 use crate::data_dir::volume;
 use crate::log_store::failing::FailingStore;
+use crate::shard::storage::recovery::GroupDigest;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::{CatalogCommand, InitialConfig};
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
@@ -201,7 +202,16 @@ impl Open {
             assert_eq!(on[uid], shard);
             Some((*uid, (digest, self.directory.names(&self.config, shard).of(*home))))
         };
-        homes_of_groups(&self.config, &recoverer, &Roster::default()).iter().filter_map(digest).collect()
+        let config = &self.config;
+        let mut homes =
+            HashMap::<u128, u64>::from_iter((1..=config.groups).map(|id| (config.group_uid(id), shard_map.home(id))));
+        for number in 0..shard_map.first_shards {
+            let uid = config.catalog_uid(number);
+            homes.insert(uid, number);
+            let made = recoverer.group(uid).into_iter().flat_map(|group| group.apply.catalog.iter());
+            homes.extend(made.map(|(slot, made)| (config.uid_of_group(made.id, slot), number)));
+        }
+        homes.iter().filter_map(digest).collect()
     }
 
     fn checkpoints(&self) -> BTreeMap<String, String> {

@@ -8,10 +8,14 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use synod::RequestId;
+
 use super::rollback::check_none_set_aside;
 use super::{releases, serve_all, this_release};
+use crate::async_client::{block_on, client_of};
 use crate::cluster::TestCluster;
-use crate::process::{arg, output};
+use crate::process::{arg, output, wait_for};
+use crate::shards::set_shards;
 
 fn lines(numbers: RangeInclusive<u32>, width: usize) -> Vec<u8> {
     numbers.flat_map(|number| format!("{number:0width$}\n").into_bytes()).collect()
@@ -135,4 +139,41 @@ fn upgrade_and_roll_back(commit: &str, released: &Path) -> TestCluster {
     cluster.check_tails_at(&[2, 3, 4], 20, b"new\n");
     assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
     cluster
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn nodes_of_252f41d_take_concurrent_calls_with_ids() {
+    let cluster = start("252f41d", &releases().previous);
+    let client = client_of(&cluster);
+    let mut indexes = std::thread::scope(|scope| {
+        let client = &client;
+        let caller = |key| {
+            let submit = move |sequence| block_on(client.submit_once(10, RequestId { client: key, sequence }, b"x"));
+            scope.spawn(move || Vec::from_iter((0..20).map(|sequence| submit(sequence).unwrap().committed.first_index)))
+        };
+        let callers = Vec::from_iter((0..16).map(caller));
+        Vec::from_iter(callers.into_iter().flat_map(|caller| caller.join().unwrap()))
+    });
+    indexes.sort_unstable();
+    assert!(indexes.into_iter().eq(1..=320));
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn a_group_that_252f41d_has_migrated_works_while_shard_counts_differ() {
+    let mut cluster = start("252f41d", &releases().previous);
+    let mut expected = lines(1..=1000, 0);
+    for node in cluster.nodes() {
+        cluster.stop(node);
+        if node == 2 {
+            set_shards(&cluster, node, 4);
+        }
+        cluster.serve(node);
+        wait_for("a whole cluster", || cluster.run("status --wait 5").status.success().then_some(()));
+        cluster.append_all(9, b"more\n").success();
+        expected.extend(b"more\n");
+        cluster.check_tails_at(&[2, 3, 4], 9, &expected);
+    }
+    check_none_set_aside(&cluster);
 }

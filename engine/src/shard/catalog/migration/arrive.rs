@@ -7,7 +7,7 @@ use synod_wal::record::RecordHeader;
 use super::{MigrationBody, RETRY_NS, meta_op, migration_message};
 use crate::api::outcome::GroupId;
 use crate::api::roster::RosterEntry;
-use crate::api::shard_map::MigratedTo;
+use crate::api::shard_table::MigratedTo;
 use crate::checkpoint::{CheckpointInfo, StoreOp};
 use crate::codec::persist::Summary;
 use crate::data_dir::meta::{MigratedGroup, MigrationUpdate};
@@ -41,6 +41,8 @@ pub(crate) struct Arriving {
     pub(super) initial_members: Option<Configuration>,
     /// The group's summary on the source shard.
     pub(super) summary: Summary,
+    /// The [room](super::room) that the group needs.
+    pub(super) needed_bytes: u64,
     /// The state that recovery would build from the records received so far.
     pub(super) recoverer: Recoverer,
     /// The last WAL frame with a record of the incoming group.

@@ -1,8 +1,8 @@
 //! The steps of a migration: starting it, handling its messages, freezing and removing the group on the source shard,
 //! and resuming it on the target.
 
-use std::collections::HashSet;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeSet, HashSet};
 
 use synod_core::{Replica, Slot};
 
@@ -10,14 +10,13 @@ use super::arrive::{ArrivalStage, Arriving};
 use super::depart::{Departing, DepartureStage};
 use super::{
     CHECK_NS, Handoff, HandoffMemory, MIGRATIONS_MAX, MigrationBody, MigrationMessage, REPLICA_IDS_MAX, RETRY_NS,
-    STUCK_NS, migration_message,
+    STUCK_NS, assignments, migration_message, room,
 };
-use crate::api::groups::catalog_number;
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Rejection, TransferError};
 use crate::api::reads::{CommittedEntries, ReadError};
 use crate::api::roster::RosterEntry;
-use crate::api::shard_map::MigratedTo;
+use crate::api::shard_table::MigratedTo;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::export::Exported;
 use crate::checkpoint::format::FormatError;
@@ -27,14 +26,13 @@ use crate::codec::wire::placement::PlacementMessage;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
-use crate::shard::catalog::placement::publisher::is_replaying;
 use crate::shard::catalog::placement::replicas::is_on_roster;
+use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::checkpoints::GroupCheckpoints;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::peers::identity::Identity;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
-use crate::state::catalog::{CatalogCommand, ShardAssignment};
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::replica_in;
 
@@ -49,7 +47,7 @@ impl Shard {
         self.catalog.dynamic.retry_unfinished();
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
         self.recall_migrated_groups();
-        self.catalog.refresh_listings(&self.cx, &self.groups, &self.catch_up);
+        self.publish_room();
         for peer in 0..self.peers.len() {
             if self.peers[peer].identity().replica_ids.override_count() > 0 {
                 let is_connected = self.peers[peer].connection.is_some();
@@ -60,27 +58,16 @@ impl Shard {
             }
         }
         let mut messages = Vec::new();
-        for group in self.groups.iter().filter(|group| group.kind == GroupKind::Catalog) {
-            self.cx
-                .shard_table
-                .publish_claim(catalog_number(group.ids.id).expect("it is a catalog"), group.apply.backup().claim());
-            for ShardAssignment { id, made: created_slot, on } in group.apply.catalog.placed() {
-                let (home, assignment) = (self.cx.shard_map.shard(id), group.apply.catalog.assignment(id));
-                let from = self.cx.shard_table.away(id).map_or(home, |away| away.shard);
-                let to = match assignment {
-                    Some(_) if is_replaying(group, &self.catch_up) => continue,
-                    // The group migrated before it was placed, and takes up its assignment only at home.
-                    Some(_) if from != home && self.cx.shard_table.roster_entry((id, created_slot)).is_none() => home,
-                    Some(assignment) if assignment.incarnation_of(self.cx.node).is_none() => continue,
-                    _ => on.among(self.cx.shards, assignment.is_some()).unwrap_or(home),
-                };
-                let is_known = (created_slot == Slot::ZERO) == (id <= self.cx.shard_map.groups);
-                if from != to && is_known {
-                    messages
-                        .push((from, migration_message(id, 0, MigrationBody::Start { created_slot, to }, &self.cx)));
-                }
-            }
+        let mut keyed = BTreeSet::new();
+        for number in self.cx.shard_map.catalogs(self.cx.shard) {
+            let catalog = &self.groups[self.groups.catalog(number).expect("the catalog is on this shard")];
+            self.cx.shard_table.publish_claim(number, catalog.apply.backup().claim());
+            let assigned = assignments::evaluate(catalog, &self.cx, &self.peers, &self.catch_up);
+            self.cx.shard_table.publish_keys(number, &assigned.keys);
+            keyed.extend(assigned.keys.keys());
+            messages.extend(assigned.starts);
         }
+        self.catalog.refresh_listings(keyed, &self.cx, &self.groups, &self.catch_up);
         let migrated = self.cx.shard_table.migrated_dynamic_groups();
         let keys: HashSet<(u64, Slot)> =
             migrated.iter().map(|(id, to)| (self.cx.shard_map.catalog(*id), to.created_slot)).collect();
@@ -99,31 +86,41 @@ impl Shard {
         }
     }
 
-    /// Nodes with different shard counts can reach a group only on its home shard. A catalog leader that sees such a
-    /// node recalls all migrated groups, through the catalog's log so that nodes that do not see it comply too.
-    /// Likewise, it recalls the placed groups if it sees a release that cannot migrate them.
+    /// Proposes the [recalls](assignments::recalls) of the catalogs that this node leads.
     fn recall_migrated_groups(&mut self) {
-        let counts_differ = self.peers.other_shard_counts().next().is_some();
-        if !counts_differ && self.peers.without_roster().next().is_none() || is(Bug::GuestsStayApart) {
-            return;
-        }
-        let shard_map = self.cx.shard_map;
-        let recall = |ShardAssignment { id, made: slot, on: current }| {
-            let on = current.recalled(shard_map.home(id));
-            (on != current && (counts_differ || on.is_for_placed())).then_some(if slot == Slot::ZERO {
-                CatalogCommand::MigrateStatic { id, on }
-            } else {
-                CatalogCommand::MigrateDynamic { made: slot, on }
-            })
-        };
-        for number in shard_map.catalogs(self.cx.shard) {
+        for number in self.cx.shard_map.catalogs(self.cx.shard) {
             let idx = self.groups.catalog(number).expect("the catalog is on this shard");
-            let group = &self.groups[idx];
-            if group.replica.epoch().is_some() && self.writes[group.idx].is_empty() {
-                let commands: Vec<CatalogCommand> = group.apply.catalog.placed().filter_map(recall).collect();
-                // Rejected commands are retried at the next check.
-                let _ = commands.into_iter().try_for_each(|command| self.propose_catalog_command(idx, command, drop));
+            if self.groups[idx].replica.epoch().is_none() || !self.writes[idx].is_empty() {
+                continue;
             }
+            for command in assignments::recalls(&self.groups[idx], &self.cx, &self.peers) {
+                if self.propose_catalog_command(idx, command, drop).is_err() {
+                    // The next check retries.
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Takes over the keys that the catalogs' shards have published. On a node with another shard count, a new key may
+    /// mean a new counterpart, even if the group stays on this shard.
+    fn follow_keys(&mut self) {
+        let Some(keys) = self.cx.shard_table.keys_other_than(self.peers.keys()) else { return };
+        let hosted = self.peers.rerouted_by(&keys).into_iter().filter_map(|id| self.groups.find(id));
+        let rerouted: Vec<GroupIdx> = hosted.filter(|idx| !self.groups[*idx].frozen).collect();
+        for idx in &rerouted {
+            mark(Mark::CounterpartChanged);
+            self.freeze_group(*idx);
+        }
+        self.peers.set_keys(keys);
+        for idx in rerouted {
+            self.unfreeze_group(idx);
+        }
+    }
+
+    fn publish_room(&self) {
+        if self.cx.shards > 1 {
+            self.catalog.migrations.measure_room(&self.cx, &self.groups, &self.storage);
         }
     }
 
@@ -185,6 +182,7 @@ impl Shard {
 
     /// Advances the migrations in progress. Called on ticks.
     pub(crate) fn step_migrations(&mut self) {
+        self.follow_keys();
         self.step_departures();
         self.catalog.step_arrivals(&mut self.cx, &mut self.storage, &mut self.catch_up);
     }
@@ -218,13 +216,15 @@ impl Shard {
         let is_here = self.groups.find(id).is_some() || self.catalog.migrations.arriving.contains_key(&id);
         let has_room = self.storage.writer().out_of_space().is_none()
             && !self.storage.writer().bytes_over_limit()
-            && !self.storage.memory_full();
+            && !self.storage.memory_full()
+            && handoff.needed_bytes <= self.catalog.migrations.measure_room(&self.cx, &self.groups, &self.storage);
         if is_here || !has_room || self.cx.stopping || self.storage.has_lost_votes() || !self.cx.started {
             let reason = "the target shard cannot accept the group now".into();
             let message = migration_message(id, number, MigrationBody::Aborted { reason }, &self.cx);
             return self.catalog.mail.post(from, message);
         }
-        let Handoff { uid, home, creation, replica, roster_entry, initial_members, summary, checkpoint } = handoff;
+        let Handoff { uid, home, creation, replica, roster_entry, initial_members, summary, needed_bytes, checkpoint } =
+            handoff;
         let (ids, summary) = (GroupIds { id, uid, home }, Summary { arrival: number, ..summary });
         let idx = self.groups.push(self.catalog.dynamic.factory.tombstone(ids.clone()));
         self.storage.forget_records(idx, uid);
@@ -243,6 +243,7 @@ impl Shard {
             roster_entry,
             initial_members,
             summary,
+            needed_bytes,
             recoverer: Recoverer::default(),
             frame: 0,
             first_generation: self.storage.writer().newest_generation(),
@@ -251,6 +252,7 @@ impl Shard {
             importing,
         };
         self.catalog.migrations.arriving.insert(id, arriving);
+        self.publish_room();
         self.catalog.push_arriving(id, &arrival_header(uid, number), &[], &mut self.groups, &mut self.storage);
         self.catalog.push_arriving(id, &header, &body, &mut self.groups, &mut self.storage);
     }
@@ -299,6 +301,7 @@ impl Shard {
         }
         tracing::info!(group = id, number, shard = self.cx.shard, "group migrated to this shard");
         self.catalog.placing.schedule(id);
+        self.cx.due.mark(Part::Catalog);
         if incarnation > 0 {
             self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]));
         }
@@ -333,6 +336,11 @@ impl Shard {
         {
             return;
         }
+        if let Err(reason) = room::check(group, to, &self.cx, &self.storage) {
+            tracing::warn!(group = id, reason, "the group cannot migrate yet");
+            self.catalog.migrations.retry_ns.insert(id, self.cx.now_ns + RETRY_NS);
+            return;
+        }
         let number = group.migration + 1;
         tracing::info!(group = id, number, from = self.cx.shard, to, "migration started");
         self.freeze_group(idx);
@@ -360,7 +368,19 @@ impl Shard {
         self.leadership.forget_leader(idx);
         // The checkpoint's sender may already have migrated.
         self.catch_up.cancel_fetch(idx);
+        // The replica misses its peers' messages from now on.
+        for peer in 0..self.peers.len() {
+            let member = self.peers.member_id_of(&self.groups[idx], peer);
+            self.groups[idx].replica.disconnected(member);
+        }
         self.groups.set_frozen(idx, true);
+    }
+
+    fn unfreeze_group(&mut self, idx: GroupIdx) {
+        self.groups.set_frozen(idx, false);
+        self.connect_group(idx);
+        self.arm_timer(idx, true);
+        self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
     }
 
     /// Unfreezes a group after an aborted migration.
@@ -369,16 +389,9 @@ impl Shard {
         mark(Mark::GroupStayed);
         tracing::warn!(group = id, number, reason, "migration aborted: retrying later");
         self.catalog.migrations.retry_ns.insert(id, self.cx.now_ns + RETRY_NS);
-        self.groups.set_frozen(idx, false);
-        // The replica has missed messages while frozen for migration.
-        for peer in 0..self.peers.len() {
-            let member = self.peers.member_id_of(&self.groups[idx], peer);
-            self.groups[idx].replica.disconnected(member);
-        }
-        self.connect_group(idx);
-        self.arm_timer(idx, true);
-        self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
+        self.unfreeze_group(idx);
         self.catalog.dynamic.on_migration_ended(self.cx.shard_map.catalog(id));
+        self.cx.due.mark(Part::Catalog);
     }
 
     /// Starts to copy each migrating group whose pending work has finished, and aborts migrations that are stuck.
@@ -453,6 +466,7 @@ impl Shard {
             roster_entry,
             initial_members,
             summary: group.to_summary(),
+            needed_bytes: room::needed_bytes(group, &self.cx, &self.storage),
             checkpoint,
         };
         self.catalog.set_stage(id, DepartureStage::Waiting { next, runs: 0 }, &self.cx);
@@ -488,6 +502,7 @@ impl Shard {
         }
         self.catalog.withdraw_replica_id(uid, &mut self.peers);
         self.writes.forwarding.forget_groups(|other| other == id);
+        self.publish_room();
         let message = migration_message(id, number, MigrationBody::HandoffMemory(Box::new(memory)), &self.cx);
         self.catalog.mail.post(to, message);
     }

@@ -3,12 +3,12 @@
 //! Two shards need a group's assignment: the one that has, or last had, this node's replica; and the one that the group
 //! is assigned to, since only its connections reach the replicas on other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use synod_core::Slot;
 
 use crate::api::outcome::GroupId;
-use crate::api::shard_map::MigratedTo;
+use crate::api::shard_table::MigratedTo;
 use crate::shard::catalog::Catalog;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::catch_up::CatchUp;
@@ -34,13 +34,13 @@ pub(crate) struct Publisher {
 impl Catalog {
     /// Sends or withdraws a group's listing, if it has changed. Returns false if that must be retried.
     pub(crate) fn publish(&mut self, id: GroupId, cx: &Context, groups: &Groups, catch_up: &CatchUp) -> bool {
-        let Some((idx, catalog)) = groups.catalog_of(id) else { return true };
+        let Some((idx, _)) = groups.catalog_of(id) else { return true };
         let (listing, home, own) = (groups.listing_of(id), cx.shard_map.shard(id), cx.shard);
         let next = listing.map(|(slot, assignment)| Publication {
             version: assignment.version,
             stage: assignment.stage,
             host: cx.shard_table.away(id).filter(|to| to.created_slot == slot).map_or(home, |to| to.shard),
-            target: catalog.get(slot).and_then(|group| group.placed?.1.among(cx.shards, true)).unwrap_or(home),
+            target: cx.shard_map.shard_of(cx.shard_table.key(id)),
         });
         let next = next.filter(|next| next.host != own || next.target != own);
         if self.placing.publisher.sent.get(&id) == next.as_ref() {
@@ -62,9 +62,16 @@ impl Catalog {
         true
     }
 
-    /// Follows the changes that no placement command announces: completed migrations, and drops.
-    pub(crate) fn refresh_listings(&mut self, cx: &Context, groups: &Groups, catch_up: &CatchUp) {
-        for id in Vec::from_iter(self.placing.publisher.sent.keys().copied()) {
+    /// Follows the changes that no placement command announces: new keys, completed migrations, and drops.
+    pub(crate) fn refresh_listings(
+        &mut self,
+        mut keyed: BTreeSet<GroupId>,
+        cx: &Context,
+        groups: &Groups,
+        catch_up: &CatchUp,
+    ) {
+        keyed.extend(self.placing.publisher.sent.keys());
+        for id in keyed {
             self.publish(id, cx, groups, catch_up);
         }
     }

@@ -6,6 +6,7 @@ use crate::checkpoint::StoreOp;
 use crate::data_dir::meta::MigrationUpdate;
 use crate::shard::catalog::migration::{MetaWriter, meta_op};
 use crate::shard::context::Context;
+use crate::shard::context::due::Part;
 use crate::state::group_idx::GroupIdx;
 
 /// The backoff after a failed write.
@@ -28,7 +29,12 @@ impl RosterWriter {
     pub(super) fn request(&mut self, group: GroupKey, entry: RosterEntry, cx: &Context) {
         if self.in_flight.is_empty() && self.retry_ns <= cx.now_ns {
             self.requested.advance([(group, entry)]);
+            cx.due.mark(Part::Catalog);
         }
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        !self.requested.is_empty()
     }
 
     /// The write for this turn's requests, if there were any.

@@ -14,7 +14,7 @@ use super::voters::{RETRY_NS, TRANSFER_TIMEOUT_NS, await_peer, on_reached};
 use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_TOLD_MAX};
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, Rejection, TransferError};
-use crate::api::placement::choice::choose;
+use crate::api::placement::choice::{choose, first_choice};
 use crate::api::placement::{
     GroupLayout, Layout, Move, NodeLayout, PlacementCommand, PlacementError, PlacementOutcome, Policy, Replicas,
 };
@@ -27,6 +27,7 @@ use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::clients::replies::Callback;
 use crate::shard::context::Notice;
+use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::{GroupKind, ReplicaPlacement};
 use crate::shard::peers::peer::Peer;
@@ -92,6 +93,7 @@ impl Shard {
         self.groups.listings.set(id, listing);
         self.catalog.placing.in_use = true;
         self.catalog.placing.schedule(id);
+        self.cx.due.mark(Part::Catalog);
     }
 
     fn step_connections(&mut self) {
@@ -243,6 +245,7 @@ impl Shard {
                 let is_first = |id| !self.catalog.placing.has_command_for(id);
                 debug_assert!(pending.group().is_none_or(is_first), "one command per group is in flight");
                 self.catalog.placing.commands.pending.push(pending);
+                self.cx.due.mark(Part::Catalog);
             }
             Err(rejection) => reply(Err(rejection.into())),
         }
@@ -326,9 +329,8 @@ impl Shard {
         let usage = &self.catalog.placing.commands.usage[&idx];
         let is_new = matches!(request, PlacementCommand::Create { .. });
         self.catalog.check_group(catalog, usage, id, is_new, &self.cx, &self.peers)?;
-        // Each catalog counts only its own groups, so each starts at different nodes to spread the load.
         let mut nodes = nodes.to_vec();
-        let first = 3 * self.cx.shard_map.catalog(id) as usize % nodes.len();
+        let first = first_choice(self.cx.shard_map.catalog(id), replicas.copies(), nodes.len());
         nodes.rotate_left(first);
         if let PlacementCommand::Create { phase_2, .. } = *request {
             let nodes = choose(&nodes, &usage.counts, (&[], phase_2), replicas)?;

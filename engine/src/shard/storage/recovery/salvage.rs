@@ -15,7 +15,7 @@ use super::history::{Gap, History};
 use super::{RecoveredGroup, Recoverer};
 use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::GroupId;
-use crate::api::shard_map::ShardTable;
+use crate::api::shard_table::ShardTable;
 use crate::codec::persist::{Summary, is_interim};
 use crate::codec::wire::kind;
 use crate::config::Config;

@@ -1,0 +1,85 @@
+//! Derives from a catalog's shard assignments each group's sharding key, and the migrations that are due on this node.
+//!
+//! Releases up to 252f41d have no keys. They ignore an assignment that was made for another shard count, and among nodes
+//! with different counts they reach a group only at its home. While such a node is connected, this node does the same.
+
+use synod_core::Slot;
+
+use super::{MigrationBody, MigrationMessage, migration_message};
+use crate::api::shard_table::ShardingKeys;
+use crate::planted::{Bug, is};
+use crate::shard::catalog::placement::publisher::is_replaying;
+use crate::shard::catch_up::CatchUp;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::peers::Peers;
+use crate::state::catalog::{CatalogCommand, ShardAssignment};
+
+/// The consequences of one catalog's assignments.
+#[derive(Default)]
+pub(super) struct Assigned {
+    pub(super) keys: ShardingKeys,
+    /// The messages that start migrations, each with the group's current shard.
+    pub(super) starts: Vec<(usize, MigrationMessage)>,
+}
+
+pub(super) fn evaluate(catalog: &Group, cx: &Context, peers: &Peers, catch_up: &CatchUp) -> Assigned {
+    let mut assigned = Assigned::default();
+    let lacks_keys = peers.lacks_sharding_keys();
+    for ShardAssignment { id, made: created_slot, on } in catalog.apply.catalog.placed() {
+        let home = cx.shard_map.home(id);
+        let placement = catalog.apply.catalog.assignment(id);
+        // `None` while the group must stay as it is.
+        let key = match lacks_keys {
+            _ if placement.is_some() && is_replaying(catalog, catch_up) => None,
+            None if on.shards() != cx.shards => None,
+            Some(true) if on.shards() != cx.shards => Some(home),
+            _ => Some(on.key(home, placement.is_some())),
+        };
+        let published = key.unwrap_or_else(|| cx.shard_table.key(id));
+        if published != home && !is(Bug::CounterpartsIgnoreKeys) {
+            assigned.keys.insert(id, published);
+        }
+
+        let Some(key) = key else { continue };
+        let home_shard = cx.shard_map.shard_of(home);
+        let from = cx.shard_table.away(id).map_or(home_shard, |away| away.shard);
+        let to = match placement {
+            // The group migrated before it was placed, and takes up its placement only at home.
+            Some(_) if from != home_shard && cx.shard_table.roster_entry((id, created_slot)).is_none() => home_shard,
+            Some(placement) if placement.incarnation_of(cx.node).is_none() => continue,
+            _ => cx.shard_map.shard_of(key),
+        };
+        let is_known = (created_slot == Slot::ZERO) == (id <= cx.shard_map.groups);
+        if from != to && is_known {
+            assigned.starts.push((from, migration_message(id, 0, MigrationBody::Start { created_slot, to }, cx)));
+        }
+    }
+    assigned
+}
+
+/// Whether some nodes can reach a group only at its home: shard counts differ while a node runs an earlier release.
+pub(crate) fn needs_homes(peers: &Peers) -> bool {
+    peers.other_shard_counts().next().is_some() && peers.lacks_sharding_keys() == Some(true)
+}
+
+/// The commands that return to their homes the groups which an earlier release would look for there. They go through the
+/// catalog's log, so that nodes without a connection to that release comply too.
+pub(super) fn recalls(catalog: &Group, cx: &Context, peers: &Peers) -> Vec<CatalogCommand> {
+    if peers.lacks_sharding_keys() != Some(true) || is(Bug::GuestsStayApart) {
+        return Vec::new();
+    }
+    let (recalls_all, recalls_placed) = (needs_homes(peers), peers.without_roster().next().is_some());
+    let mut commands = Vec::new();
+    for ShardAssignment { id, made, on: current } in catalog.apply.catalog.placed() {
+        let on = current.recalled(cx.shard_map.home(id));
+        let is_ignored = current.shards() != cx.shards || recalls_placed && current.is_for_placed();
+        if on != current && (recalls_all || is_ignored) {
+            commands.push(match made {
+                Slot::ZERO => CatalogCommand::MigrateStatic { id, on },
+                _ => CatalogCommand::MigrateDynamic { made, on },
+            });
+        }
+    }
+    commands
+}
