@@ -29,7 +29,7 @@ Lines are sent as soon as they are read. Each is appended exactly once and in or
 32 MiB are in flight on a long link, so network latency has little effect on throughput.
 
 While the cluster is unavailable, the command retries. After 30 seconds without progress it fails, and reports how \
-many lines were appended.";
+many lines were appended. It also fails if the group is dropped, even if a new group gets its id.";
 
 /// Append each line of stdin to a group
 #[derive(clap::Args)]
@@ -164,7 +164,7 @@ impl Session {
                 Ok(acked) => self.waiting.update(!acked.is_empty(), true),
                 // The input was idle for too long. None of the unacknowledged batches was committed.
                 Err(ClientError::SessionExpired { perhaps_committed: false, .. }) => {
-                    let opened = self.client.open_session(self.group);
+                    let opened = self.client.reopen_session(self.group, self.id);
                     self.id = opened.map_err(|error| ToolError::Failed(self.with_progress(error)))?;
                     self.before = self.entries();
                     let next = self.client.appender(self.group, self.id, 1);

@@ -1,15 +1,16 @@
 //! `synod balance`: plans and executes the replica moves that balance the cluster or drain a node.
 
+mod catalogs;
 mod drain_flags;
 mod shards;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use synod::admin::catalog_group;
 use synod::client::Client;
 use synod::placement::{Layout, Load, Move, NodeLayout, PlacementCommand, plan};
-use synod::{GroupId, MembershipChange, NodeId};
+use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::placement::{PAUSE, list, moved, still_moving};
@@ -17,6 +18,7 @@ use crate::retry::{may_have_taken_effect, retry_unknown};
 use crate::target::ClusterFile;
 use crate::terminal::{Progress, say};
 use crate::waiting::{WaitFor, Waiting};
+use catalogs::Groups;
 use drain_flags::{DrainFlags, drained_nodes};
 
 const EXAMPLES: &str = "\
@@ -27,7 +29,8 @@ Examples:
   synod balance --cluster demo/cluster.toml --drain 4
 
 Gives all nodes the same number of replicas and of leaders, as far as zones allow. If a node's log size or commit rate \
-is 10% above the mean, its heavy groups are swapped for light ones. Groups stay available while they move. You can \
+is 10% above the mean, its heavy groups are swapped for light ones. The catalogs' voters are spread over the zones \
+too. Groups stay available while they move. You can \
 interrupt the command and run it again: the cluster finishes the moves in progress.
 
 A group that still has a replica on every node keeps as many replicas as it has voters; the other replicas are \
@@ -87,18 +90,20 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let loads = measure(&mut client, &layout);
     let moves = planned(&layout, &loads, args)?;
     // A drain is often urgent, and must not fail for a migration.
-    let spread = |client: &mut Client| if args.drain.is_empty() { shards::spread(client, args) } else { Ok(()) };
+    let spread =
+        |client: &mut Client| if args.drain.is_empty() { shards::spread(client, &loads, args) } else { Ok(Vec::new()) };
     if args.dry_run {
         moves.iter().for_each(|step| show(&layout, step));
-        spread(&mut client)?;
-        say(format_args!("groups that would move: {}\n", moves.len()));
+        catalogs::show_plan(&mut client, &layout)?;
+        let groups = BTreeSet::from_iter(moves.iter().map(|step| step.group).chain(spread(&mut client)?));
+        say(format_args!("groups that would move: {}\n", groups.len()));
         return Ok(());
     }
     let mut flags = DrainFlags::default();
-    let outcome = set_flags(&mut client, &mut flags, args).and_then(|()| balance(&mut client, loads, args));
-    let count = outcome.map_err(|error| flags.undo(&mut client, error))?;
-    spread(&mut client)?;
-    say(format_args!("groups that have moved: {count}\n"));
+    let outcome = set_flags(&mut client, &mut flags, args).and_then(|()| balance(&mut client, loads.clone(), args));
+    let mut groups = outcome.map_err(|error| flags.undo(&mut client, error))?;
+    groups.extend(spread(&mut client)?);
+    say(format_args!("groups that have moved: {}\n", groups.len()));
     args.drain.iter().for_each(|node| say(format_args!("node {node} is drained: you can stop it\n")));
     Ok(())
 }
@@ -124,9 +129,13 @@ fn set_flags(client: &mut Client, flags: &mut DrainFlags, args: &Args) -> Result
     Ok(())
 }
 
-/// Plans and executes moves until none is left. Returns the number of moves started.
-fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args) -> Result<usize, ToolError> {
-    let mut count = 0;
+/// Plans and executes moves until none is left. Returns the groups whose moves it has started.
+fn balance(
+    client: &mut Client,
+    mut loads: BTreeMap<GroupId, Load>,
+    args: &Args,
+) -> Result<BTreeSet<GroupId>, ToolError> {
+    let mut moved = BTreeSet::new();
     loop {
         let layout = client.current_layout()?;
         if let Some(node) = args.drain.iter().find(|node| layout.node(**node).is_some_and(|entry| !entry.drained)) {
@@ -135,16 +144,12 @@ fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args)
         let layout = with_voters(client, layout)?;
         let moves = planned(&layout, &loads, args)?;
         let is_done = moves.is_empty() && moves_in_progress(&layout).next().is_none();
-        // A healthy node keeps its catalog votes until all moves are done, because until then the drain can still fail.
-        let loses_vote = |entry: &NodeLayout| entry.drained && (is_done || !entry.up || entry.full);
-        for directory in 0..layout.directories {
-            drain_catalog(client, &layout, directory, loses_vote)?;
-        }
+        catalogs::move_votes(client, &layout, if is_done { Groups::Settled } else { Groups::Moving })?;
         if is_done {
-            return Ok(count);
+            return Ok(moved);
         }
         // The first plan omits groups that were already moving. Only that plan uses the measured loads, which go stale.
-        count += execute(client, (&layout, &std::mem::take(&mut loads)), moves.into(), args)?;
+        moved.extend(execute(client, (&layout, &std::mem::take(&mut loads)), moves.into(), args)?);
     }
 }
 
@@ -226,17 +231,18 @@ fn show(layout: &Layout, Move { group, nodes, .. }: &Move) {
     say(format_args!("group {group}: {from} -> {}\n", list(nodes)));
 }
 
-/// Executes the replica moves, `--at-once` at a time. Returns the number of moves started.
+/// Executes the replica moves, `--at-once` at a time. Returns the groups whose moves it has started.
 fn execute(
     client: &mut Client,
     (layout, loads): (&Layout, &BTreeMap<GroupId, Load>),
     mut moves: VecDeque<Move>,
     args: &Args,
-) -> Result<usize, ToolError> {
+) -> Result<Vec<GroupId>, ToolError> {
     let mut moving: BTreeMap<GroupId, u64> = moves_in_progress(layout).collect();
     moving.retain(|group, _| moves.iter().all(|step| step.group != *group));
     let mut waiting = Waiting::new(client.connector(), WaitFor::All, "to finish a move");
-    let (mut started, mut free, mut progressed, mut progress) = (0, Instant::now(), Instant::now(), Progress::new());
+    let (mut started, mut free, mut progressed, mut progress) =
+        (Vec::new(), Instant::now(), Instant::now(), Progress::new());
     while !moves.is_empty() || !moving.is_empty() {
         while moving.len() < args.at_once.into()
             && free <= Instant::now()
@@ -253,7 +259,8 @@ fn execute(
                 step.nodes.iter().filter(|node| layout.group(step.group).is_some_and(|entry| !entry.is_on(**node)));
             let mib =
                 (new.count() as u64 * loads.get(&step.group).map_or(0, |load| load.bytes)) as f64 / f64::from(1 << 20);
-            (started, progressed) = (started + 1, Instant::now());
+            started.push(step.group);
+            progressed = Instant::now();
             free = progressed + Duration::from_secs_f64(mib / f64::from(args.mib_per_second));
             moving.insert(step.group, version);
         }
@@ -289,44 +296,6 @@ fn start_move(client: &mut Client, layout: &Layout, step: &Move, limit: Duration
             let now = client.current_layout()?;
             let is_moved = now.group(step.group).is_none_or(|entry| entry.version != step.version);
             if is_moved || drained_nodes(&now) != drained_nodes(layout) { Ok(None) } else { Err(error.into()) }
-        }
-    }
-}
-
-/// Replaces the catalog voters that match `loses_vote` with other nodes, preferring zones with few voters.
-fn drain_catalog(
-    client: &mut Client,
-    layout: &Layout,
-    number: u64,
-    loses_vote: impl Fn(&NodeLayout) -> bool,
-) -> Result<(), ToolError> {
-    let directory = catalog_group(number);
-    let _waiting = Waiting::new(client.connector(), WaitFor::Leader(directory), "to change the voters");
-    let (mut failures, mut version) = (0, None);
-    loop {
-        let now = client.membership(directory)?;
-        if version.replace(now.version) != Some(now.version) {
-            failures = 0;
-        }
-        let voters = || now.voters.iter().filter_map(|node| layout.node(*node));
-        let Some(old) = voters().filter(|entry| loses_vote(entry)).min_by_key(|entry| entry.up) else { return Ok(()) };
-        let may_vote = |entry: &&NodeLayout| {
-            entry.obstacle().is_none() && entry.witness == old.witness && !now.voters.contains(&entry.node)
-        };
-        let neighbours =
-            |entry: &&NodeLayout| voters().filter(|voter| !voter.drained && voter.shares_zone(entry)).count();
-        let successor = layout.nodes.iter().filter(may_vote).min_by_key(neighbours);
-        let change = successor.map_or(MembershipChange::Remove(old.node), |successor| {
-            MembershipChange::Replace(old.node, successor.node)
-        });
-        match client.change_membership(directory, now.version, change) {
-            Ok(next) => say(format_args!("directory {number}: {} -> {}\n", list(&now.voters), list(&next.voters))),
-            // The catalog's leader or membership version may have changed since it was read.
-            Err(_) if failures < RETRIES => {
-                failures += 1;
-                std::thread::sleep(SAMPLING_PERIOD);
-            }
-            Err(error) => return Err(ToolError::Failed(format!("directory {number}: {error}"))),
         }
     }
 }

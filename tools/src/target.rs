@@ -203,17 +203,20 @@ impl Source {
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Fails unless the cluster has the group.
+/// Fails if most nodes say that the cluster has no such group. If they are down, the command waits or fails as it would
+/// for any group.
 pub(crate) fn check_group(cluster: &Connector, group: GroupId) -> Result<(), ToolError> {
-    let is_dynamic = || query_all(cluster).iter().flatten().flatten().any(|made| made.group == group);
-    if (1..=cluster.groups).contains(&group) || (group > cluster.groups && is_dynamic()) {
-        Ok(())
-    } else {
-        Err(ToolError::Failed(format!(
+    let is_denied = || {
+        let lists = Vec::from_iter(query_all(cluster).into_iter().flatten());
+        2 * lists.len() > cluster.members.len() && lists.iter().flatten().all(|made| made.group != group)
+    };
+    if group == 0 || group > cluster.groups && is_denied() {
+        return Err(ToolError::Failed(format!(
             "there is no group {group}: the cluster's groups are 1 to {} and those that `synod group list` shows",
             cluster.groups
-        )))
+        )));
     }
+    Ok(())
 }
 
 /// Each node's list of dynamic groups.

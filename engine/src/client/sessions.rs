@@ -6,6 +6,7 @@ use super::error::failed;
 use super::flow::ATTEMPT_TIMEOUT;
 use super::{Client, ClientError};
 use crate::api::batch::Entries;
+use crate::api::limits::PREFIX_SHIFT;
 use crate::api::outcome::{Committed, GroupId};
 use crate::protocol::texts::OUT_OF_SEQUENCE;
 use crate::protocol::v1::{ReplyV1, Request};
@@ -20,6 +21,23 @@ impl Client {
             ReplyV1::Committed { slot, .. } => Ok(slot),
             reply => Err(ClientError::Failed(format!("opening a session in group {group} failed: {reply:?}"))),
         }
+    }
+
+    /// Opens a session in place of an `expired` one, in the same group.
+    ///
+    /// # Errors
+    /// If no leader responds in time, or the group was dropped: also if a new group has its id.
+    pub fn reopen_session(&mut self, group: GroupId, expired: u64) -> Result<u64, ClientError> {
+        let _call = self.begin_call(self.timeout);
+        let session = self.open_session(group)?;
+        if session >> PREFIX_SHIFT == expired >> PREFIX_SHIFT {
+            return Ok(session);
+        }
+        // An unused session expires anyway.
+        let _ = self.close_session(group, session);
+        Err(ClientError::Unknown(format!(
+            "group {group} with the entries appended so far: it was dropped, and a new group has its id"
+        )))
     }
 
     /// Closes a session.

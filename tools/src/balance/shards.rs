@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use synod::client::{Client, ClientError};
-use synod::placement::Layout;
+use synod::placement::{Layout, Load};
 use synod::{GroupId, NodeId};
 
 use super::{Args, NODE_TIMEOUT};
@@ -22,27 +22,41 @@ struct Hosted {
     may_migrate: bool,
 }
 
-/// Migrates groups, `--at-once` at a time, until the shards are even.
-pub(super) fn spread(client: &mut Client, args: &Args) -> Result<(), ToolError> {
+/// A shard takes one group of this size at a time, so that the check of its room sees the previous one.
+const LARGE_BYTES: u64 = 1 << 20;
+
+/// Migrates groups, `--at-once` at a time, until the shards are even. Returns those groups.
+pub(super) fn spread(
+    client: &mut Client,
+    loads: &BTreeMap<GroupId, Load>,
+    args: &Args,
+) -> Result<Vec<GroupId>, ToolError> {
     let layout = client.current_layout()?;
-    let Some((shards, groups)) = survey(client, &layout) else { return Ok(()) };
-    for batch in plan(shards, groups).chunks(args.at_once.into()) {
-        for &Hosted { group, shard, .. } in batch {
-            if !args.dry_run {
-                match retry_unknown(args.timeout(), None, || client.migrate_group(group, shard)) {
-                    // The nodes are balanced, and a cluster that is being upgraded can do no more.
-                    Err(ClientError::Failed(why)) => {
-                        complain(format_args!("the remaining groups stay on their shards: {why}"));
-                        return Ok(());
-                    }
-                    outcome => _ = outcome?,
-                }
-            }
-            say(format_args!("group {group} goes to shard {shard}\n"));
+    let Some((shards, groups)) = survey(client, &layout) else { return Ok(Vec::new()) };
+    let is_large = |of: &Hosted| loads.get(&of.group).is_some_and(|load| load.bytes >= LARGE_BYTES);
+    let (mut migrated, mut in_flight) = (Vec::new(), Vec::new());
+    for target in plan(shards, groups) {
+        let Hosted { group, shard, .. } = target;
+        let competes = |other: &Hosted| other.shard == shard && is_large(other) && is_large(&target);
+        if in_flight.len() >= args.at_once.into() || in_flight.iter().any(competes) {
+            in_flight.drain(..).try_for_each(|other| wait(client, &other, args))?;
         }
-        batch.iter().filter(|_| !args.dry_run).try_for_each(|target| wait(client, target, args))?;
+        if !args.dry_run {
+            match retry_unknown(args.timeout(), None, || client.migrate_group(group, shard)) {
+                // The nodes are balanced, and a cluster that is being upgraded or is full can do no more.
+                Err(ClientError::Failed(why)) => {
+                    complain(format_args!("the remaining groups stay on their shards: {why}"));
+                    break;
+                }
+                outcome => _ = outcome?,
+            }
+            in_flight.push(target);
+        }
+        say(format_args!("group {group} goes to shard {shard}\n"));
+        migrated.push(group);
     }
-    Ok(())
+    in_flight.iter().try_for_each(|target| wait(client, target, args))?;
+    Ok(migrated)
 }
 
 /// The shard count and all groups. `None` unless the nodes that are up respond, with one count above the initial one.

@@ -41,8 +41,10 @@ fn poll_until_healthy(clients: &mut Clients, cluster: &Connector, timeout: Optio
     drop(waiting);
     let mut verdict = judge(cluster, &snapshot, &snapshot);
     let (start, mut progress, mut is_reported) = (Instant::now(), Progress::new(), false);
+    let mut goal = None;
     while let Err(obstacle) = &verdict {
-        let grace = if matches!(obstacle, Obstacle::Lags { .. }) { LAG_GRACE } else { Duration::ZERO };
+        let only_lags = matches!(obstacle, Obstacle::Lags { .. });
+        let grace = if only_lags { LAG_GRACE } else { Duration::ZERO };
         if timeout.unwrap_or_default().max(grace) <= start.elapsed() {
             break;
         }
@@ -52,7 +54,11 @@ fn poll_until_healthy(clients: &mut Clients, cluster: &Connector, timeout: Optio
         progress.update(|| obstacle.to_string());
         std::thread::sleep(POLL_INTERVAL);
         let before = std::mem::replace(&mut snapshot, Snapshot::take(clients, cluster));
-        verdict = judge(cluster, &snapshot, &before);
+        // Under load every replica lags, and a learner polls. So the goal stays until they have all reached it.
+        if !only_lags {
+            goal = None;
+        }
+        verdict = judge(cluster, &snapshot, goal.get_or_insert(before));
     }
     (snapshot, verdict)
 }

@@ -16,6 +16,7 @@ mod disks;
 mod everyday;
 mod far;
 mod group;
+mod growing;
 mod identity;
 mod keep;
 mod kills;

@@ -157,6 +157,7 @@ pub(super) const ASYNC_CLIENT: &[Case<AsyncClient>] = cases! { client:
 pub(super) const CLIENT: &[Case<Client>] = cases! { client:
     client.leader(1).is_err(),
     client.open_session(1).is_err(),
+    client.reopen_session(1, 5).is_err(),
     client.close_session(1, 5).is_err(),
     client.append(1, 5, 1, &entry(1)).is_err(),
     client.append(1, 5, 1, &entry(8 << 20)).is_err(),
