@@ -24,6 +24,7 @@ use synod::{Config, Handle, Node, Options, Pending};
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const PACED_ROUND: Duration = Duration::from_millis(1500);
 /// Printed before and after the measured rounds, for the trace of system calls.
 const MARK: &str = "measured rounds";
 
@@ -33,15 +34,23 @@ struct Args {
     /// Count only allocations, and fail if they exceed their limits.
     #[arg(long)]
     check: bool,
+    /// Count only the units whose name contains this text.
+    #[arg(long, default_value = "")]
+    only: String,
     #[arg(long, hide = true)]
     case: Option<usize>,
     #[arg(long, hide = true)]
     valgrind: bool,
+    /// Make no calls in the measured rounds.
+    #[arg(long, hide = true)]
+    idle: bool,
 }
 
 /// A load whose cost for each call is dominated by one unit of work.
 struct Case {
     unit: &'static str,
+    /// Each shard gets `groups` groups, and `calls` calls in a round.
+    shards: u64,
     groups: u64,
     calls: u64,
     rounds: u64,
@@ -50,21 +59,47 @@ struct Case {
     allocations_max: Option<f64>,
 }
 
-const CASES: [Case; 7] = [
-    Case { unit: "round", groups: 1, calls: 1, rounds: 1000, submits: false, allocations_max: Some(16.0) },
-    Case { unit: "slot", groups: 256, calls: 256, rounds: 40, submits: false, allocations_max: Some(1.5) },
+impl Case {
+    /// Valgrind runs one thread at a time, while each shard's timers keep their pace. So the cases that compare shard
+    /// counts get a fixed time for each round, and the counts of an idle run of that length are subtracted.
+    fn is_paced(&self) -> bool {
+        self.unit.contains("shard")
+    }
+}
+
+const CASES: [Case; 9] = [
+    Case { unit: "round", shards: 1, groups: 1, calls: 1, rounds: 1000, submits: false, allocations_max: Some(16.0) },
+    Case { unit: "slot", shards: 1, groups: 256, calls: 256, rounds: 40, submits: false, allocations_max: Some(1.5) },
     Case {
         unit: "entry by `propose`",
+        shards: 1,
         groups: 1,
         calls: 1024,
         rounds: 40,
         submits: false,
         allocations_max: Some(0.09),
     },
-    Case { unit: "entry by `submit`", groups: 1, calls: 1024, rounds: 40, submits: true, allocations_max: Some(0.12) },
-    Case { unit: "slot by `submit`", groups: 256, calls: 256, rounds: 40, submits: true, allocations_max: Some(3.5) },
+    Case {
+        unit: "entry by `submit`",
+        shards: 1,
+        groups: 1,
+        calls: 1024,
+        rounds: 40,
+        submits: true,
+        allocations_max: Some(0.12),
+    },
+    Case {
+        unit: "slot by `submit`",
+        shards: 1,
+        groups: 256,
+        calls: 256,
+        rounds: 40,
+        submits: true,
+        allocations_max: Some(3.5),
+    },
     Case {
         unit: "slot among 4,096 groups",
+        shards: 1,
         groups: 4096,
         calls: 4096,
         rounds: 8,
@@ -73,9 +108,28 @@ const CASES: [Case; 7] = [
     },
     Case {
         unit: "such a slot by `submit`",
+        shards: 1,
         groups: 4096,
         calls: 4096,
         rounds: 8,
+        submits: true,
+        allocations_max: None,
+    },
+    Case {
+        unit: "entry on 1 shard",
+        shards: 1,
+        groups: 1,
+        calls: 1024,
+        rounds: 10,
+        submits: true,
+        allocations_max: None,
+    },
+    Case {
+        unit: "entry on 16 shards",
+        shards: 16,
+        groups: 1,
+        calls: 1024,
+        rounds: 10,
         submits: true,
         allocations_max: None,
     },
@@ -109,7 +163,8 @@ fn start_nodes(case: &Case, dir: &Path, io: IoDriver) -> Result<Vec<Node>> {
         ((1..).zip(listeners).map(member).collect::<Result<Vec<_>>>()?, synod::config::new_cluster_id());
     let start = |node: u64| {
         let mut config = Config::new(cluster, node, dir.join(node.to_string()), members.clone());
-        (config.groups, config.shards, config.io, config.preferred_leader) = (case.groups, 1, io, Some(1));
+        (config.groups, config.shards, config.io, config.preferred_leader) =
+            (case.shards * case.groups, case.shards as usize, io, Some(1));
         (config.segment_mib, config.scrub_mib_per_second) = (16, 0);
         (config.leader_timeout_ms, config.queue_ms_max) = (10_000, 60_000);
         Node::init(&config)?;
@@ -127,9 +182,14 @@ where
     T: Send + 'static,
     E: Error + Send + 'static,
 {
-    let handle = leader.clone();
-    let calls = move || Vec::from_iter((0..case.calls).map(|number| call(&handle, 1 + number % case.groups)));
-    Ok(leader.on_shard(1, move |_| calls())?.into_iter().rev().try_for_each(|call| call.wait().map(drop))?)
+    let mut pending = Vec::new();
+    for first in 1..=case.shards {
+        let handle = leader.clone();
+        let group = move |number| first + number % case.groups * case.shards;
+        let calls = move || Vec::from_iter((0..case.calls).map(|number| call(&handle, group(number))));
+        pending.push(leader.on_shard(first, move |_| calls())?);
+    }
+    Ok(pending.into_iter().flat_map(|calls| calls.into_iter().rev()).try_for_each(|call| call.wait().map(drop))?)
 }
 
 /// Returns the round's allocations.
@@ -144,32 +204,44 @@ fn round(case: &'static Case, leader: &Handle) -> Result<u64> {
 }
 
 /// Tells the tools that the measured rounds begin (`on`) or end (`off`).
-fn mark(state: &str, is_in_valgrind: bool) -> Result<()> {
+fn mark(state: &str, args: &Args) -> Result<()> {
+    if args.case.is_none() {
+        return Ok(());
+    }
     println!("{MARK}");
     let arguments = [&format!("--pid={}", std::process::id()), "--max-invoke-ms=0", "instrumentation", state];
-    if is_in_valgrind && !Command::new("vgdb").args(arguments).status()?.success() {
+    if args.valgrind && !Command::new("vgdb").args(arguments).status()?.success() {
         return Err("vgdb has failed".into());
     }
     Ok(())
 }
 
 /// Returns the allocations for each call in the lower quartile of the rounds, which leaves out ticks and heartbeats.
-fn run(case: &'static Case, io: IoDriver, mark: impl Fn(&str) -> Result<()>) -> Result<f64> {
+fn run(case: &'static Case, args: &Args) -> Result<f64> {
+    let io = if args.valgrind { IoDriver::Portable } else { IoDriver::Auto };
     let dir = tempfile::tempdir()?;
     let nodes = start_nodes(case, dir.path(), io)?;
     let (leader, begin) = (nodes[0].handle(), Instant::now());
-    while !leader.on_shard(1, |shard| shard.groups().all(|group| shard.epoch(group).is_some()))? {
+    let leads_all = |first| leader.on_shard(first, |shard| shard.groups().all(|group| shard.epoch(group).is_some()));
+    while !(1..=case.shards).all(|first| leads_all(first) == Ok(true)) {
         if begin.elapsed() > TIMEOUT {
             return Err("node 1 does not become the leader".into());
         }
         std::thread::sleep(Duration::from_millis(50));
     }
     (0..case.rounds).try_for_each(|_| round(case, &leader).map(drop))?;
-    mark("on")?;
-    let mut allocations = (0..case.rounds).map(|_| round(case, &leader)).collect::<Result<Vec<_>>>()?;
-    mark("off")?;
+    mark("on", args)?;
+    let mut allocations = Vec::new();
+    for _ in 0..case.rounds {
+        let start = Instant::now();
+        allocations.push(if args.idle { 0 } else { round(case, &leader)? });
+        if case.is_paced() && args.case.is_some() {
+            std::thread::sleep(PACED_ROUND.checked_sub(start.elapsed()).ok_or("this host is too slow for the pace")?);
+        }
+    }
+    mark("off", args)?;
     allocations.sort_unstable();
-    Ok(allocations[allocations.len() / 4] as f64 / case.calls as f64)
+    Ok(allocations[allocations.len() / 4] as f64 / (case.shards * case.calls) as f64)
 }
 
 /// Runs a case under a tool, and returns the file that the tool writes.
@@ -184,13 +256,13 @@ fn trace(tool: &str, flags: &str, case: &str, file: &str) -> Result<String> {
 }
 
 /// The system calls, instructions and data cache misses of a case's measured rounds.
-fn traced_counts(number: usize) -> Result<[u64; 3]> {
-    let calls = trace("strace", "-f -o calls", &format!("--case {number}"), "calls")?;
+fn traced_counts(case: &str) -> Result<[u64; 3]> {
+    let calls = trace("strace", "-f -o calls", case, "calls")?;
     let calls =
         calls.split(MARK).nth(1).ok_or("the trace has no mark")?.lines().filter(|line| !line.contains("resumed>"));
     let flags = "--tool=callgrind --fair-sched=yes --cache-sim=yes --LL=1048576,16,64 --callgrind-out-file=events \
                  --instr-atstart=no --vgdb-poll=100";
-    let profile = trace("valgrind", flags, &format!("--case {number} --valgrind"), "events")?;
+    let profile = trace("valgrind", flags, &format!("{case} --valgrind"), "events")?;
     let words = |key| profile.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().split_whitespace();
     let total = |event| -> Result<u64> {
         Ok(words("events:")
@@ -205,19 +277,20 @@ fn traced_counts(number: usize) -> Result<[u64; 3]> {
 
 fn count(args: &Args) -> Result<()> {
     if let Some(number) = args.case {
-        let io = if args.valgrind { IoDriver::Portable } else { IoDriver::Auto };
-        return run(CASES.get(number).ok_or("there is no such case")?, io, |state| mark(state, args.valgrind))
-            .map(drop);
+        return run(CASES.get(number).ok_or("there is no such case")?, args).map(drop);
     }
     for (number, case @ Case { unit, allocations_max, .. }) in CASES.iter().enumerate() {
-        if args.check && allocations_max.is_none() {
+        if args.check && allocations_max.is_none() || !unit.contains(&args.only) {
             continue;
         }
-        let allocations = run(case, IoDriver::Auto, |_| Ok(()))?;
+        let allocations = run(case, args)?;
         println!("per {unit}: {allocations:.2} allocations");
         if !args.check {
+            let loaded = traced_counts(&format!("--case {number}"))?;
+            let idle = if case.is_paced() { traced_counts(&format!("--case {number} --idle"))? } else { [0; 3] };
+            let units = (case.shards * case.calls * case.rounds) as f64;
             let [calls, instructions, misses] =
-                traced_counts(number)?.map(|total| total as f64 / (case.calls * case.rounds) as f64);
+                std::array::from_fn(|kind| loaded[kind].saturating_sub(idle[kind]) as f64 / units);
             println!("  {calls:.2} system calls, {instructions:.0} instructions, {misses:.1} misses of a 1 MiB cache");
         } else if let Some(allocations_max) = allocations_max.filter(|max| allocations > *max) {
             return Err(format!("the limit is {allocations_max} allocations per {unit}").into());
