@@ -1,9 +1,9 @@
 //! Caches state machine results (answers) for client retries. Evicts the oldest when over the memory limit.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use super::RequestResponses;
+use crate::api::index_map::IndexMap;
 use crate::api::limits::{ENTRY_BYTES_MAX, KEPT_ANSWERS_BYTES_MAX};
 
 /// Approximate memory overhead per cached result.
@@ -16,7 +16,7 @@ fn size(answers: &RequestResponses) -> usize {
 /// State machine results, keyed by the log index of a request's first entry.
 #[derive(Debug, Default)]
 pub(super) struct AnswerCache {
-    requests: BTreeMap<u64, RequestResponses>,
+    requests: IndexMap<RequestResponses>,
     bytes: usize,
 }
 
@@ -27,13 +27,13 @@ impl AnswerCache {
         self.grow(OVERHEAD_BYTES * count);
     }
 
-    pub(super) fn wants(&self, index: u64) -> bool {
-        let last_before = self.requests.range(..=index).next_back();
+    pub(super) fn wants(&mut self, index: u64) -> bool {
+        let last_before = self.requests.last_up_to(index);
         last_before.is_some_and(|(first_index, answers)| index - first_index < answers.len() as u64)
     }
 
     pub(super) fn give(&mut self, index: u64, answer: Cow<'_, [u8]>) {
-        let Some((&first_index, answers)) = self.requests.range_mut(..=index).next_back() else { return };
+        let Some((first_index, answers)) = self.requests.last_up_to(index) else { return };
         let Some(cached) = answers.get_mut((index - first_index) as usize) else { return };
         let bytes = answer.len();
         if bytes > ENTRY_BYTES_MAX {
@@ -49,25 +49,23 @@ impl AnswerCache {
     fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
         while self.bytes > KEPT_ANSWERS_BYTES_MAX
-            && let Some((_, oldest)) = self.requests.pop_first()
+            && let Some(oldest) = self.requests.pop_before(u64::MAX)
         {
             self.bytes -= size(&oldest);
         }
     }
 
     pub(super) fn get(&self, first_index: u64) -> Option<&RequestResponses> {
-        self.requests.get(&first_index)
+        self.requests.get(first_index)
     }
 
     pub(super) fn release(&mut self, first_index: u64) {
-        self.bytes -= self.requests.remove(&first_index).as_ref().map_or(0, size);
+        self.bytes -= self.requests.remove(first_index).as_ref().map_or(0, size);
     }
 
     pub(super) fn release_before(&mut self, index: u64) {
-        while let Some(oldest) = self.requests.first_entry()
-            && *oldest.key() < index
-        {
-            self.bytes -= size(&oldest.remove());
+        while let Some(oldest) = self.requests.pop_before(index) {
+            self.bytes -= size(&oldest);
         }
     }
 }

@@ -18,20 +18,21 @@ use synod_core::{Payload as _, Slot};
 use super::pages::{self, Page, SavedPages};
 use super::{Remembered, block};
 use crate::api::batch::Batch;
+use crate::api::index_map::IndexMap;
 use crate::state::apply::ApplyState;
 use crate::state::kind::BatchKind;
 use crate::state::payload::Payload;
 use crate::state::ranges::IndexRanges;
 
-/// The memory that a request takes in the two trees, whose nodes are half to two thirds full.
+/// The memory that a request takes in the two maps, which may be half empty.
 pub(crate) const MEMORY_PER_REQUEST: u64 = 96;
 
-/// B-trees, because a hash table of this size would pause the shard whenever it grows.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestTable {
+    /// A B-tree, because a hash table of this size would pause the shard whenever it grows.
     by_client: BTreeMap<u64, Remembered>,
     /// The client of each request, by first index.
-    by_index: BTreeMap<u64, u64>,
+    by_index: IndexMap<u64>,
     known: IndexRanges,
     pub(crate) saved: SavedPages,
 }
@@ -49,7 +50,7 @@ impl RequestTable {
 
     /// Whether a client's last request begins at this index.
     pub(crate) fn has_index(&self, index: u64) -> bool {
-        self.by_index.contains_key(&index)
+        self.by_index.get(index).is_some()
     }
 
     /// The first part of the span whose requests this replica does not know.
@@ -64,7 +65,7 @@ impl RequestTable {
 
     /// The requests that begin in a range, in log order.
     pub(crate) fn requests(&self, indexes: Range<u64>) -> impl Iterator<Item = Remembered> {
-        let clients = self.by_index.range(indexes.start..).take_while(move |(index, _)| **index < indexes.end);
+        let clients = self.by_index.iter_from(indexes.start).take_while(move |(index, _)| *index < indexes.end);
         clients.map(|(_, client)| self.by_client[client])
     }
 
@@ -105,7 +106,7 @@ impl RequestTable {
             }
         };
         if let Some(index) = replaced {
-            self.by_index.remove(&index);
+            self.by_index.remove(index);
         }
         if let Some(other) = self.by_index.insert(request.first_index, client) {
             // Only a faulty peer or backup names two requests at one index.
@@ -154,10 +155,9 @@ impl RequestTable {
         self.saved.forget_before(before);
         let mut removed = 0;
         while removed < limit
-            && let Some(oldest) = self.by_index.first_entry()
-            && *oldest.key() < before
+            && let Some(client) = self.by_index.pop_before(before)
         {
-            self.by_client.remove(&oldest.remove());
+            self.by_client.remove(&client);
             removed += 1;
         }
         removed
@@ -170,8 +170,8 @@ impl RequestTable {
 
     /// Removes the requests from an index on. A restart can find pages of slots that it has not applied.
     pub(crate) fn truncate(&mut self, end: u64) {
-        for client in self.by_index.split_off(&end).values() {
-            self.by_client.remove(client);
+        while let Some(client) = self.by_index.pop_from(end) {
+            self.by_client.remove(&client);
         }
         self.known.limit_to(&(0..end));
     }
