@@ -31,6 +31,7 @@ use crate::config::introductions::NodeRegistration;
 use crate::config::{Config, Member};
 use crate::data_dir::meta::{MetaV8, decode_meta, encode_meta};
 use crate::data_dir::pins::{self, StoredPin};
+use crate::protocol::bundles::Bundle;
 use crate::protocol::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
@@ -105,6 +106,10 @@ pub fn submission_specimens() -> Vec<Vec<u8>> {
     let (id, committed) = (RequestId { client: 7, sequence: 1 }, Committed { slot: 5, first_index: 6, count: 3 });
     let entries = Entries::one(b"an entry").expect("it is small");
     let requests = [
+        SubmitRequest::Bundle(
+            Bundle { group: 9, uid: Some(7), deadline_ns: 4, ids: vec![id; entries.len()], entries: entries.clone() }
+                .into(),
+        ),
         SubmitRequest::Log { group: 9, call: APPEND, entries: entries.clone() },
         SubmitRequest::Fragment { total: 9, offset: 2, bytes: b"part".into() },
         SubmitRequest::Submit { group: 9, uid: None, id, deadline_ns: 4, entries },

@@ -53,7 +53,7 @@ impl SubmitRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::Terms { group: KNOWS_QUERIES } => Access::Read,
-            Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } | Self::Fragment { .. } => {
+            Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } | Self::Bundle(_) | Self::Fragment { .. } => {
                 Access::Write
             }
             Self::Log { call, .. } => match call.operation {

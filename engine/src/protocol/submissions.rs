@@ -1,6 +1,7 @@
 //! The messages for submitting entries at any node; see `docs/internals/wire_format.md`. They are framed like
 //! [`log_requests`](super::log_requests). Releases up to `3b0b169` do not support them.
 
+use super::bundles::Bundle;
 use super::log_requests::{MAGIC, join_u128, put, split_u128, take};
 use super::v1::{RejectionV1, ReplyV1};
 use crate::api::batch::{Batch, Entries};
@@ -16,11 +17,12 @@ const SUBMIT_TO: u64 = 113;
 const UID: u64 = 114;
 const LOG_CALL: u64 = 115;
 const FRAGMENT: u64 = 116;
+pub(super) const BUNDLE: u64 = 117;
 
 /// As the group of [`SubmitRequest::Terms`]: the client understands [`Terms::knows_uids`]. Release `4b983c3` ignores it.
 pub(crate) const KNOWS_UIDS: GroupId = GroupId::MAX;
-/// Likewise, but [`Terms::knows_uids`] is set only by a node that also accepts queries. Release `252f41d` would close the
-/// connection on a query.
+/// Likewise, but [`Terms::knows_uids`] is set only by a node that also accepts queries and bundles. Release `252f41d`
+/// would close the connection on those.
 pub(crate) const KNOWS_QUERIES: GroupId = KNOWS_UIDS - 1;
 
 const REPLY_TERMS: u64 = 8;
@@ -62,6 +64,7 @@ pub(crate) enum SubmitRequest {
         deadline_ns: u64,
         entries: Entries,
     },
+    Bundle(Box<Bundle>),
     /// Requests a dynamic group's uid, from any node.
     Uid {
         group: GroupId,
@@ -124,6 +127,7 @@ impl SubmitRequest {
             Self::Terms { group } | Self::Uid { group } | Self::Submit { group, .. } | Self::Log { group, .. } => {
                 *group
             }
+            Self::Bundle(bundle) => bundle.group,
             Self::Fragment { .. } => 0,
         }
     }
@@ -133,6 +137,7 @@ impl SubmitRequest {
         match self {
             Self::Terms { group } => put(&mut out, &[TERMS, *group]),
             Self::Uid { group } => put(&mut out, &[UID, *group]),
+            Self::Bundle(bundle) => bundle.encode_into(&mut out),
             Self::Log { group, call, entries } => return encode_log_call(*group, call, entries),
             Self::Fragment { total, offset, bytes } => {
                 put(&mut out, &[FRAGMENT, 0, (*total).into(), *offset as u64]);
@@ -155,6 +160,7 @@ impl SubmitRequest {
         match (take(rest)?, take(rest)?) {
             (TERMS, group) if rest.is_empty() => Some(Self::Terms { group }),
             (UID, group) if rest.is_empty() => Some(Self::Uid { group }),
+            (BUNDLE, group) => Some(Self::Bundle(Bundle::decode(group, rest)?.into())),
             (LOG_CALL, group) => {
                 let length = usize::try_from(take(rest)?).ok()?;
                 let (call, mut entries): (LogCall, _) = (varint::decode(rest.split_off(..length)?)?, Entries::new());
@@ -370,9 +376,28 @@ mod tests {
         }
     }
 
+    fn bundle(uid: Option<u128>, clients: &[u128], entries: &[&[u8]]) -> SubmitRequest {
+        let ids = clients.iter().map(|&client| RequestId { client, sequence: 3 }).collect();
+        let mut bundle = Bundle { group: 9, uid, deadline_ns: 4, ids, entries: Entries::new() };
+        entries.iter().for_each(|entry| bundle.entries.append_one(entry));
+        SubmitRequest::Bundle(bundle.into())
+    }
+
+    #[test]
+    fn a_bundle_has_an_id_for_each_entry() {
+        for request in [bundle(None, &[], &[]), bundle(None, &[1], &[b"h", b"i"]), bundle(None, &[1, 2], &[b"h"])] {
+            assert!(SubmitRequest::decode(&request.encode()).is_none(), "{request:?}");
+        }
+    }
+
     #[test]
     fn requests_have_their_golden_bytes() {
         for (request, golden) in [
+            (
+                bundle(Some(8 << 64 | 7), &[5, 6], &[b"h", b"i"]),
+                bytes(&[117, 9, 1, 7, 8, 4, 2, 5, 0, 3, 6, 0, 3], b"\x02\0\0\0\x01\0\0\0\x02\0\0\0hi"),
+            ),
+            (bundle(None, &[5], &[b"hi"]), bytes(&[117, 9, 0, 4, 1, 5, 0, 3], b"\x01\0\0\0\x02\0\0\0hi")),
             (SubmitRequest::Terms { group: 9 }, bytes(&[111, 9], b"")),
             (SubmitRequest::Uid { group: 9 }, bytes(&[114, 9], b"")),
             (

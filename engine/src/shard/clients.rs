@@ -6,7 +6,7 @@
 //! - A stalled client is closed only while the budget that it occupies is exhausted.
 
 mod log_calls;
-mod ready_responses;
+pub(crate) mod ready_responses;
 mod receiving;
 pub(crate) mod replies;
 pub(crate) mod sending;
@@ -36,7 +36,7 @@ use crate::protocol::submissions::SubmitResponse;
 use crate::protocol::v1::{ArchivedReplyV1, ReplyV1};
 use crate::shard::context::due::Part;
 use crate::state::large::LargePermit;
-use ready_responses::{ReadyResponse, ReadyResponses};
+use ready_responses::{BundleReply, ReadyResponse, ReadyResponses};
 use receiving::ReceiveBudget;
 use replies::{Callback, ReplyTo};
 use sending::{Backlog, SendBudget, SendCharge};
@@ -274,6 +274,11 @@ impl Clients {
     /// A callback that responds to a request of one of this shard's connections.
     pub(crate) fn response_callback(&self, connection: u64, request: u64) -> Callback<Response> {
         self.ready_responses.callback(connection, request)
+    }
+
+    /// Likewise, for each submission of a bundle in turn.
+    pub(crate) fn bundle_replies(&self, connection: u64, request: u64) -> impl Iterator<Item = BundleReply> + use<> {
+        self.ready_responses.bundle_replies(connection, request)
     }
 
     #[inline]

@@ -228,6 +228,25 @@ async fn calls_with_ids_that_travel_together_fail_alone() {
     assert_eq!(client.read_index(1, Consistency::Linearizable).await.unwrap(), 199);
 }
 
+#[tokio::test]
+async fn calls_with_ids_reach_a_dynamic_group_on_another_shard() {
+    let cluster = start(1, |config| config.shards = 2);
+    let client = client_of(cluster.configs[0].cluster());
+    synod_sim::orders::create(&cluster.handles(), 10).unwrap();
+    for (sequence, shard) in [(0, 0), (1, 1)] {
+        synod_sim::orders::place(&cluster.handles(), 10, shard).unwrap();
+        let has_arrived = || cluster.node(1).info(10).is_some_and(|group| group.shard as usize == shard);
+        synod_sim::wait_until("the migration", has_arrived);
+        let entries = Vec::from_iter((0..100_u128).map(u128::to_le_bytes));
+        let call = |(key, entry): (u128, _)| client.submit_once(10, RequestId { client: key, sequence }, entry);
+        let outcomes = join_all((0..).zip(entries.iter().map(|entry| &entry[..])).map(call)).await;
+        let mut indexes =
+            Vec::from_iter(outcomes.into_iter().zip(&entries).map(|(outcome, entry)| index_of(outcome, entry)));
+        indexes.sort_unstable();
+        assert!(indexes.into_iter().eq((1..=100).map(|number| 100 * u64::from(sequence) + number)));
+    }
+}
+
 const WARM_UP: u64 = 20;
 
 /// Submits entries with fresh ids, each in a task, once the client knows that the group's answers are short.
@@ -256,7 +275,7 @@ async fn thousands_of_calls_with_ids_are_in_flight() {
     let blocked = block(&cluster.node(1));
     let relay = Arc::new(relays.remove(0));
     let watched = Arc::clone(&relay);
-    let all_are_sent = move || synod_sim::wait_until("the calls are sent", || watched.bytes_sent() > CALLS * 200);
+    let all_are_sent = move || synod_sim::wait_until("the calls are sent", || watched.bytes_sent() > CALLS * 150);
     tokio::task::spawn_blocking(all_are_sent).await.unwrap();
     drop(blocked);
     each_took_effect_once(calls).await;

@@ -3,6 +3,8 @@
 //!
 //! A group has a few *senders*. Each is a client id with at most one batch under way. Full batches on a long link get
 //! further senders.
+//!
+//! Calls with a request id wait here too, and leave in [bundles](crate::protocol::bundles).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use super::request::{Request, Sender};
 use crate::api::outcome::GroupId;
 use crate::api::submit::{OWN_CLIENT_PREFIX, RequestId};
 use crate::client::flow::{Depth, MERGED_BYTES_MAX};
+use crate::protocol::bundles::SUBMISSIONS_MAX;
 use crate::protocol::submissions::Answer;
 use crate::random::random_u128;
 
@@ -45,8 +48,9 @@ impl std::ops::Add for Load {
 }
 
 pub(super) struct Batcher {
-    /// The calls that are not in a batch.
+    /// The calls that are not in a request yet: those without an id, and those with one.
     calls: VecDeque<Call>,
+    keyed_calls: VecDeque<Call>,
     /// The last request ids of the senders without a batch.
     idle_senders: Vec<RequestId>,
     busy_senders: usize,
@@ -62,6 +66,7 @@ impl Batcher {
     pub(super) fn new() -> Self {
         Self {
             calls: VecDeque::new(),
+            keyed_calls: VecDeque::new(),
             idle_senders: Vec::new(),
             busy_senders: 0,
             depth: Depth::new(SENDERS..=SENDERS_MAX),
@@ -72,7 +77,11 @@ impl Batcher {
     }
 
     pub(super) fn push(&mut self, call: Call) {
-        self.calls.push_back(call);
+        if call.id.is_some() {
+            self.keyed_calls.push_back(call);
+        } else {
+            self.calls.push_back(call);
+        }
     }
 
     /// Takes back the calls of a batch that was refused. The node does not say which entry it rejected, so they continue
@@ -92,35 +101,48 @@ impl Batcher {
         if self.calls.is_empty() || self.busy_senders >= senders_max {
             return None;
         }
-        let count = self.calls_in_next_batch();
+        let count = self.calls_that_fit(&self.calls);
         let is_full = count < self.calls.len();
         if self.busy_senders >= SENDERS && !is_full {
             return None;
         }
-        let sender = Sender { ahead: self.busy_senders, since_ns: now_ns };
+        let id = self.idle_senders.pop().unwrap_or_else(new_own_id);
+        let sender = Sender { id, ahead: self.busy_senders, since_ns: now_ns };
         self.busy_senders += 1;
-        let last_id = self.idle_senders.pop().unwrap_or_else(new_own_id);
-        Some(Request::batch(self.calls.drain(..count).collect(), last_id, sender))
+        Some(Request::batch(self.calls.drain(..count).collect(), sender))
     }
 
-    fn calls_in_next_batch(&self) -> usize {
+    /// The next requests with callers' ids: as many as may be sent together.
+    pub(super) fn next_keyed(&mut self) -> Vec<Request> {
+        let mut left = self.calls_that_fit(&self.keyed_calls).min(SUBMISSIONS_MAX);
+        let mut requests = Vec::new();
+        while left > 0 {
+            let count = self.keyed_calls.range(..left).take_while(|call| call.suits_bundle()).count().max(1);
+            requests.push(Request::keyed(self.keyed_calls.drain(..count).collect()));
+            left -= count;
+        }
+        requests
+    }
+
+    /// How many of the first calls may be sent together.
+    fn calls_that_fit(&self, calls: &VecDeque<Call>) -> usize {
         let mut load = Load::default();
         let mut calls_max = usize::MAX;
-        for (count, call) in self.calls.iter().enumerate() {
+        for (count, call) in calls.iter().enumerate() {
             load = load + self.load_of_call(call);
             calls_max = calls_max.min(call.batch_calls_max);
             if count > 0 && (count >= calls_max || !self.fits(load)) {
                 return count;
             }
         }
-        self.calls.len()
+        calls.len()
     }
 
     /// Frees the sender of a request that has ended, if the request is a batch.
     pub(super) fn release(&mut self, request: &Request) {
-        if request.sender().is_some() {
+        if let Some(sender) = request.sender() {
             self.busy_senders -= 1;
-            self.idle_senders.push(request.id());
+            self.idle_senders.push(sender.id);
         }
     }
 
@@ -148,7 +170,7 @@ impl Batcher {
             answer => answer.bytes().len().min(EXPECTED_ANSWERS_BYTES_MAX),
         };
         self.observed_bytes = self.observed_bytes.max(answers.iter().map(size).max());
-        if let Some(Sender { ahead, since_ns }) = request.sender() {
+        if let Some(Sender { ahead, since_ns, .. }) = request.sender() {
             self.depth.on_response(ahead, Duration::from_nanos(now_ns - since_ns));
         }
     }
@@ -163,15 +185,17 @@ impl Batcher {
 
     /// Removes the calls that have timed out or were abandoned, and returns the earliest deadline of the others.
     pub(super) fn expire(&mut self, group: GroupId, now_ns: u64) -> Option<u64> {
-        self.calls.retain_mut(|call| {
-            call.close_if_abandoned();
-            if call.deadline_ns() <= now_ns {
-                call.finish(Err(CallError::timed_out(group)));
-            }
-            call.is_open()
-        });
-        self.calls.shrink_to(2 * self.calls.len());
-        self.calls.iter().map(Call::deadline_ns).min()
+        for calls in [&mut self.calls, &mut self.keyed_calls] {
+            calls.retain_mut(|call| {
+                call.close_if_abandoned();
+                if call.deadline_ns() <= now_ns {
+                    call.finish(Err(CallError::timed_out(group)));
+                }
+                call.is_open()
+            });
+            calls.shrink_to(2 * calls.len());
+        }
+        self.calls.iter().chain(&self.keyed_calls).map(Call::deadline_ns).min()
     }
 }
 

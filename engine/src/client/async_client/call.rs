@@ -39,7 +39,7 @@ pub(super) struct Call {
     deadline_ns: u64,
     /// `None` once the caller has its outcome, or is known to have left.
     responder: Option<Responder<Outcome>>,
-    _memory: OwnedSemaphorePermit,
+    memory: Option<OwnedSemaphorePermit>,
 }
 
 impl Call {
@@ -47,7 +47,18 @@ impl Call {
         let Submission { entries, id, start_ns, timeout, memory } = submission;
         let deadline_ns = start_ns.saturating_add(u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX));
         let responder = Some(responder);
-        Self { entries, id, batch_calls_max: usize::MAX, start_ns, deadline_ns, responder, _memory: memory }
+        Self { entries, id, batch_calls_max: usize::MAX, start_ns, deadline_ns, responder, memory: Some(memory) }
+    }
+
+    /// Moves the call out, and leaves a closed call in its position.
+    pub(super) fn take(&mut self) -> Self {
+        let entries = std::mem::take(&mut self.entries);
+        Self { entries, responder: self.responder.take(), memory: self.memory.take(), ..*self }
+    }
+
+    /// Whether the call may travel in a [bundle](crate::protocol::bundles).
+    pub(super) fn suits_bundle(&self) -> bool {
+        self.id.is_some() && self.entries.len() == 1
     }
 
     pub(super) fn deadline_ns(&self) -> u64 {

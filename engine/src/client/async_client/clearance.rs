@@ -22,6 +22,8 @@ pub(super) struct Clearance {
     /// `None` for a static group, and at a node of release `4b983c3`.
     pub(super) uid: Option<Uid>,
     pub(super) terms: Terms,
+    /// The requests include a bundle, and the node accepts it.
+    pub(super) takes_bundles: bool,
     pub(super) now_ns: u64,
     /// How long a long request may be under way.
     pub(super) transit: Duration,
@@ -43,6 +45,7 @@ impl Clearance {
         group: GroupId,
         load: Load,
         cached_uid: Option<u128>,
+        has_bundle: bool,
     ) -> Attempted<Self> {
         let is_dynamic = router.is_dynamic(group);
         let attempt = |connection: Connection| async move {
@@ -53,13 +56,14 @@ impl Clearance {
                 Some(value) => Some(Uid { value, is_cached: true }),
                 None => Some(Uid { value: fetch_uid(&connection, group).await?, is_cached: false }),
             };
+            let takes_bundles = has_bundle && connection.knows_queries().await.map_err(not_connected)?;
             let Load { request_bytes, response_bytes } = load;
             let has_queued = !connection.has_room(request_bytes, response_bytes);
             let reservation = connection.reserve(request_bytes, response_bytes).await.map_err(not_connected)?;
             let transit = 2 * connection.window.state().latency;
             // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
             let terms = connection.terms().map_err(not_connected)?;
-            Ok(Self { connection, reservation, uid, terms, now_ns: now_ns(), transit, has_queued })
+            Ok(Self { connection, reservation, uid, terms, takes_bundles, now_ns: now_ns(), transit, has_queued })
         };
         router.attempt(group, Purpose::Submissions, attempt).await
     }

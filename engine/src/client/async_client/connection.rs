@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -31,8 +30,11 @@ use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
 use crate::clock::now_ns;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::Member;
+use crate::protocol::bundles::split_tag;
 use crate::protocol::message::Response;
-use crate::protocol::submissions::{KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms, fragments};
+use crate::protocol::submissions::{
+    KNOWS_QUERIES, KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms, fragments,
+};
 use crate::protocol::v1::{ReplyV1, Request};
 
 /// The limit on the expected bytes of outstanding responses.
@@ -82,8 +84,7 @@ pub(super) struct Connection {
     requests: mpsc::UnboundedSender<Outgoing>,
     responses: Arc<Semaphore>,
     pub(super) window: Arc<Window>,
-    /// Set once the node has said that it accepts queries.
-    pub(super) knows_queries: Arc<AtomicBool>,
+    knows_queries: Arc<OnceLock<bool>>,
     is_silent: watch::Receiver<bool>,
     state: watch::Receiver<State>,
 }
@@ -183,6 +184,19 @@ impl Connection {
     pub(super) fn terms(&self) -> Result<Terms, CallError> {
         let State::Open(Some((terms, received_ns))) = *self.state.borrow() else { return Err(self.failure()) };
         Ok(Terms { clock_ns: terms.clock_ns.saturating_add(now_ns() - received_ns), ..terms })
+    }
+
+    /// Whether the node accepts queries and bundles. An older node would close the connection on one, and fail the other
+    /// calls there.
+    pub(super) async fn knows_queries(&self) -> Result<bool, CallError> {
+        if let Some(knows) = self.knows_queries.get() {
+            return Ok(*knows);
+        }
+        let request = SubmitRequest::Terms { group: KNOWS_QUERIES }.encode();
+        let response = self.send(self.reserve(0, 0).await?, request, Duration::ZERO).await?;
+        // An older node may also refuse the request, for which it wants the role `write`.
+        let knows = matches!(response, Response::Submit(SubmitResponse::Terms(Terms { knows_uids: true, .. })));
+        Ok(*self.knows_queries.get_or_init(|| knows))
     }
 
     /// Sends a request at once; `wait` is its node-side timeout.
@@ -441,9 +455,11 @@ impl<'a> Task<'a> {
             return self.on_pong(&response);
         } else if tag == FRAGMENT {
             self.callers.window.on_progress(now_ns());
+            return Ok(());
         }
+        let (tag, position) = split_tag(tag);
         let Some((&first_tag, waiter)) = self.callers.in_flight.range_mut(..=tag).next_back() else { return Ok(()) };
-        waiter.on_response(tag - first_tag, response);
+        waiter.on_response((tag - first_tag) as usize, position, response);
         if waiter.is_done() {
             self.callers.in_flight.remove(&first_tag);
         }

@@ -64,8 +64,8 @@ impl ClientLink {
         turn: Option<MutexGuard<'_, ()>>,
         outcome: &mut Option<LogOutcome>,
     ) -> Result<LogOutcome, CallError> {
-        if matches!(call.operation, Operation::Query(_)) {
-            super::querying::check_release(to).await?;
+        if matches!(call.operation, Operation::Query(_)) && !to.knows_queries().await? {
+            return Err(to.older_release());
         }
         let reservation =
             self.under_backpressure(to, to.reserve(entries.body_bytes(), response_bytes(call.operation))).await?;

@@ -1,6 +1,9 @@
 //! The entries under one request id, through all their attempts, without I/O: one call with its caller's id, or a batch
 //! of calls with one of the client's own.
 //!
+//! Several calls with their callers' ids make their first attempt as a [bundle](crate::protocol::bundles). Each that
+//! does not succeed in it continues as a request of its own.
+//!
 //! Invariants:
 //! - Every retry starts within the node's retry window ([`Terms`]), counted from the first attempt that may have taken
 //!   effect, so the group still remembers the id.
@@ -8,6 +11,7 @@
 //! - While an attempt may take effect, the request keeps its id, its calls and its uid. So no entry takes effect twice,
 //!   or reaches a later group with the same group id.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use super::CallError;
@@ -24,14 +28,14 @@ use crate::client::ErrorKind;
 use crate::client::flow::{ATTEMPT_TIMEOUT, backoff, is_too_late};
 use crate::client::retry::Failure;
 use crate::codec::wire::forwarding::Obstacle;
+use crate::protocol::bundles::Bundle;
 use crate::protocol::message::Response;
 use crate::protocol::submissions::{Answer, FENCED, SEALED, SubmitResponse, Terms, put_submit};
 use crate::protocol::v1::{RejectionV1, ReplyV1};
 
 pub(super) struct Request {
     calls: Vec<Call>,
-    id: RequestId,
-    /// `None` if the id is the caller's.
+    /// `None` if the calls have their callers' ids.
     sender: Option<Sender>,
     /// The send time of the first attempt that may have taken effect.
     in_doubt_since_ns: Option<u64>,
@@ -43,9 +47,11 @@ pub(super) struct Request {
     obstacle: Option<Box<CallError>>,
 }
 
-/// When a batch got its sender, and how many other batches were under way.
 #[derive(Clone, Copy)]
 pub(super) struct Sender {
+    /// The id of the sender's latest attempt.
+    pub(super) id: RequestId,
+    /// How many other batches were under way when the batch got its sender, and when that was.
     pub(super) ahead: usize,
     pub(super) since_ns: u64,
 }
@@ -65,21 +71,43 @@ pub(super) struct Executed {
 }
 
 impl Request {
-    pub(super) fn keyed(call: Call, id: RequestId) -> Self {
-        Self::new(vec![call], id, None)
+    /// One call with its caller's id, or a bundle of them.
+    pub(super) fn keyed(calls: Vec<Call>) -> Self {
+        Self { calls, sender: None, in_doubt_since_ns: None, uid: None, committed: None, obstacle: None }
     }
 
-    /// `last_id` is that of the sender's previous attempt.
-    pub(super) fn batch(calls: Vec<Call>, last_id: RequestId, sender: Sender) -> Self {
-        Self::new(calls, last_id, Some(sender))
+    pub(super) fn batch(calls: Vec<Call>, sender: Sender) -> Self {
+        Self { sender: Some(sender), ..Self::keyed(calls) }
     }
 
-    fn new(calls: Vec<Call>, id: RequestId, sender: Option<Sender>) -> Self {
-        Self { calls, id, sender, in_doubt_since_ns: None, uid: None, committed: None, obstacle: None }
+    pub(super) fn is_bundle(&self) -> bool {
+        self.sender.is_none() && self.calls.len() > 1
     }
 
-    pub(super) fn id(&self) -> RequestId {
-        self.id
+    pub(super) fn has_open_calls(&self) -> bool {
+        // Calls mostly end in order.
+        self.calls.iter().rev().any(Call::is_open)
+    }
+
+    /// Takes an open call out of a bundle. Its request inherits the bundle's attempt.
+    pub(super) fn take_call(&mut self, position: usize) -> Option<Self> {
+        let call = self.calls.get_mut(position).filter(|call| call.is_open())?.take();
+        Some(Self { calls: vec![call], obstacle: self.obstacle.clone(), ..*self })
+    }
+
+    /// A request for each open call of a bundle. Any other request stays whole.
+    pub(super) fn unbundle(mut self) -> Vec<Self> {
+        if !self.is_bundle() {
+            return vec![self];
+        }
+        (0..self.calls.len()).filter_map(|position| self.take_call(position)).collect()
+    }
+
+    /// Completes a bundle's calls from a position on: one for each entry.
+    pub(super) fn succeed_from(&mut self, position: usize, committed: Committed, answers: Vec<Answer>) {
+        for (offset, (call, answer)) in (0..).zip(self.calls.iter_mut().skip(position).zip(answers)) {
+            call.finish(Ok(Answered { committed: committed.entry(offset), answers: [answer].into() }));
+        }
     }
 
     pub(super) fn sender(&self) -> Option<Sender> {
@@ -126,12 +154,9 @@ impl Request {
             self.fail(&CallError::new(ErrorKind::Unavailable, text));
             return None;
         };
-        let merged;
-        let entries = if let [call] = &self.calls[..] {
-            &call.entries
-        } else {
-            merged = merge(&self.calls);
-            &merged
+        let entries = match &self.calls[..] {
+            [call] => Cow::Borrowed(&call.entries),
+            calls => Cow::Owned(merge(calls)),
         };
         if entries.is_large() && !knows_uids {
             self.fail(&clearance.connection.older_release());
@@ -141,12 +166,22 @@ impl Request {
             .min(ATTEMPT_TIMEOUT + entries.transfer_time().max(transit));
         let attempt = Attempt { sent_ns: now_ns, wait, follows_doubt: self.is_in_doubt() };
         // The batch may have lost calls since its last attempt.
-        if self.sender.is_some() && !attempt.follows_doubt {
-            self.id = next_own_id(self.id);
+        if let Some(sender) = &mut self.sender
+            && !attempt.follows_doubt
+        {
+            sender.id = next_own_id(sender.id);
         }
         let uid = clearance.uid.map(|uid| self.uid.get_or_insert(uid).value);
         let node_deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
-        bodies.push(|out| put_submit(out, group, uid, self.id, node_deadline_ns, entries));
+        if self.is_bundle() {
+            let ids = self.calls.iter().filter_map(|call| call.id).collect();
+            let bundle = Bundle { group, uid, deadline_ns: node_deadline_ns, ids, entries: entries.into_owned() };
+            bodies.push(self.calls.len(), |out| bundle.encode_into(out));
+        } else {
+            let id =
+                self.sender.map(|sender| sender.id).or(self.calls[0].id).expect("a call without a sender has an id");
+            bodies.push(1, |out| put_submit(out, group, uid, id, node_deadline_ns, &entries));
+        }
         self.in_doubt_since_ns.get_or_insert(now_ns);
         Some(attempt)
     }
@@ -216,7 +251,8 @@ impl Request {
     /// If only some entries may be to blame for this error, takes the calls, which may then join other batches.
     pub(super) fn take_suspects(&mut self, error: &CallError) -> Option<Vec<Call>> {
         let is_about_entries = matches!(error.kind(), ErrorKind::Refused | ErrorKind::TooLarge);
-        (is_about_entries && self.calls.len() > 1 && !self.is_in_doubt()).then(|| std::mem::take(&mut self.calls))
+        let is_merged = self.sender.is_some() && self.calls.len() > 1;
+        (is_about_entries && is_merged && !self.is_in_doubt()).then(|| std::mem::take(&mut self.calls))
     }
 
     pub(super) fn succeed(&mut self, Executed { mut committed, answers }: Executed) {

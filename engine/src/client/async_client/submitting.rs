@@ -28,11 +28,12 @@ use super::connection::Connection;
 use super::inbox::Receiver;
 use super::request::{Attempt, Request};
 use super::routing::{Attempted, Router};
-use super::waiter::{Bodies, Numbered, Respond};
+use super::waiter::{Bodies, Lost, Numbered, Respond};
 use crate::api::outcome::GroupId;
 use crate::client::retry::{Failure, GRACE};
 use crate::clock::now_ns;
 use crate::protocol::message::Response;
+use crate::protocol::submissions::SubmitResponse;
 use crate::protocol::v1::{RejectionV1, ReplyV1};
 
 /// A *sweep* visits all calls, to end those that have timed out or were abandoned. These limit the time between sweeps.
@@ -150,10 +151,7 @@ impl Task {
         self.last_call_ns = now_ns;
         self.committed_calls = 0;
         for call in calls {
-            match call.id {
-                Some(id) => self.ready.push_back(Request::keyed(call, id)),
-                None => self.batcher.push(call),
-            }
+            self.batcher.push(call);
         }
     }
 
@@ -192,6 +190,7 @@ impl Task {
         while let Some(batch) = self.batcher.next_batch(now_ns) {
             self.ready.push_back(batch);
         }
+        self.ready.extend(self.batcher.next_keyed());
         let mut load: Load = self.batcher.load_of(self.ready.front()?);
         let mut count = 1;
         for request in self.ready.iter().skip(1) {
@@ -202,11 +201,16 @@ impl Task {
             load = more;
             count += 1;
         }
-        let clearance = Clearance::obtain(Arc::clone(&self.router), self.group, load, self.uid).boxed();
-        Some(Boarding { requests: self.ready.drain(..count).collect(), clearance })
+        let requests = Vec::from_iter(self.ready.drain(..count));
+        let has_bundle = requests.iter().any(Request::is_bundle);
+        let clearance = Clearance::obtain(Arc::clone(&self.router), self.group, load, self.uid, has_bundle).boxed();
+        Some(Boarding { requests, clearance })
     }
 
-    fn take_off(&mut self, requests: Vec<Request>, clearance: Clearance) {
+    fn take_off(&mut self, mut requests: Vec<Request>, clearance: Clearance) {
+        if !clearance.takes_bundles && requests.iter().any(Request::is_bundle) {
+            requests = requests.into_iter().flat_map(Request::unbundle).collect();
+        }
         if let Some(uid) = clearance.uid
             && !uid.is_cached
         {
@@ -258,11 +262,40 @@ impl Task {
         self.flights.retain(|flight| !flight.requests.is_empty());
     }
 
-    fn on_response(&mut self, Numbered { number, response }: Numbered, now_ns: u64) {
+    fn on_response(&mut self, Numbered { number, position, response }: Numbered, now_ns: u64) {
         let found =
-            self.flights.iter_mut().find_map(|flight| Some((flight.requests.remove(&number)?, &flight.connection)));
+            self.flights.iter_mut().enumerate().find_map(|(at, flight)| Some((at, flight.requests.remove(&number)?)));
         // The request may have timed out, or left for another node.
-        let Some((Sent { mut request, attempt }, connection)) = found else { return };
+        let Some((flight, Sent { mut request, attempt })) = found else { return };
+        if !request.is_bundle() {
+            return self.end_attempt(flight, Sent { request, attempt }, response, now_ns);
+        }
+        match response {
+            Ok(Response::Submit(SubmitResponse::Executed(committed, answers))) => {
+                self.batcher.on_committed(&request, &answers, now_ns);
+                self.committed_calls += answers.len();
+                request.succeed_from(position, committed, answers);
+            }
+            Ok(response) => {
+                if let Some(request) = request.take_call(position) {
+                    self.end_attempt(flight, Sent { request, attempt }, Ok(response), now_ns);
+                }
+            }
+            Err(lost) => {
+                for request in request.unbundle() {
+                    self.end_attempt(flight, Sent { request, attempt }, Err(lost.clone()), now_ns);
+                }
+                return;
+            }
+        }
+        if request.has_open_calls() {
+            self.flights[flight].requests.insert(number, Sent { request, attempt });
+        }
+    }
+
+    fn end_attempt(&mut self, flight: usize, sent: Sent, response: Result<Response, Lost>, now_ns: u64) {
+        let Sent { mut request, attempt } = sent;
+        let connection = &self.flights[flight].connection;
         if let Ok(Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. })) = response {
             self.uid = None;
         }
@@ -289,7 +322,7 @@ impl Task {
             let Flight { connection, requests, .. } = self.flights.remove(position);
             let error = connection.no_answer();
             self.router.avoid(self.group, connection.member.node, &error);
-            for Sent { request, .. } in requests.into_values() {
+            for request in requests.into_values().flat_map(|sent| sent.request.unbundle()) {
                 self.pause(request, error.clone(), Duration::ZERO, now_ns);
             }
         }

@@ -1,6 +1,7 @@
 //! Requests that a [connection](super::connection) sends together, and the way back for their responses.
 //!
-//! Invariant: each request gets at most one outcome, whatever the node sends.
+//! Invariant: each request gets at most as many outcomes as it has submissions, whatever the node sends. Only a
+//! [bundle](crate::protocol::bundles) has several.
 
 use std::time::{Duration, Instant};
 
@@ -33,16 +34,19 @@ impl From<Lost> for CallError {
 pub(super) struct Bodies {
     bytes: Vec<u8>,
     ends: SmallVec<[usize; 1]>,
+    /// The number of outcomes that each request gets.
+    outcomes: SmallVec<[usize; 1]>,
 }
 
 impl Bodies {
     pub(super) fn one(body: Vec<u8>) -> Self {
-        Self { ends: smallvec![body.len()], bytes: body }
+        Self { ends: smallvec![body.len()], outcomes: smallvec![1], bytes: body }
     }
 
-    pub(super) fn push(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+    pub(super) fn push(&mut self, outcomes: usize, encode: impl FnOnce(&mut Vec<u8>)) {
         encode(&mut self.bytes);
         self.ends.push(self.bytes.len());
+        self.outcomes.push(outcomes);
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -67,13 +71,17 @@ pub(super) enum Respond {
 
 pub(super) struct Numbered {
     pub(super) number: u64,
+    /// The first submission of a bundle that the response is for. A loss is for all that are left.
+    pub(super) position: usize,
     pub(super) response: Result<Response, Lost>,
 }
 
 /// Awaits the responses to requests that were sent together.
 pub(super) struct Waiter {
     respond: Respond,
-    is_answered: SmallVec<[bool; 8]>,
+    /// The outcomes that each request still lacks.
+    missing: SmallVec<[usize; 1]>,
+    /// The requests that lack any.
     unanswered: usize,
     /// The node's own timeout, which runs once a pong has shown that the requests have arrived.
     wait: Duration,
@@ -89,8 +97,7 @@ impl Waiter {
         if let Some(request) = &mut reservation.request {
             request.shrink_to(request_bytes);
         }
-        let is_answered = smallvec![false; unanswered];
-        Self { respond, is_answered, unanswered, wait, arrived: None, request_bytes, reservation }
+        Self { respond, missing: bodies.outcomes.clone(), unanswered, wait, arrived: None, request_bytes, reservation }
     }
 
     pub(super) fn request_bytes(&self) -> usize {
@@ -109,28 +116,40 @@ impl Waiter {
         self.arrived.is_some_and(|at| at + self.wait + grace < now)
     }
 
-    pub(super) fn on_response(&mut self, position: u64, response: Response) {
+    /// `request` counts from the first of these requests.
+    pub(super) fn on_response(&mut self, request: usize, position: usize, response: Response) {
+        let outcomes = match &response {
+            Response::Submit(SubmitResponse::Executed(_, answers)) => answers.len(),
+            _ => 1,
+        };
+        if !self.count(request, outcomes) {
+            return;
+        }
         let is_committed = matches!(
             response,
             Response::Submit(SubmitResponse::Executed(..) | SubmitResponse::Log(LogOutcome::Done(_)))
         );
         // Before the caller learns of it, since the size of its next batch follows the window.
         if is_committed
-            && self.unanswered == 1
+            && self.is_done()
             && let Some(request) = &self.reservation.request
         {
             request.on_committed(now_ns());
         }
-        self.answer(usize::try_from(position).unwrap_or(usize::MAX), Ok(response));
+        self.pass_on(request, position, Ok(response));
     }
 
-    /// Passes on the outcome of the request at this position, unless it has one.
-    fn answer(&mut self, position: usize, response: Result<Response, Lost>) {
-        match self.is_answered.get_mut(position) {
-            Some(is_answered @ false) => *is_answered = true,
-            _ => return,
+    /// Counts outcomes of a request. Returns whether it has lacked any.
+    fn count(&mut self, request: usize, outcomes: usize) -> bool {
+        let Some(missing) = self.missing.get_mut(request).filter(|missing| **missing > 0) else { return false };
+        *missing = missing.saturating_sub(outcomes);
+        if *missing == 0 {
+            self.unanswered -= 1;
         }
-        self.unanswered -= 1;
+        true
+    }
+
+    fn pass_on(&mut self, request: usize, position: usize, response: Result<Response, Lost>) {
         match &mut self.respond {
             Respond::One(to) => {
                 if let Some(to) = to.take() {
@@ -138,13 +157,17 @@ impl Waiter {
                 }
             }
             Respond::Each { to, first_number } => {
-                let _ = to.send(Numbered { number: *first_number + position as u64, response });
+                let _ = to.send(Numbered { number: *first_number + request as u64, position, response });
             }
         }
     }
 
     pub(super) fn fail(&mut self, lost: &Lost) {
-        (0..self.is_answered.len()).for_each(|position| self.answer(position, Err(lost.clone())));
+        for request in 0..self.missing.len() {
+            if self.count(request, usize::MAX) {
+                self.pass_on(request, 0, Err(lost.clone()));
+            }
+        }
     }
 }
 

@@ -2,9 +2,11 @@
 
 use super::translation::{ClientCaller, needs_callback};
 use crate::api::batch::Entries;
+use crate::api::binding::Binding;
 use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::codec::wire::CLIENT_REQUEST;
+use crate::protocol::bundles::{Bundle, join_tag};
 use crate::protocol::message::ClientRequest;
 use crate::protocol::streams::StreamRead;
 use crate::protocol::submissions::{KNOWS_QUERIES, KNOWS_UIDS, SubmitRequest, SubmitResponse, Terms};
@@ -14,7 +16,9 @@ use crate::shard::Shard;
 use crate::shard::clients::UploadKey;
 use crate::shard::clients::streams::StreamPosition;
 use crate::shard::context::Notice;
+use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::{ProposalReply, WriteRequest};
+use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 use crate::state::large::{LargeBudget, LargePermit};
 
 impl Shard {
@@ -43,6 +47,7 @@ impl Shard {
             Some(ClientRequest::Submit(SubmitRequest::Fragment { total, offset, bytes })) => {
                 self.on_fragment((connection, request), total, offset, &bytes);
             }
+            Some(ClientRequest::Submit(SubmitRequest::Bundle(bundle))) => self.on_bundle(connection, request, &bundle),
             Some(ClientRequest::Submit(SubmitRequest::Terms { group })) => {
                 // Retries get half of a request id's lifetime: clocks drift, and an attempt takes time to reach the
                 // leader.
@@ -93,6 +98,24 @@ impl Shard {
         match self.translate_request(decoded, ClientCaller { connection, request, callback }) {
             Ok(decoded) => self.on_request(target.number(), decoded),
             Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
+        }
+    }
+
+    fn on_bundle(&mut self, connection: u64, request: u64, bundle: &Bundle) {
+        if self.cx.shard_table.shard(bundle.group) != self.cx.shard {
+            for position in 0..bundle.ids.len() {
+                let submission = ClientRequest::Submit(bundle.submission(position));
+                self.route_request(connection, join_tag(request, position), submission, None);
+            }
+            return;
+        }
+        let binding = bundle.uid.map(Binding::to).unwrap_or_default();
+        let replies = self.clients.bundle_replies(connection, request);
+        for ((position, id), reply) in bundle.ids.iter().enumerate().zip(replies) {
+            let entries = bundle.entries.slice(position..position + 1);
+            let submission = Submission::new(entries, bundle.deadline_ns, SubmitReply::Bundled(reply));
+            let submission = submission.with_id(Some(*id)).with_binding(binding.clone());
+            self.on_request(bundle.group, ShardRequest::Submit(submission));
         }
     }
 

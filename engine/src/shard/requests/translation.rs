@@ -101,7 +101,7 @@ impl Shard {
     /// If the budget for large entries is exhausted.
     ///
     /// # Panics
-    /// On `AppendPart`, `Fragment` and `Terms`, which the connection's own shard handles.
+    /// On `AppendPart`, `Fragment`, `Bundle` and `Terms`, which the connection's own shard handles.
     pub(crate) fn translate_request(
         &self,
         request: ClientRequest,
@@ -142,7 +142,9 @@ impl Shard {
                 };
                 Ok(ShardRequest::LogCall(CallRequest { call, entries, permit, received_ns, caller }.into()))
             }
-            ClientRequest::Submit(SubmitRequest::Terms { .. } | SubmitRequest::Fragment { .. }) => {
+            ClientRequest::Submit(
+                SubmitRequest::Terms { .. } | SubmitRequest::Fragment { .. } | SubmitRequest::Bundle(_),
+            ) => {
                 unreachable!("handled on the connection's shard")
             }
         }

@@ -8,6 +8,7 @@ use crate::api::outcome::{Committed, Executed, ExecutedBatch};
 use crate::api::responses::Responder;
 use crate::api::submit::{RequestId, SubmitError};
 use crate::codec::wire::forwarding::ForwardedRequest;
+use crate::shard::clients::ready_responses::BundleReply;
 use crate::shard::clients::replies::Callback;
 use crate::state::large::LargePermit;
 use crate::state::requests::RequestKey;
@@ -21,6 +22,7 @@ pub(crate) enum SubmitReply {
     Each(Responder<Result<Executed, SubmitError>>),
     One(Callback<Result<Executed, SubmitError>>),
     Batch(Callback<Result<ExecutedBatch, SubmitError>>),
+    Bundled(BundleReply),
 }
 
 impl SubmitReply {
@@ -32,6 +34,7 @@ impl SubmitReply {
             }),
             Self::One(reply) => reply(Err(error)),
             Self::Batch(reply) => reply(Err(error)),
+            Self::Bundled(reply) => reply.fail(error),
         }
     }
 
@@ -42,6 +45,7 @@ impl SubmitReply {
             }),
             Self::One(reply) => reply(Ok(Executed { committed, answer: responses.next().flatten() })),
             Self::Batch(reply) => reply(Ok(ExecutedBatch { committed, answers: responses.collect() })),
+            Self::Bundled(reply) => reply.succeed(committed, responses.next().flatten()),
         }
     }
 }

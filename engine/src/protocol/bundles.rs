@@ -1,0 +1,78 @@
+//! A *bundle* is one wire frame with several submissions, each of one entry with its own request id.
+//!
+//! A bundle only saves their framing: each submission has its own outcome, and a response with its own tag. One
+//! `Executed` response may stand for consecutive submissions, which have consecutive entries in one slot.
+
+use super::log_requests::{join_u128, put, split_u128, take};
+use super::submissions::{BUNDLE, SubmitRequest};
+use crate::api::batch::{Batch, Entries};
+use crate::api::limits::ENTRY_BYTES_MAX;
+use crate::api::outcome::GroupId;
+use crate::api::submit::RequestId;
+
+pub(crate) const SUBMISSIONS_MAX: usize = 1024;
+const ID_BYTES: usize = 24;
+/// A response's tag has the submission's position from this bit on.
+const POSITION_SHIFT: u32 = 48;
+
+#[derive(Debug)]
+pub(crate) struct Bundle {
+    pub(crate) group: GroupId,
+    pub(crate) uid: Option<u128>,
+    pub(crate) deadline_ns: u64,
+    /// One for each entry.
+    pub(crate) ids: Vec<RequestId>,
+    pub(crate) entries: Entries,
+}
+
+/// The tag of the response to a bundle's submission.
+pub(crate) fn join_tag(bundle: u64, position: usize) -> u64 {
+    bundle.wrapping_add((position as u64) << POSITION_SHIFT)
+}
+
+/// A response's request, and the position in it. That is 0 unless the request is a bundle.
+pub(crate) fn split_tag(tag: u64) -> (u64, usize) {
+    (tag % (1 << POSITION_SHIFT), (tag >> POSITION_SHIFT) as usize)
+}
+
+impl Bundle {
+    /// The submission at a position, as a request of its own.
+    pub(crate) fn submission(&self, position: usize) -> SubmitRequest {
+        let Self { group, uid, deadline_ns, .. } = *self;
+        let entries = self.entries.slice(position..position + 1);
+        SubmitRequest::Submit { group, uid, id: self.ids[position], deadline_ns, entries }
+    }
+
+    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
+        out.reserve(self.entries.body_bytes() + ID_BYTES * self.ids.len() + 64);
+        put(out, &[BUNDLE, self.group, self.uid.is_some().into()]);
+        if let Some(uid) = self.uid {
+            put(out, &split_u128(uid));
+        }
+        put(out, &[self.deadline_ns, self.ids.len() as u64]);
+        for id in &self.ids {
+            let [low, high] = split_u128(id.client);
+            put(out, &[low, high, id.sequence.into()]);
+        }
+        self.entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+    }
+
+    /// Decodes the bytes after the group.
+    pub(super) fn decode(group: GroupId, rest: &mut &[u8]) -> Option<Self> {
+        let uid = match take(rest)? {
+            0 => None,
+            1 => Some(join_u128(take(rest)?, take(rest)?)),
+            _ => return None,
+        };
+        let deadline_ns = take(rest)?;
+        let count = usize::try_from(take(rest)?).ok().filter(|count| (1..=SUBMISSIONS_MAX).contains(count))?;
+        let mut ids = Vec::with_capacity(count.min(rest.len() / ID_BYTES));
+        for _ in 0..count {
+            ids.push(RequestId { client: join_u128(take(rest)?, take(rest)?), sequence: take(rest)?.try_into().ok()? });
+        }
+        let mut entries = Entries::new();
+        entries.append_batch(Batch::decode(rest).ok()?, 0);
+        let is_valid = entries.len() == count && entries.bytes.len() <= ENTRY_BYTES_MAX;
+        is_valid.then_some(Self { group, uid, deadline_ns, ids, entries })
+    }
+}
