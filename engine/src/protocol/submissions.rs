@@ -41,8 +41,10 @@ pub(crate) const SEALED: ReplyV1 = ReplyV1::Rejected { rejection: RejectionV1::R
 
 /// Maximum total size of the state machine's results for one batch.
 pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
+/// That limit for a batch with one of the client's own ids, whose callers have not chosen to share it.
+pub(crate) const MERGED_ANSWERS_BYTES_MAX: usize = 64 << 20;
 /// Maximum response size: the state machine's results, their lengths, and a header.
-pub(crate) const RESPONSE_BYTES_MAX: usize = ANSWERS_BYTES_MAX + 4 * BATCH_ENTRIES_MAX + 64;
+pub(crate) const RESPONSE_BYTES_MAX: usize = MERGED_ANSWERS_BYTES_MAX + 4 * BATCH_ENTRIES_MAX + 64;
 /// A longer response is sent in parts of this size.
 const RESPONSE_PART_BYTES: usize = 1 << 20;
 

@@ -64,6 +64,13 @@ pub(super) struct Attempt {
     follows_doubt: bool,
 }
 
+impl Attempt {
+    /// When the node times out, at the latest.
+    pub(super) fn end_ns(self) -> u64 {
+        self.sent_ns + self.wait.as_nanos() as u64
+    }
+}
+
 /// A committed request's position, and the state machine's result for each entry.
 pub(super) struct Executed {
     committed: Committed,
@@ -147,8 +154,8 @@ impl Request {
         let Clearance { terms: Terms { clock_ns, repeat_ns, knows_uids }, now_ns, transit, .. } = *clearance;
         self.expire(group, now_ns)?;
         self.shed_late_calls(clearance);
-        // A batch in doubt cannot drop its late calls, so it is not sent again for each of them.
-        let deadline_ns = if self.is_in_doubt() { self.deadlines_ns().max() } else { self.deadlines_ns().min() }?;
+        // With an earlier deadline, one call's timeout would put the others in doubt, or cost them their responses.
+        let deadline_ns = self.deadlines_ns().max()?;
         let Some(window_ns) = repeat_ns.checked_sub(now_ns - self.in_doubt_since_ns.unwrap_or(now_ns)) else {
             let text = "no node has given the outcome within half of `request_id_seconds`";
             self.fail(&CallError::new(ErrorKind::Unavailable, text));

@@ -358,9 +358,12 @@ impl Task {
         for requests in self.paused.values_mut().chain(self.boarding.as_mut().map(|boarding| &mut boarding.requests)) {
             requests.retain_mut(|request| keeps(request, 0));
         }
-        // The node is about to time out too, and knows whether the request may have taken effect.
         for flight in &mut self.flights {
-            flight.requests.retain(|_, sent| keeps(&mut sent.request, GRACE_NS));
+            flight.requests.retain(|_, sent| {
+                // A node that is about to time out too knows whether the request may have taken effect.
+                let grace_ns = if sent.attempt.end_ns() <= now_ns + GRACE_NS { GRACE_NS } else { 0 };
+                keeps(&mut sent.request, grace_ns)
+            });
         }
         self.sweep_ns = match earliest_ns {
             Some(earliest_ns) => earliest_ns.clamp(now_ns + SWEEP_NS_MIN, now_ns + SWEEP_NS_MAX),

@@ -10,7 +10,9 @@ use crate::api::outcome::ExecutedBatch;
 use crate::api::submit::SubmitError;
 use crate::codec::wire::CLIENT_REPLY;
 use crate::protocol::message::Response;
-use crate::protocol::submissions::{ANSWERS_BYTES_MAX, Answer, FENCED, RESPONSE_BYTES_MAX, SEALED, SubmitResponse};
+use crate::protocol::submissions::{
+    ANSWERS_BYTES_MAX, Answer, FENCED, MERGED_ANSWERS_BYTES_MAX, RESPONSE_BYTES_MAX, SEALED, SubmitResponse,
+};
 use crate::protocol::v1::{ReplyV1, rejected};
 
 /// State machine responses may exceed one outbox's limit while the shard's outboxes total less than this.
@@ -21,11 +23,20 @@ pub(super) const BULK_BYTES_MAX: usize = OUTBOXES_BYTES_MAX + RESPONSE_BYTES_MAX
 
 /// Builds the response to a submission. Drops oversized state machine responses now, before they occupy a mailbox.
 pub(crate) fn submit_response(outcome: Result<ExecutedBatch, SubmitError>) -> Response {
+    response_within(ANSWERS_BYTES_MAX, outcome)
+}
+
+/// Likewise, for calls that the client has merged.
+pub(crate) fn merged_response(outcome: Result<ExecutedBatch, SubmitError>) -> Response {
+    response_within(MERGED_ANSWERS_BYTES_MAX, outcome)
+}
+
+fn response_within(answers_bytes_max: usize, outcome: Result<ExecutedBatch, SubmitError>) -> Response {
     Response::Submit(match outcome {
         Ok(ExecutedBatch { committed, answers }) => {
             let answers = answers.into_iter().map(|answer| answer.map_or(Answer::None, Answer::Bytes));
             let mut response = SubmitResponse::Executed(committed, answers.collect());
-            response.limit_answers(ANSWERS_BYTES_MAX);
+            response.limit_answers(answers_bytes_max);
             response
         }
         Err(SubmitError::Rejected(rejection)) => return Response::V1(rejected(rejection)),

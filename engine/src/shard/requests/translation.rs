@@ -13,7 +13,7 @@ use crate::protocol::v1::{ReplyV1, Request, placement_reply};
 use crate::shard::Shard;
 use crate::shard::clients::Clients;
 use crate::shard::clients::replies::{Callback, ReplyTo};
-use crate::shard::clients::submissions::submit_response;
+use crate::shard::clients::submissions::{merged_response, submit_response};
 use crate::shard::context::Context;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::ShardRequest;
@@ -121,7 +121,8 @@ impl Shard {
             ClientRequest::Log(request) => Ok(translate_log(request, caller, &self.cx)),
             ClientRequest::Submit(SubmitRequest::Submit { uid, id, deadline_ns, entries, .. }) => {
                 let permit = self.writes.large_budget().admit_submitted(&entries)?;
-                let reply = SubmitReply::Batch(caller.callback_with(submit_response));
+                let response = if id.is_clients_own() { merged_response } else { submit_response };
+                let reply = SubmitReply::Batch(caller.callback_with(response));
                 Ok(ShardRequest::Submit(
                     Submission::new(entries, deadline_ns, reply)
                         .with_id(Some(id))
