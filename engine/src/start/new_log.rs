@@ -11,6 +11,7 @@ use synod_wal::recover::Recovery;
 use synod_wal::writer::{WalEvent, Writer, WriterConfig};
 
 use crate::api::limits::SUMMARY_SPACING;
+use crate::codec::wire::kind;
 
 /// A new WAL. Each WAL frame is durable before the next is written.
 pub(crate) struct NewLog {
@@ -18,6 +19,8 @@ pub(crate) struct NewLog {
     writer: Writer,
     frame: Rc<SharedFrame>,
     rolled: bool,
+    /// The group whose `ARRIVAL` is the last record.
+    arriving: Option<u128>,
     /// The record bytes written so far, and the total at which the next group summary records are due.
     bytes: u64,
     summaries_from: u64,
@@ -29,7 +32,7 @@ impl NewLog {
         let config = WriterConfig { segment_bytes, spare_segments: 1, ..WriterConfig::new(shard as u32, log) };
         let writer = Writer::new(config, &Recovery::empty());
         let frame = Self::empty_frame(&writer);
-        let mut log = Self { disk, writer, frame, rolled: false, bytes: 0, summaries_from: 0 };
+        let mut log = Self { disk, writer, frame, rolled: false, arriving: None, bytes: 0, summaries_from: 0 };
         log.with_ops(Writer::start);
         log.wait_durable()?;
         log.rolled = false;
@@ -85,7 +88,9 @@ impl NewLog {
             return Ok(());
         }
         let start = self.bytes;
-        for (header, body) in summaries {
+        // Recovery would take an added summary for the arrival's own, and then not index the values that follow.
+        let arriving = self.arriving;
+        for (header, body) in summaries.filter(|(header, _)| Some(header.uid) != arriving) {
             self.push(&header, &body)?;
         }
         self.summaries_from = start + SUMMARY_SPACING * (self.bytes - start);
@@ -97,6 +102,7 @@ impl NewLog {
             self.flush()?;
         }
         self.frame.push(header, &[body]);
+        self.arriving = (header.kind == kind::ARRIVAL).then_some(header.uid);
         self.bytes += header.record_bytes() as u64;
         Ok(())
     }

@@ -198,7 +198,9 @@ impl Storage {
     pub(super) fn reclaim_segments(&mut self, cx: &Context, groups: &mut Groups) {
         while self.is_over_budget(groups)
             && let Some(oldest) = self.writer.oldest()
+            // On a shard without groups, no missing summary makes a sealed segment wait for its successor.
             && oldest.sealed
+            && self.writer.segments().nth(1).is_some()
             && (!self.repairs.has_lost_start() || self.pressure() > Pressure::Low)
             && self.may_reclaim(oldest.generation, cx, groups)
         {
