@@ -114,6 +114,7 @@ pub struct ShardMetrics {
     pub(crate) space_advice: Option<String>,
     /// Whether a WAL write is stalled.
     pub log_stuck: bool,
+    pub(crate) blocked_migration: Option<String>,
     /// The typical sync times of this disk and of the peers', while this one is so slow that they take over leadership.
     pub slow_disk: Option<(Duration, Duration)>,
     /// The exhausted resource, if proposals are being rejected.
@@ -345,6 +346,10 @@ impl Metrics {
         self.shards.iter().filter_map(of_shard).collect()
     }
 
+    pub(crate) fn blocked_migrations(&self) -> Vec<String> {
+        self.shards.iter().filter_map(|shard| shard.blocked_migration.clone()).collect()
+    }
+
     /// All problems that need an operator's attention.
     pub fn problems(&self) -> Vec<String> {
         let mut all = [
@@ -353,6 +358,7 @@ impl Metrics {
             self.space_advice(),
             self.slow_disks(),
             self.unrepaired_damage(),
+            self.blocked_migrations(),
         ]
         .concat();
         all.extend(

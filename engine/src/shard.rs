@@ -61,7 +61,7 @@ use crate::state::payload::Payload;
 use apply::Applier;
 use catalog::Catalog;
 use catalog::dynamic_groups::{DynamicGroups, GroupFactory};
-use catalog::migration::repair_traffic::pass_on_for_repair;
+use catalog::migration::repair_traffic::{pass_on_for_repair, serves_repair};
 use catalog::placement::on_greeting;
 use catch_up::CatchUp;
 use catch_up::checkpoints::CheckpointPolicy;
@@ -591,9 +591,14 @@ impl Shard {
             // The group is unknown here, which does not prove that it was dropped.
             return Ok(());
         };
+        if !self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) {
+            if serves_repair(&incoming) {
+                self.on_relayed_record(idx, self.peers[peer].node, &body[range]);
+            }
+            return Ok(());
+        }
         let member = self.peers.member_id_of(&self.groups[idx], peer);
         match incoming {
-            _ if !self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) => {}
             _ if self.on_repair_record(idx, peer, &incoming, (&header, record_body)) => {}
             Incoming::Damaged(_) | Incoming::Doubtful => {}
             Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {

@@ -100,6 +100,12 @@ impl Answers {
         self.lock().kept.get(first_index).cloned()
     }
 
+    /// Moves the cached results into new answers, which nobody awaits.
+    pub(crate) fn take_cached(&self) -> Self {
+        let kept = std::mem::take(&mut self.lock().kept);
+        Self(Mutex::new(AnswerState { kept, ..AnswerState::default() }))
+    }
+
     /// Evicts the request that starts at this index, which can no longer be retried.
     pub(crate) fn release(&self, first_index: u64) {
         self.lock().kept.release(first_index);

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use arc_swap::ArcSwap;
 use synod_core::Slot;
@@ -27,6 +27,14 @@ pub(crate) struct MigratedTo {
     pub(crate) created_slot: Slot,
     /// The group's current shard.
     pub(crate) shard: usize,
+}
+
+/// Room that a shard keeps for a group, between the check of a migration and its start.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reservation {
+    pub(crate) shard: usize,
+    pub(crate) bytes: u64,
+    pub(crate) until_ns: u64,
 }
 
 /// A map from groups to shards whose readers take no lock.
@@ -97,6 +105,7 @@ pub(crate) struct ShardTable {
     keys: ArcSwap<ShardingKeys>,
     /// By shard: the bytes that its WAL can take from groups that keep their entries until they are trimmed.
     rooms: Vec<AtomicU64>,
+    reservations: Mutex<BTreeMap<GroupId, Reservation>>,
     /// The entries that are durable.
     roster: RwLock<Roster>,
     /// The claims of the catalogs, for new groups that have migrated away from theirs.
@@ -112,6 +121,7 @@ impl ShardTable {
             routes: Locations::new([]),
             keys: ArcSwap::default(),
             rooms: (0..shard_map.shards).map(|_| AtomicU64::new(u64::MAX)).collect(),
+            reservations: Mutex::default(),
             roster: RwLock::default(),
             claims: RwLock::default(),
         }
@@ -185,6 +195,24 @@ impl ShardTable {
         self.rooms.get(shard).map_or(u64::MAX, |room| room.load(Ordering::Relaxed))
     }
 
+    /// Reserves room for a group. Fails with the room that the other groups' reservations leave.
+    pub(crate) fn reserve(&self, group: GroupId, wanted: Reservation, now_ns: u64) -> Result<(), u64> {
+        let mut all = self.reservations.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|other, reservation| *other != group && now_ns < reservation.until_ns);
+        let reserved = all.values().filter(|other| other.shard == wanted.shard).map(|other| other.bytes).sum();
+        let room = self.room(wanted.shard).saturating_sub(reserved);
+        if wanted.bytes > room {
+            return Err(room);
+        }
+        all.insert(group, wanted);
+        Ok(())
+    }
+
+    /// The group's target has published its room without the group's.
+    pub(crate) fn end_reservation(&self, group: GroupId) {
+        self.reservations.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
+    }
+
     /// The shard that a group is on now.
     pub(crate) fn shard(&self, group: GroupId) -> usize {
         self.route(group).map_or_else(|| self.shard_map.shard(group), |away| away.shard)
@@ -255,6 +283,18 @@ mod tests {
         let known = table.keys_other_than(&Arc::default()).unwrap();
         table.publish_keys(1, &ShardingKeys::from([(11, 2)]));
         assert_eq!(table.keys_other_than(&known), None);
+    }
+
+    #[test]
+    fn two_groups_cannot_reserve_the_same_room() {
+        let table = table();
+        let wanted = |shard| Reservation { shard, bytes: 60, until_ns: 10 };
+        (0..2).for_each(|shard| table.publish_room(shard, 100));
+        for (group, shard, now_ns, outcome) in
+            [(1, 0, 1, Ok(())), (1, 0, 2, Ok(())), (2, 0, 3, Err(40)), (2, 1, 4, Ok(())), (3, 0, 10, Ok(()))]
+        {
+            assert_eq!(table.reserve(group, wanted(shard), now_ns), outcome, "at {now_ns}");
+        }
     }
 
     #[test]

@@ -117,14 +117,14 @@ impl Client {
         self.catalog_command(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;
             match self.locate(group) {
-                _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
-                    "the nodes have different numbers of shards, so groups migrate only once all nodes are upgraded"
-                        .into(),
-                ),
                 Ok(Some(of)) if is_busy && of.policy.is_some() => ClientError::Failed(format!(
                     "group {group} is placed on nodes, so it migrates only if it is a dynamic group, all nodes are \
                      upgraded, and no other command for it is in progress"
                 )),
+                _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
+                    "the nodes have different numbers of shards, so groups migrate only once all nodes are upgraded"
+                        .into(),
+                ),
                 _ => error,
             }
         })

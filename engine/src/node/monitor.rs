@@ -173,6 +173,7 @@ impl Shared {
                 .chain(metrics.slow_disks())
                 .chain(metrics.missing_states())
                 .chain(metrics.unrepaired_damage())
+                .chain(metrics.blocked_migrations())
                 .chain(metrics.certificate.into_iter().flat_map(|of| of.problems))
                 .chain(metrics.report.obstacles)
                 .chain(metrics.report.problems)

@@ -86,13 +86,12 @@ impl TargetShard {
         Self { shard: shard as u16, shards: shards as u16 | if is_placed { FOR_PLACED } else { 0 } }
     }
 
-    /// The sharding key of a group with this `home`. An assignment to its default shard restores its home, and so does a
-    /// placement of the group after the assignment.
-    pub(crate) fn key(self, home: u64, is_placed: bool) -> u64 {
+    /// The sharding key of a group with this `home`. An assignment to its default shard restores its home.
+    fn key(self, home: u64) -> u64 {
         let shards = self.shards() as u64;
         // An earlier release's recall does not reduce the shard by the true count.
         match u64::from(self.shard).checked_rem(shards) {
-            Some(shard) if shard != home % shards && self.is_for_placed() == is_placed => shard,
+            Some(shard) if shard != home % shards => shard,
             _ => home,
         }
     }
@@ -304,7 +303,10 @@ impl CatalogState {
 
     /// The sharding key of the group with this home that was created in slot `made`, which is 0 for a static group.
     pub(crate) fn key_of(&self, id: GroupId, made: Slot, home: u64) -> u64 {
-        self.shard_assignment(id, made).map_or(home, |(_, on)| on.key(home, self.assignment(id).is_some()))
+        let Some((_, on)) = self.shard_assignment(id, made) else { return home };
+        // A placed static group stays at home. A repair resets placements, and with them their shard assignments.
+        let is_void = if self.assignment(id).is_some() { made == Slot::ZERO } else { on.is_for_placed() };
+        if is_void { home } else { on.key(home) }
     }
 
     fn shard_assignment(&self, id: GroupId, made: Slot) -> Option<(Slot, TargetShard)> {

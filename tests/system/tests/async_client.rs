@@ -16,7 +16,7 @@ use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, SEGMENT_MIB, free_addresses};
 use tokio::task::JoinHandle;
 
-use crate::timeouts::{self, block};
+use crate::timeouts::{self, block, block_machine};
 
 /// Answers each entry with its index and the entry itself. Some entries get long answers, are refused, or stall a relay.
 struct Echo(Option<Arc<Relay>>);
@@ -307,6 +307,43 @@ async fn calls_that_share_a_batch_keep_their_own_timeouts() {
         (count(b"patient"), &log[patient.unwrap().committed.first_index as usize - 1][..]),
         (1, &b"patient"[..])
     );
+}
+
+#[tokio::test]
+async fn a_neighbours_timeout_leaves_no_other_call_in_doubt() {
+    let cluster = start(1, |_| {});
+    let client = AsyncClient::on_tokio(cluster.configs[0].cluster()).unwrap().with_timeout(PATIENCE);
+    for _ in 0..WARM_UP {
+        submit(&client, 1, b"short").await;
+    }
+    let (blocked, hasty) = (block_machine::<Echo>(&cluster.node(1)), client.with_timeout(Duration::from_millis(300)));
+    let hasty = hasty.submit(1, b"hasty").map(|outcome| (outcome, drop(blocked)).0);
+    let (hasty, refused, patient) = tokio::join!(hasty, client.submit(1, b"refuse"), client.submit(1, b"patient"));
+    assert!(hasty.is_err());
+    assert_eq!(kind(refused), ErrorKind::Refused);
+    assert!(index_of(patient, b"patient") > WARM_UP);
+}
+
+#[tokio::test]
+async fn a_burst_of_long_answers_after_short_ones_loses_none() {
+    let cluster = start(1, |_| {});
+    let client = AsyncClient::on_tokio(cluster.configs[0].cluster()).unwrap().with_timeout(PATIENCE);
+    for _ in 0..WARM_UP {
+        submit(&client, 1, b"short").await;
+    }
+    for outcome in join_all((0..400).map(|_| client.submit(1, b"long"))).await {
+        assert_eq!(outcome.unwrap().answer.unwrap().len(), 100 << 10);
+    }
+}
+
+#[tokio::test]
+async fn a_retry_gets_its_answer_after_a_migration() {
+    let cluster = start(1, |config| config.shards = 2);
+    let (client, id) = (client_of(cluster.configs[0].cluster()), RequestId { client: 7, sequence: 0 });
+    assert_eq!(index_of(client.submit_once(1, id, b"pay").await, b"pay"), 1);
+    synod_sim::orders::place(&cluster.handles(), 1, 0).unwrap();
+    synod_sim::wait_until("the migration", || cluster.node(1).info(1).is_some_and(|group| group.shard == 0));
+    assert_eq!(index_of(client.submit_once(1, id, b"pay").await, b"pay"), 1);
 }
 
 #[tokio::test]

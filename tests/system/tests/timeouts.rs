@@ -81,8 +81,12 @@ pub(crate) fn start(nodes: u64, apply_threads: usize) -> Cluster {
 
 /// Blocks the thread that runs group 1's state machine, until the result is dropped.
 pub(crate) fn block(node: &Handle) -> Sender<()> {
+    block_machine::<Empty>(node)
+}
+
+pub(crate) fn block_machine<M: StateMachine>(node: &Handle) -> Sender<()> {
     let ((release, released), (start, started)) = (channel(), channel());
-    drop(node.query(1, Consistency::Stale, PATIENCE, move |_: &Empty| (start.send(()), released.recv())));
+    drop(node.query(1, Consistency::Stale, PATIENCE, move |_: &M| (start.send(()), released.recv())));
     started.recv().unwrap();
     release
 }

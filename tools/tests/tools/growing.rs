@@ -61,6 +61,24 @@ fn migrated_groups_stay_spread_when_one_node_gains_shards() {
 }
 
 #[test]
+fn a_migrated_group_keeps_its_shard_when_it_is_first_placed() {
+    let mut cluster = TestCluster::start(4, 1, 2);
+    text(&cluster, "group create --group 10");
+    cluster.append_all(10, b"one\n").success();
+    text(&cluster, "group move --group 10 --to-shard 1");
+    wait_for("the migration", || (1..=4).all(|node| shard_of(&cluster, node, 10) == Some(1)).then_some(()));
+    text(&cluster, "group place --group 10 --nodes 2,3,4");
+    wait_for("the removal", || shard_of(&cluster, 1, 10).is_none().then_some(()));
+    for node in 2..=4 {
+        assert_eq!(cluster.log_lines(node, &["migration started"]).len(), 1, "node {node}");
+        restart_with(&mut cluster, node, 2);
+        assert_eq!(shard_of(&cluster, node, 10), Some(1));
+    }
+    cluster.append_all(10, b"two\n").success();
+    cluster.check_tails_at(&[2, 3, 4], 10, b"one\ntwo\n");
+}
+
+#[test]
 fn groups_that_do_not_fit_into_one_wal_stay_apart() {
     let mut cluster = TestCluster::start_with(1, 2, 2, |config| {
         config.keep = Retention::UntilTrimmed;

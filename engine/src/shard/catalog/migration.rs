@@ -52,6 +52,7 @@ use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
+use crate::shard::group::delivery::CachedResponses;
 use crate::shard::group::stored::Pins;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
@@ -156,6 +157,7 @@ pub(crate) struct HandoffMemory {
     machine: Option<Box<dyn StateMachine>>,
     /// The next index to apply to the state machine.
     machine_next: u64,
+    responses: CachedResponses,
     pins: Pins,
     requests: RequestTable,
     /// The group is being dropped.
@@ -172,6 +174,7 @@ pub(crate) struct Migrations {
     check_due_ns: u64,
     /// When each failed migration may be retried.
     pub(super) retry_ns: BTreeMap<GroupId, u64>,
+    blocked: Option<room::Blocked>,
     meta_deletions: Vec<MetaDeletion>,
     /// Migrated groups that a local catalog no longer lists, and the WAL frame that records this.
     dropped_frames: BTreeMap<(u64, Slot), u64>,

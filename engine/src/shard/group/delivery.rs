@@ -29,6 +29,12 @@ pub(crate) struct GroupDelivery {
     pub(crate) rewrites_proposals: bool,
 }
 
+/// The responses that a migrating group keeps for retries.
+pub(crate) struct CachedResponses {
+    answers: Answers,
+    from: u64,
+}
+
 impl GroupDelivery {
     /// `restored` is the index of the checkpoint from which the state machine was restored, or 0.
     pub(crate) fn new(machine: Option<Box<dyn StateMachine>>, next_index: u64, restored: u64) -> Self {
@@ -55,6 +61,15 @@ impl GroupDelivery {
     /// The first index for which the state machine may have a response.
     pub(crate) fn responses_from(&self) -> u64 {
         self.responses_from
+    }
+
+    pub(crate) fn take_responses(&self) -> CachedResponses {
+        CachedResponses { answers: self.responses.take_cached(), from: self.responses_from }
+    }
+
+    pub(crate) fn adopt_responses(&mut self, CachedResponses { answers, from }: CachedResponses) {
+        self.responses = Arc::new(answers);
+        self.responses_from = from;
     }
 
     pub(crate) fn queue(&self) -> Option<&ApplyQueue> {

@@ -92,7 +92,8 @@ impl Peers {
             return true;
         }
         let key = keys.get(&id).copied().unwrap_or_else(|| self.shard_map.home(id));
-        shard.has_key(key) && self.own_shard().has_key(key)
+        // A replica that has yet to migrate needs some way to each node, for a repair.
+        shard.has_key(if self.own_shard().has_key(key) { key } else { self.shard as u64 })
     }
 
     pub(crate) fn keys(&self) -> &Arc<ShardingKeys> {

@@ -72,7 +72,7 @@ impl Shard {
                 LogReply::Readers { readers }
             }
             LogRequest::CheckMigration { group, shard } => {
-                let check = |idx| room::check(&self.groups[idx], shard as usize, &self.cx, &self.storage);
+                let check = |idx| room::reserve(&self.groups[idx], shard as usize, &self.cx, &self.storage);
                 match self.groups.find(group).map(check) {
                     Some(Err(text)) => LogReply::Failed { text },
                     Some(Ok(())) | None => LogReply::Done,
@@ -222,6 +222,7 @@ impl Shard {
             group.dropping && self.groups.current_uid(group.ids.id, &self.cx).is_some_and(|uid| uid != group.ids.uid)
         };
         let mut metrics = ShardMetrics {
+            blocked_migration: self.catalog.migration_obstacle(&self.cx),
             shard: self.cx.shard,
             phases: self.cx.phases.clone(),
             log_sync: self.cx.counters.log_sync.clone(),

@@ -177,8 +177,8 @@ impl<'a> Survey<'a> {
         by_uid
     }
 
-    /// The key by which a group is resharded. Only a migration takes a group away from its home: that adds its entry to
-    /// the roster.
+    /// The key by which a group is resharded. Only a migration takes a group away from its home, since a placed
+    /// group then needs its entry in the roster.
     fn key_of(&self, moved: &MigratedGroup) -> u64 {
         let OldLayout { config, shard_map, .. } = self.old;
         let home = shard_map.home(moved.group);

@@ -1,7 +1,8 @@
 //! Derives from a catalog's shard assignments each group's sharding key, and the migrations that are due on this node.
 //!
-//! Releases up to 252f41d have no keys. They ignore an assignment that was made for another shard count, and among nodes
-//! with different counts they reach a group only at its home. While such a node is connected, this node does the same.
+//! Releases up to 252f41d have no keys. They ignore an assignment that was made for another shard count or before its
+//! group was placed, and among nodes with different counts they reach a group only at its home. While such a node is
+//! connected, this node does the same.
 
 use synod_core::Slot;
 
@@ -13,7 +14,7 @@ use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
-use crate::state::catalog::{CatalogCommand, ShardAssignment};
+use crate::state::catalog::{CatalogCommand, ShardAssignment, TargetShard};
 
 /// The consequences of one catalog's assignments.
 #[derive(Default)]
@@ -29,12 +30,13 @@ pub(super) fn evaluate(catalog: &Group, cx: &Context, peers: &Peers, catch_up: &
     for ShardAssignment { id, made: created_slot, on } in catalog.apply.catalog.placed() {
         let home = cx.shard_map.home(id);
         let placement = catalog.apply.catalog.assignment(id);
+        let needs_keys = needs_keys(on, placement.is_some(), cx);
         // `None` while the group must stay as it is.
         let key = match lacks_keys {
             _ if placement.is_some() && is_replaying(catalog, catch_up) => None,
-            None if on.shards() != cx.shards => None,
-            Some(true) if on.shards() != cx.shards => Some(home),
-            _ => Some(on.key(home, placement.is_some())),
+            None if needs_keys => None,
+            Some(true) if needs_keys => Some(home),
+            _ => Some(catalog.apply.catalog.key_of(id, created_slot, home)),
         };
         let published = key.unwrap_or_else(|| cx.shard_table.key(id));
         if published != home && !is(Bug::CounterpartsIgnoreKeys) {
@@ -42,20 +44,24 @@ pub(super) fn evaluate(catalog: &Group, cx: &Context, peers: &Peers, catch_up: &
         }
 
         let Some(key) = key else { continue };
-        let home_shard = cx.shard_map.shard_of(home);
-        let from = cx.shard_table.away(id).map_or(home_shard, |away| away.shard);
-        let to = match placement {
-            // The group migrated before it was placed, and takes up its placement only at home.
-            Some(_) if from != home_shard && cx.shard_table.roster_entry((id, created_slot)).is_none() => home_shard,
-            Some(placement) if placement.incarnation_of(cx.node).is_none() => continue,
-            _ => cx.shard_map.shard_of(key),
-        };
+        let from = cx.shard_table.away(id).map_or(cx.shard_map.shard_of(home), |away| away.shard);
+        // A static group that migrated before it was placed takes up its placement only at home.
+        let is_elsewhere = placement.is_some_and(|placement| placement.incarnation_of(cx.node).is_none());
+        if is_elsewhere && created_slot > Slot::ZERO {
+            continue;
+        }
+        let to = cx.shard_map.shard_of(key);
         let is_known = (created_slot == Slot::ZERO) == (id <= cx.shard_map.groups);
         if from != to && is_known {
             assigned.starts.push((from, migration_message(id, 0, MigrationBody::Start { created_slot, to }, cx)));
         }
     }
     assigned
+}
+
+/// Whether the releases without keys ignore an assignment.
+fn needs_keys(on: TargetShard, is_placed: bool, cx: &Context) -> bool {
+    on.shards() != cx.shards || is_placed && !on.is_for_placed()
 }
 
 /// Whether some nodes can reach a group only at its home: shard counts differ while a node runs an earlier release.
@@ -73,7 +79,8 @@ pub(super) fn recalls(catalog: &Group, cx: &Context, peers: &Peers) -> Vec<Catal
     let mut commands = Vec::new();
     for ShardAssignment { id, made, on: current } in catalog.apply.catalog.placed() {
         let on = current.recalled(cx.shard_map.home(id));
-        let is_ignored = current.shards() != cx.shards || recalls_placed && current.is_for_placed();
+        let is_placed = catalog.apply.catalog.assignment(id).is_some();
+        let is_ignored = needs_keys(current, is_placed, cx) || recalls_placed && current.is_for_placed();
         if on != current && (recalls_all || is_ignored) {
             commands.push(match made {
                 Slot::ZERO => CatalogCommand::MigrateStatic { id, on },

@@ -2,7 +2,8 @@
 //!
 //! A replica migrates only once its records and its checkpoint are repaired, but its shard's connections end at the
 //! shard that the other replicas have left. So a shard passes the requests and responses of a repair on to the shard of
-//! its node that hosts the group.
+//! its node that hosts the group. Among nodes with different shard counts, they may also reach that shard on a connection
+//! that the group does not use.
 //!
 //! Invariant: no vote is passed on. Chosen values and checkpoints are true whichever replica sends them.
 
@@ -15,6 +16,19 @@ use crate::config::uids::Origin;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 
+/// Whether a repair may need a record.
+pub(crate) fn serves_repair(incoming: &Incoming) -> bool {
+    let is_needed = matches!(
+        incoming,
+        Incoming::Message(Message::LearnRequest { bytes: REPAIR_REQUEST_BYTES, .. } | Message::Learned { .. })
+            | Incoming::State(_)
+            | Incoming::Checkpoint(_)
+            | Incoming::Damaged(_)
+            | Incoming::Doubtful
+    );
+    is_needed && !is(Bug::RepairsStayOnTheirShard)
+}
+
 /// Passes on a node's record for a group that is not on this shard, if a repair may need the record.
 pub(crate) fn pass_on_for_repair(
     node: NodeId,
@@ -24,16 +38,7 @@ pub(crate) fn pass_on_for_repair(
     cx: &Context,
     mail: &mut ShardMail,
 ) {
-    let serves_repair = matches!(
-        incoming,
-        Incoming::Message(Message::LearnRequest { bytes: REPAIR_REQUEST_BYTES, .. } | Message::Learned { .. })
-            | Incoming::State(_)
-            | Incoming::Checkpoint(_)
-            | Incoming::Damaged(_)
-            | Incoming::Doubtful
-    );
-    if serves_repair
-        && !is(Bug::RepairsStayOnTheirShard)
+    if serves_repair(incoming)
         && let Some(host) = host_of(uid, cx).filter(|host| *host != cx.shard)
     {
         mail.forward(0, host, MigrationBody::Relayed { node, uid, record: record.to_vec() }, cx);

@@ -13,7 +13,7 @@ use super::{
     STUCK_NS, assignments, migration_message, room,
 };
 use crate::api::membership::MembershipError;
-use crate::api::outcome::{GroupId, Rejection, TransferError};
+use crate::api::outcome::{GroupId, NodeId, Rejection, TransferError};
 use crate::api::reads::{CommittedEntries, ReadError};
 use crate::api::roster::RosterEntry;
 use crate::api::shard_table::MigratedTo;
@@ -171,12 +171,17 @@ impl Shard {
             MigrationBody::Listing(listing) => self.on_listing(group, listing.map(|listing| *listing)),
             MigrationBody::ToCatalog(message) => self.send_to_catalog(group, *message),
             MigrationBody::Relayed { node, uid, record } => {
-                if let Some(peer) =
-                    self.groups.find_uid(uid).and_then(|idx| self.peers.peer_on(&self.groups[idx], node))
-                {
-                    self.on_records(peer, &record).expect("the relaying shard has decoded the record");
+                if let Some(idx) = self.groups.find_uid(uid) {
+                    self.on_relayed_record(idx, node, &record);
                 }
             }
+        }
+    }
+
+    /// Handles a record of a [repair](super::repair_traffic) as if the group's counterpart on `node` had sent it.
+    pub(crate) fn on_relayed_record(&mut self, idx: GroupIdx, node: NodeId, record: &[u8]) {
+        if let Some(peer) = self.peers.peer_on(&self.groups[idx], node) {
+            self.on_records(peer, record).expect("the record was decoded before");
         }
     }
 
@@ -253,6 +258,7 @@ impl Shard {
         };
         self.catalog.migrations.arriving.insert(id, arriving);
         self.publish_room();
+        self.cx.shard_table.end_reservation(id);
         self.catalog.push_arriving(id, &arrival_header(uid, number), &[], &mut self.groups, &mut self.storage);
         self.catalog.push_arriving(id, &header, &body, &mut self.groups, &mut self.storage);
     }
@@ -270,7 +276,7 @@ impl Shard {
         };
         mark(Mark::GroupArrived);
         let (state, RecoveredGroup { apply, indexes, reclaimed_to, incarnation, .. }) = *found;
-        let HandoffMemory { machine, machine_next, pins, requests, dropping, promises_from_ns } = memory;
+        let HandoffMemory { machine, machine_next, responses, pins, requests, dropping, promises_from_ns } = memory;
         if let Some(members) = &initial_members {
             self.catalog.dynamic.set_initial_members(self.cx.shard_map.catalog(id) as usize, members);
         }
@@ -289,6 +295,7 @@ impl Shard {
         (group.kind, group.migration, group.dropping, group.incarnation) = (kind, number, dropping, incarnation);
         group.continue_migrated(&mut self.groups[idx], first_generation, pins);
         group.requests = requests;
+        group.delivery.adopt_responses(responses);
         self.groups.replace_tombstone(idx, group);
         let group = &mut self.groups[idx];
         self.storage.save_requests(group, group.apply.next_index);
@@ -328,18 +335,16 @@ impl Shard {
             && !awaits_repair
             && self.catalog.migrations.departing.len() < MIGRATIONS_MAX
             && self.catalog.migrations.retry_ns.get(&id).is_none_or(|retry_ns| *retry_ns <= self.cx.now_ns);
+        // A full WAL is no obstacle: a replica that stayed behind would never learn the trims that free it.
         if !may_start
             || self.cx.stopping
             || self.storage.has_lost_votes()
             || !self.storage.may_vote(&self.cx, &self.peers)
-            || self.storage.writer().out_of_space().is_some()
         {
             return;
         }
         if let Err(reason) = room::check(group, to, &self.cx, &self.storage) {
-            tracing::warn!(group = id, reason, "the group cannot migrate yet");
-            self.catalog.migrations.retry_ns.insert(id, self.cx.now_ns + RETRY_NS);
-            return;
+            return self.catalog.migrations.postpone(id, reason, &self.cx);
         }
         let number = group.migration + 1;
         tracing::info!(group = id, number, from = self.cx.shard, to, "migration started");
@@ -486,6 +491,7 @@ impl Shard {
         let memory = HandoffMemory {
             machine: group.delivery.take_machine(),
             machine_next: group.delivery.machine_next,
+            responses: group.delivery.take_responses(),
             pins: std::mem::take(&mut group.retention.pins),
             requests: std::mem::take(&mut group.requests).without_pages(),
             dropping: group.dropping,

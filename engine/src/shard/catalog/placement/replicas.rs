@@ -6,7 +6,7 @@
 
 use synod_core::Slot;
 
-use crate::api::roster::GroupKey;
+use crate::api::roster::{GroupKey, RosterEntry};
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
@@ -39,9 +39,16 @@ impl Catalog {
         if self.migrations.is_migrating(id) || away.is_some_and(|to| to.created_slot != slot) {
             return Clearance::Later;
         }
-        // A group that migrated before it was placed first returns to its default shard.
-        if !away.map_or(cx.shard_map.shard(id) == cx.shard, |to| to.shard == cx.shard && entry.is_some()) {
+        if away.map_or(cx.shard_map.shard(id), |to| to.shard) != cx.shard {
             return Clearance::Never;
+        }
+        // The group migrated before it was placed, so its replica is an initial one. A static group first returns home.
+        if away.is_some() && entry.is_none() {
+            if slot == Slot::ZERO {
+                return Clearance::Never;
+            }
+            self.placing.roster_writer.request((id, slot), RosterEntry::migrated(0), cx);
+            return Clearance::Later;
         }
         let (current, next) = (entry.unwrap_or_default(), assignment.roster_entry(cx.node));
         if entry.is_none() && cx.shard_map.is_with_catalog(id) || next.incarnation() == current.incarnation() {
