@@ -146,7 +146,8 @@ fn a_log_is_fenced_only_once_all_replicas_are_upgraded() {
             assert!(matches!(error, Some(LogError::NeedsUpgrade(outdated)) if outdated >= node), "{error:?}");
         }
         let archive = cluster.cluster_file().with_file_name("archive");
-        cluster.run(&format!("archive run --once --to {}", arg(&archive))).check_failure(&["upgrade it"]);
+        // The wording depends on the release of the catalog's leader.
+        cluster.run(&format!("archive run --once --to {}", arg(&archive))).check_failure(&["upgrade"]);
         cluster.append_all(4, b"still open\n").success();
         cluster.stop(node);
         cluster.serve(node);

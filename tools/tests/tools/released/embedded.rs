@@ -96,9 +96,11 @@ fn requests_take_effect_once_across_an_upgrade_and_a_rollback() {
 fn check_requests(released: &Path) {
     let mut cluster = TestCluster::unpack_as(released, "log-bb8ef8d.tar.xz");
     let (mut expected, client) = (cluster.tail(1, 4, &[]), client_of(&cluster));
-    let steps = [this_release(), released].into_iter().flat_map(|program| [1, 2, 3].map(|node| (program, node)));
+    // A request id in a fully upgraded cluster would rule out the rollback.
+    let new = this_release();
+    let steps = [(new, 1), (new, 2), (released, 1), (released, 2), (new, 1), (new, 2), (new, 3), (new, 1)];
     cluster.wait_whole();
-    for ((program, node), (id, entry)) in steps.zip((1..).map(request)) {
+    for ((program, node), (id, entry)) in steps.into_iter().zip((1..).map(request)) {
         let submit = || block_on(client.submit_once(4, id, &entry)).unwrap().committed.first_index;
         let index = submit();
         cluster.stop(node);

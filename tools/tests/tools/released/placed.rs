@@ -9,10 +9,11 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use synod::RequestId;
+use synod::client::{AsyncClient, Connector};
 
 use super::rollback::check_none_set_aside;
 use super::{releases, serve_all, this_release};
-use crate::async_client::{block_on, client_of};
+use crate::async_client::block_on;
 use crate::cluster::TestCluster;
 use crate::process::{arg, output, wait_for};
 use crate::shards::set_shards;
@@ -145,7 +146,7 @@ fn upgrade_and_roll_back(commit: &str, released: &Path) -> TestCluster {
 #[ignore = "needs the earlier releases"]
 fn nodes_of_252f41d_take_concurrent_calls_with_ids() {
     let cluster = start("252f41d", &releases().previous);
-    let client = client_of(&cluster);
+    let client = AsyncClient::new(Connector::read(&cluster.cluster_file()).unwrap()).unwrap();
     let mut indexes = std::thread::scope(|scope| {
         let client = &client;
         let caller = |key| {
