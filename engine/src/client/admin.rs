@@ -132,10 +132,12 @@ impl Client {
 
     /// Asks each node with a replica whether the group fits. A node that does not respond checks before it migrates.
     fn check_migration(&mut self, group: GroupId, shard: u32) -> Result<(), ClientError> {
-        let nodes = match self.locate(group) {
+        let mut nodes = match self.locate(group) {
             Ok(Some(placed)) if placed.policy.is_some() => placed.nodes,
             _ => self.candidates(),
         };
+        // Of concurrent commands, the same one then gets the room on all nodes.
+        nodes.sort_unstable();
         for node in nodes {
             let timeout = self.deadline().share(CHECK_TIMEOUT);
             if let Err(refusal @ ClientError::Failed(_)) =
