@@ -404,17 +404,17 @@ fn one_shard_of_a_node_does_not_stand_for_another() {
     });
 }
 
-/// The group migrates while node 3, which has four shards, is down. Then node 3 starts and catches up.
-fn join_after_a_migration(is_old: bool) -> Cluster {
-    let mut cluster = Cluster::new(&[2, 2, 4]);
+/// The group migrates while node 3, which has another shard count, is down. Then node 3 starts and catches up.
+fn join_after_a_migration(counts: &[usize], to: usize, is_old: bool) -> Cluster {
+    let mut cluster = Cluster::new(counts);
     for at in cluster.shards(2) {
         cluster.world.nodes[at].is_old = is_old;
     }
     (0..2).for_each(|node| cluster.start(node));
-    cluster.run_until("no command is accepted", |cluster| cluster.others_migrate(1));
+    cluster.run_until("no command is accepted", |cluster| cluster.others_migrate(to));
     cluster.run_until("nothing is committed on the new shard", |cluster| {
         for node in 0..2 {
-            if cluster.shard_of(node, GROUP) == 1 {
+            if cluster.shard_of(node, GROUP) == to {
                 cluster.propose(node);
             }
         }
@@ -428,12 +428,14 @@ fn join_after_a_migration(is_old: bool) -> Cluster {
 }
 
 fn a_migrated_group_meets_a_node_with_other_shards_where_it_is() {
-    let cluster = join_after_a_migration(false);
-    assert_eq!([0, 1, 2].map(|node| cluster.shard_of(node, GROUP)), [1; 3]);
+    for (counts, to, shards) in [([2, 2, 4], 1, [1, 1, 1]), ([4, 4, 2], 3, [3, 3, 1])] {
+        let cluster = join_after_a_migration(&counts, to, false);
+        assert_eq!([0, 1, 2].map(|node| cluster.shard_of(node, GROUP)), shards);
+    }
 }
 
 fn a_migrated_group_goes_home_to_meet_an_earlier_release_with_other_shards() {
-    let mut cluster = join_after_a_migration(true);
+    let mut cluster = join_after_a_migration(&[2, 2, 4], 1, true);
     assert_eq!(cluster.shard_of(2, GROUP), GROUP as usize % 4);
     assert!(!cluster.others_migrate(1), "the group may leave its home shard again");
 }
