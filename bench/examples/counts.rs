@@ -24,7 +24,7 @@ use synod::{Config, Handle, Node, Options, Pending};
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const PACED_ROUND: Duration = Duration::from_millis(1500);
+const PACED_ROUND: Duration = Duration::from_secs(2);
 /// Printed before and after the measured rounds, for the trace of system calls.
 const MARK: &str = "measured rounds";
 
@@ -232,11 +232,16 @@ fn run(case: &'static Case, args: &Args) -> Result<f64> {
     (0..case.rounds).try_for_each(|_| round(case, &leader).map(drop))?;
     mark("on", args)?;
     let mut allocations = Vec::new();
-    for _ in 0..case.rounds {
-        let start = Instant::now();
+    let is_paced = case.is_paced() && args.case.is_some();
+    let mut due = Instant::now();
+    for number in 1..=case.rounds {
         allocations.push(if args.idle { 0 } else { round(case, &leader)? });
-        if case.is_paced() && args.case.is_some() {
-            std::thread::sleep(PACED_ROUND.checked_sub(start.elapsed()).ok_or("this host is too slow for the pace")?);
+        due += PACED_ROUND;
+        // Later rounds may make up for a slow one.
+        match due.checked_duration_since(Instant::now()) {
+            Some(rest) if is_paced => std::thread::sleep(rest),
+            None if is_paced && number == case.rounds => return Err("this host is too slow for the pace".into()),
+            _ => {}
         }
     }
     mark("off", args)?;
