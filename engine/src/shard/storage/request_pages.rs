@@ -120,9 +120,14 @@ impl Storage {
         }
     }
 
+    /// The most requests in a page, so that it fits into a WAL frame.
+    pub(crate) fn page_requests_max(&self) -> usize {
+        pages::REQUESTS_MAX.min(self.writer.frame_bytes_max() / 2 / pages::REQUEST_BYTES)
+    }
+
     fn write_chunk_of_pages(&mut self, groups: &mut Groups) {
         let end = self.frames.open_bytes() + CHUNK_BYTES;
-        let requests_max = pages::REQUESTS_MAX.min(self.writer.frame_bytes_max() / 2 / pages::REQUEST_BYTES);
+        let requests_max = self.page_requests_max();
         while self.frames.open_bytes() < end
             && let Some(&idx) = self.pages.groups.first()
         {

@@ -250,7 +250,12 @@ impl Storage {
 
     /// How much log each group with `Retention::Window` retains on this shard.
     pub(super) fn retention_window(&self, groups: &Groups) -> RetentionWindow {
-        let count = groups.user_groups().count().max(1) as u64;
+        self.window_among(groups.user_groups().count(), groups)
+    }
+
+    /// Each group's window if the shard had `count` groups.
+    pub(super) fn window_among(&self, count: usize, groups: &Groups) -> RetentionWindow {
+        let count = count.max(1) as u64;
         // The same estimate as in `index_bytes`.
         let slots = self.retention.index_bytes_max as u64 / SLOT_BYTES;
         RetentionWindow { bytes: self.retention.bytes.min(self.room_for_windows(groups)) / count, slots: slots / count }

@@ -6,7 +6,7 @@ use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
 use super::account::SLACK_DIVISOR;
-use super::retention::retention_policy;
+use super::retention::{RetentionWindow, retention_policy};
 use super::summaries::summaries_bytes;
 use crate::api::keep::Retention;
 use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_DIVISOR, SUMMARY_BYTES};
@@ -181,6 +181,15 @@ impl Storage {
 
     /// Bytes that `until_trimmed` groups may still write before their proposals are rejected.
     pub(crate) fn room_until_trimmed(&self, cx: &Context, groups: &Groups) -> u64 {
+        self.room_beside_windows(self.retention_window(groups), cx, groups)
+    }
+
+    /// The same for a group that is not on the shard yet. Its arrival makes each window smaller.
+    pub(crate) fn room_for_new_group(&self, cx: &Context, groups: &Groups) -> u64 {
+        self.room_beside_windows(self.window_among(groups.user_groups().count() + 1, groups), cx, groups)
+    }
+
+    fn room_beside_windows(&self, window: RetentionWindow, cx: &Context, groups: &Groups) -> u64 {
         let (mut kept, mut others) = (0, 0);
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
@@ -189,7 +198,7 @@ impl Storage {
             }
         }
         let compaction = if others > 0 { self.writer.bytes_max() / SLACK_DIVISOR } else { 0 };
-        let taken = kept + others * self.retention_window(groups).bytes + compaction + summaries_bytes(groups);
+        let taken = kept + others * window.bytes + compaction + summaries_bytes(groups);
         self.room_beside(RESERVED_SEGMENTS, groups).saturating_sub(taken)
     }
 

@@ -10,6 +10,7 @@ use crate::api::roster::RosterEntry;
 use crate::api::shard_table::MigratedTo;
 use crate::checkpoint::{CheckpointInfo, StoreOp};
 use crate::codec::persist::Summary;
+use crate::codec::wire::kind;
 use crate::data_dir::meta::{MigratedGroup, MigrationUpdate};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
@@ -90,7 +91,10 @@ impl Catalog {
     ) {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
         arriving.frame = storage.append_migrated(&mut groups[arriving.idx], header, body);
-        arriving.recoverer.replay_unindexed(NO_LOCATION, header, body);
+        // Pages are only for a restart: the table of requests arrives in memory.
+        if header.kind != kind::REQUESTS {
+            arriving.recoverer.replay_unindexed(NO_LOCATION, header, body);
+        }
     }
 
     pub(super) fn on_migration_records(

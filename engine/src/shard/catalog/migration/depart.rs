@@ -6,7 +6,7 @@ use synod_wal::record::RecordHeader;
 
 use super::{MigrationBody, RECORDS_BYTES_MAX, migration_message};
 use crate::api::outcome::GroupId;
-use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, readable_record};
+use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, page_record, readable_record};
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
@@ -34,11 +34,26 @@ pub(crate) enum DepartureStage {
     Exporting { slot: Slot },
     /// Records are being read, from slot `next` on.
     Reading { next: Slot },
-    /// Waiting for the target to persist the last message. Then come records from `next` on, and index runs from `runs`
-    /// on.
-    Waiting { next: Slot, runs: usize },
+    /// Waiting for the target to persist the last message.
+    Waiting(Unsent),
     /// All of the group's records were sent to the target shard.
     Sent,
+}
+
+/// The beginnings of the parts of a group that are still to be sent, in their order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Unsent {
+    slot: Slot,
+    /// The index from which on requests are remembered.
+    request: u64,
+    /// The number of a run of indexes.
+    run: usize,
+}
+
+impl Unsent {
+    pub(super) fn from_slot(slot: Slot) -> Self {
+        Self { slot, request: 0, run: 0 }
+    }
 }
 
 impl Catalog {
@@ -75,7 +90,8 @@ impl Catalog {
         storage: &mut Storage,
     ) {
         let departing = self.migrations.departing.get(&id).filter(|departing| departing.number == number).copied();
-        let Some(Departing { idx, stage: DepartureStage::Waiting { next, runs }, .. }) = departing else { return };
+        let Some(Departing { idx, stage: DepartureStage::Waiting(unsent), .. }) = departing else { return };
+        let next = unsent.slot;
         let (group, reclaimed_to) = (&groups[idx], groups[idx].retention.reclaimed_to);
         if next <= group.replica.log().last() {
             let locations = storage.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
@@ -90,12 +106,20 @@ impl Catalog {
             storage.read_disk(locations, ReadPurpose::Migration { group: idx });
             return;
         }
-        let total = group.indexes.len();
-        let page = group.indexes.iter_from(runs).take(READABLE_RUNS_MAX);
-        let page: Vec<_> = page.map(|(slot, index)| (slot, group.indexes.slots(slot), index)).collect();
-        let (runs, records) = (runs + page.len(), vec![readable_record(group.ids.uid, reclaimed_to, &page)]);
-        let last = runs == total;
-        self.set_stage(id, if last { DepartureStage::Sent } else { DepartureStage::Waiting { next, runs } }, cx);
+        // Recovery does not apply the copied slots again, so it finds their requests only in pages.
+        let span = group.apply.request_span();
+        if let Some(page) = group.requests.page(unsent.request.max(span.start)..span.end, storage.page_requests_max()) {
+            let records = vec![page_record(group.ids.uid, &page)];
+            self.set_stage(id, DepartureStage::Waiting(Unsent { request: page.indexes.end, ..unsent }), cx);
+            return self.send_to_new_shard(id, MigrationBody::Records { records, last: false }, cx);
+        }
+        let runs = group.indexes.iter_from(unsent.run).take(READABLE_RUNS_MAX);
+        let runs: Vec<_> = runs.map(|(slot, index)| (slot, group.indexes.slots(slot), index)).collect();
+        let records = vec![readable_record(group.ids.uid, reclaimed_to, &runs)];
+        let run = unsent.run + runs.len();
+        let last = run == group.indexes.len();
+        let stage = if last { DepartureStage::Sent } else { DepartureStage::Waiting(Unsent { run, ..unsent }) };
+        self.set_stage(id, stage, cx);
         self.send_to_new_shard(id, MigrationBody::Records { records, last }, cx);
     }
 
@@ -137,7 +161,7 @@ impl Catalog {
             records.push((header, body.to_vec()));
             next = next.next();
         }
-        self.set_stage(id, DepartureStage::Waiting { next, runs: 0 }, cx);
+        self.set_stage(id, DepartureStage::Waiting(Unsent::from_slot(next)), cx);
         self.send_to_new_shard(id, MigrationBody::Records { records, last: false }, cx);
     }
 }

@@ -81,7 +81,7 @@ impl Migrations {
     /// This shard's room, without that of the groups which are arriving. Also publishes it for the other shards.
     pub(super) fn measure_room(&self, cx: &Context, groups: &Groups, storage: &Storage) -> u64 {
         let promised = self.arriving.values().map(|arriving| arriving.needed_bytes).sum();
-        let room = storage.room_until_trimmed(cx, groups).saturating_sub(promised);
+        let room = storage.room_for_new_group(cx, groups).saturating_sub(promised);
         cx.shard_table.publish_room(cx.shard, room);
         room
     }

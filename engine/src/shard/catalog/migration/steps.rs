@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 use synod_core::{Replica, Slot};
 
 use super::arrive::{ArrivalStage, Arriving};
-use super::depart::{Departing, DepartureStage};
+use super::depart::{Departing, DepartureStage, Unsent};
 use super::{
     CHECK_NS, Handoff, HandoffMemory, MIGRATIONS_MAX, MigrationBody, MigrationMessage, REPLICA_IDS_MAX, RETRY_NS,
     STUCK_NS, assignments, migration_message, room,
@@ -333,6 +333,7 @@ impl Shard {
             && to != self.cx.shard
             && !group.frozen
             && !awaits_repair
+            && !self.catalog.placing.roster_writer.is_unconfirmed((id, created_slot))
             && self.catalog.migrations.departing.len() < MIGRATIONS_MAX
             && self.catalog.migrations.retry_ns.get(&id).is_none_or(|retry_ns| *retry_ns <= self.cx.now_ns);
         // A full WAL is no obstacle: a replica that stayed behind would never learn the trims that free it.
@@ -421,7 +422,7 @@ impl Shard {
                     DepartureStage::Draining | DepartureStage::Exporting { .. } => {
                         self.abort_departure(id, number, reason)
                     }
-                    DepartureStage::Reading { .. } | DepartureStage::Waiting { .. } | DepartureStage::Sent => {
+                    DepartureStage::Reading { .. } | DepartureStage::Waiting(_) | DepartureStage::Sent => {
                         self.catalog.set_stage(id, stage, &self.cx);
                         self.catalog.request_abort(id, reason.into(), &self.cx);
                     }
@@ -474,7 +475,7 @@ impl Shard {
             needed_bytes: room::needed_bytes(group, &self.cx, &self.storage),
             checkpoint,
         };
-        self.catalog.set_stage(id, DepartureStage::Waiting { next, runs: 0 }, &self.cx);
+        self.catalog.set_stage(id, DepartureStage::Waiting(Unsent::from_slot(next)), &self.cx);
         self.catalog.send_to_new_shard(id, MigrationBody::Begin(Box::new(handoff)), &self.cx);
     }
 

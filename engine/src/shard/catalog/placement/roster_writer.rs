@@ -16,6 +16,8 @@ const RETRY_NS: u64 = 1_000_000_000;
 pub(crate) struct RosterWriter {
     requested: Roster,
     in_flight: Roster,
+    /// The entries of failed writes, which the file may have.
+    failed: Roster,
     retry_ns: u64,
 }
 
@@ -31,6 +33,12 @@ impl RosterWriter {
             self.requested.advance([(group, entry)]);
             cx.due.mark(Part::Catalog);
         }
+    }
+
+    /// Whether the file may have an entry for the group that the roster in memory lacks. Such a group must not migrate:
+    /// its next shard would not repeat the write, and recovery would act on an entry that the running node ignored.
+    pub(crate) fn is_unconfirmed(&self, group: GroupKey) -> bool {
+        [&self.requested, &self.in_flight, &self.failed].iter().any(|entries| entries.get(group).is_some())
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -49,9 +57,15 @@ impl RosterWriter {
     pub(crate) fn finish(&mut self, result: Result<(), String>, cx: &Context) {
         let entries = std::mem::take(&mut self.in_flight);
         match result {
-            Ok(()) => cx.shard_table.advance_roster(entries.iter()),
+            Ok(()) => {
+                cx.shard_table.advance_roster(entries.iter());
+                for (group, _) in entries.iter() {
+                    self.failed.forget(group);
+                }
+            }
             Err(reason) => {
                 tracing::error!(reason, "cannot record a replica move in the `meta` file: retrying");
+                self.failed.advance(entries.iter());
                 self.retry_ns = cx.now_ns + RETRY_NS;
             }
         }
