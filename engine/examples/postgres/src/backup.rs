@@ -119,8 +119,10 @@ impl Replay {
             while branch.is_none_or(|branch| records.position.lsn < branch.lsn)
                 && let Some(record) = records.next().await?
             {
-                if let Record::Limits(limits) = record {
-                    self.limits = std::array::from_fn(|i| self.limits[i].max(limits[i]));
+                match record {
+                    Record::Limits(limits) => self.limits = std::array::from_fn(|i| self.limits[i].max(limits[i])),
+                    Record::MinimalWal => return Err(Error::MinimalWal(records.position.lsn)),
+                    Record::Checkpoint(_) | Record::BackupEnd(_) | Record::Other => {}
                 }
             }
             match branch {

@@ -109,6 +109,9 @@ impl DataDir {
         }
         self.create_slot(replay.end.lsn)?;
         self.remove_segments_after(replay.end)?;
+        for name in ["postgresql.conf", SETTINGS] {
+            self.disable_recovery_targets(name)?;
+        }
 
         let command = self.restore_command.replace('%', "%%").replace('\\', r"\\").replace('\'', "''");
         let mut settings = format!("\nrestore_command = '{} %f %p'\n", command.replace('\n', r"\n"));
@@ -120,12 +123,6 @@ impl DataDir {
             }
         };
         set("synchronous_standby_names", "synod", "");
-        // Settings that the backup has inherited must not stop the recovery before the log's end.
-        set("recovery_target_timeline", "latest", "latest");
-        set("recovery_min_apply_delay", "0", "0");
-        for suffix in ["", "_lsn", "_name", "_time", "_xid"] {
-            set(&format!("recovery_target{suffix}"), "", "");
-        }
         for ((name, default), needed) in LIMITS.into_iter().zip(replay.limits) {
             if self.setting(name).and_then(|value| value.parse().ok()).unwrap_or(default) < needed {
                 set(name, &needed.to_string(), "");
@@ -135,6 +132,35 @@ impl DataDir {
         // With this file, which `pg_basebackup -R` writes, the recovery would never end.
         self.remove("standby.signal")?;
         self.append("recovery.signal", &[])
+    }
+
+    /// Settings that the backup has inherited must not stop the recovery before the log's end. They are commented out:
+    /// an override in [`SETTINGS`] would reach all later backups, and hide their targets in `postgresql.conf`.
+    fn disable_recovery_targets(&self, name: &str) -> Result<()> {
+        let path = self.path.join(name);
+        let Ok(old) = fs::read(&path) else { return Ok(()) };
+        let mut new = Vec::new();
+        for line in old.split_inclusive(|byte| *byte == b'\n') {
+            let text = String::from_utf8_lossy(line).trim().to_ascii_lowercase();
+            if text.starts_with("recovery_target") || text.starts_with("recovery_min_apply_delay") {
+                println!("disabled in {name}: {text}");
+                new.push(b'#');
+            }
+            new.extend(line);
+        }
+        if new == old {
+            return Ok(());
+        }
+        // The file may be a link to one that other servers use.
+        let temporary = format!("{name}.synod");
+        self.remove(&temporary)?;
+        self.append(&temporary, &new)?;
+        let temporary = self.path.join(temporary);
+        fs::metadata(&path)
+            .and_then(|old| fs::set_permissions(&temporary, old.permissions()))
+            .and_then(|()| fs::rename(&temporary, &path))
+            .and_then(|()| self.persist(&path))
+            .map_err(in_file(&path))
     }
 
     /// PostgreSQL would replay such unacknowledged WAL too, and so leave a gap in the log.

@@ -31,6 +31,7 @@ const FAILED: u8 = 255;
 const RETRY: Duration = Duration::from_millis(200);
 const MAKE_ROOM: &str =
     "run `synod-postgres truncate` with a new base backup, or raise wal_mib_max and restart the nodes";
+const RUN_ARCHIVER: &str = "start its archiver, or give the archive up with `synod archive release`";
 
 type Result<T> = std::result::Result<T, Error>;
 
@@ -62,6 +63,11 @@ enum Error {
     OtherHistory,
     #[error("the WAL has no valid record at {}: use a backup that begins later", lsn_text(*.0))]
     NoRecord(u64),
+    #[error(
+        "the server ran with wal_level = minimal from {} on, so no earlier backup can recover: take a new one",
+        lsn_text(*.0)
+    )]
+    MinimalWal(u64),
     #[error("the server is still recovering, or is a standby")]
     Recovering,
     #[error("the log has grown since the server was checked")]

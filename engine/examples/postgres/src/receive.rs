@@ -12,10 +12,11 @@ use synod::error::Overload;
 use synod::log::{Bounds, Commit, Writer};
 use synod::{ErrorKind, Node};
 
+use crate::backup::CATCH_UP;
 use crate::replication::{Connection, Server, UNDEFINED_FILE};
 use crate::rule::{self, Continuation};
 use crate::wal::{Kind, Phase, Position, STATUS_TIMEOUT, Store, lsn_text};
-use crate::{Error, MAKE_ROOM, RETRY, Result, invalid};
+use crate::{Error, MAKE_ROOM, RETRY, RUN_ARCHIVER, Result, invalid};
 
 const CREATE_SLOT: &str = "CREATE_REPLICATION_SLOT synod PHYSICAL RESERVE_WAL";
 const SLOT_EXISTS: &str = "42710";
@@ -74,6 +75,9 @@ async fn report_stalls(store: &Store) -> Infallible {
         let stall = match store.log.with_timeout(STATUS_TIMEOUT).bounds().await {
             Err(error) => Some(format!("commits and a shutdown need a quorum of Synod ({error}): see `synod status`")),
             Ok(_) => match store.overload().await {
+                Ok(Some(_)) if is_archive_stalled(store).await => {
+                    Some(format!("the log is full of WAL that its archive lacks: {RUN_ARCHIVER}"))
+                }
                 Ok(Some(Overload::Log)) => Some(format!("the log is full: {MAKE_ROOM}")),
                 Ok(other) => other.map(|why| format!("{why}: run `synod-postgres truncate` with a new base backup")),
                 Err(_) => continue,
@@ -86,6 +90,11 @@ async fn report_stalls(store: &Store) -> Infallible {
         }
         reported = stall;
     }
+}
+
+async fn is_archive_stalled(store: &Store) -> bool {
+    let log = store.log_at_leader().await.ok().flatten();
+    log.is_some_and(|log| log.backup.lag_seconds > Some(CATCH_UP.as_secs()))
 }
 
 async fn attach(store: &Store, mut connection: Connection, node: Option<&Node>) -> Result<Infallible> {

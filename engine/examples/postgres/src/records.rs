@@ -19,6 +19,8 @@ pub(crate) enum Record {
     BackupEnd(u64),
     /// The server has restarted with other limits.
     Limits(Limits),
+    /// The server has restarted with `wal_level = minimal`, and so logs too little for a recovery.
+    MinimalWal,
     Other,
 }
 
@@ -85,7 +87,11 @@ impl<F: AsyncFnMut(Position) -> Result<Vec<u8>>> Records<F> {
                 Record::Other
             }
             (0, 5) => Record::BackupEnd(data.get_u64_ne()),
-            (0, 6) => Record::Limits(LIMITS.map(|_| data.get_u32_ne())),
+            (0, 6) => {
+                let limits = LIMITS.map(|_| data.get_u32_ne());
+                let wal_level = data.get_u32_ne();
+                if wal_level == 0 { Record::MinimalWal } else { Record::Limits(limits) }
+            }
             _ => Record::Other,
         }))
     }

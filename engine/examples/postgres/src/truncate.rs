@@ -8,7 +8,7 @@ use synod::log::Bounds;
 use crate::backup::{Backup, CATCH_UP};
 use crate::replication::{Connection, Server};
 use crate::wal::{Kind, Phase, Position, Store};
-use crate::{Error, RETRY, Result, invalid, rule, segments};
+use crate::{Error, RETRY, RUN_ARCHIVER, Result, invalid, rule, segments};
 
 const IN_RECOVERY: &str = "a recovery is in progress, and may need older WAL";
 
@@ -19,6 +19,7 @@ pub(crate) async fn run(store: &Store, server: &Server, backup: &Path) -> Result
         let (bounds, is_full) = (store.log.bounds().await?, store.overload().await?.is_some());
         if is_full {
             check_no_recovery(store, bounds, server, is_full).await?;
+            check_archived(store, bounds).await?;
             make_room(store, bounds, server, &backup).await.map_err(|error| {
                 invalid(format_args!(
                     "the log is full and ends before this backup does, so the backup must be checked against the \
@@ -56,6 +57,21 @@ async fn check_no_recovery(store: &Store, bounds: Bounds, server: &Server, is_fu
         Err(error) => error.to_string(),
     };
     Err(invalid(format_args!("{IN_RECOVERY}. The log is full, so --host and --port must name the new primary: {why}")))
+}
+
+/// Entries that an archive waits for stay in a full log. Truncating them would only make the older backups useless.
+async fn check_archived(store: &Store, bounds: Bounds) -> Result<()> {
+    let deadline = Instant::now() + CATCH_UP;
+    // An archiver may keep its claim one entry behind.
+    while store.unarchived_index().await?.is_some_and(|index| index + 1 < bounds.next_index) {
+        if Instant::now() > deadline {
+            return Err(invalid(format_args!(
+                "the log is full of WAL that its archive lacks, so nothing was removed: {RUN_ARCHIVER}, and try again"
+            )));
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+    Ok(())
 }
 
 /// Truncates a log that is too full to reach the backup's end. Until the log gets there, the backup alone has every

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut};
+use synod::backup::Source;
+use synod::client::log_requests::LogInfo;
 use synod::client::{AsyncClient, Connector};
 use synod::error::Overload;
 use synod::log::{Bounds, Log, Writer};
@@ -171,11 +173,24 @@ impl Store {
 
     /// The limit that the log has reached, if it is full.
     pub(crate) async fn overload(&self) -> Result<Option<Overload>> {
+        Ok(self.log_at_leader().await?.and_then(|log| Some(log.refuses?.0)))
+    }
+
+    /// The index from which the log is retained for an archive, whatever is truncated.
+    pub(crate) async fn unarchived_index(&self) -> Result<Option<u64>> {
+        let Some(log) = self.log_at_leader().await?.filter(|log| log.backup.lag_seconds.is_some()) else {
+            return Ok(None);
+        };
+        let claim = Source::new(&self.client, self.group, log.uid).state(u64::MAX).await?.claim;
+        Ok(claim.filter(|claim| claim.blocks_writes).map(|claim| claim.next_index))
+    }
+
+    pub(crate) async fn log_at_leader(&self) -> Result<Option<LogInfo>> {
         let (mut client, group) = (self.cluster.client(), self.group);
         let query = move || {
             client.set_timeout(STATUS_TIMEOUT);
             let (leader, _) = client.leader(group)?;
-            Ok(client.log(leader, group, STATUS_TIMEOUT)?.and_then(|log| Some(log.refuses?.0)))
+            Ok(client.log(leader, group, STATUS_TIMEOUT)?)
         };
         tokio::task::spawn_blocking(query).await.map_err(invalid)?
     }
