@@ -193,6 +193,19 @@ impl StateMachine for SqliteMachine {
         Ok(())
     }
 
+    /// After a failure, the node refuses to start another group on the data that is left.
+    fn dropped(&mut self) {
+        let deleted = std::path::absolute(&self.dir).and_then(|dir| {
+            std::fs::remove_dir_all(&dir)?;
+            dir.parent().map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
+        });
+        if let Err(error) = deleted
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            eprintln!("warning: cannot delete the dropped database in {}: {error}", self.dir.display());
+        }
+    }
+
     /// Each entry may commit separately, so a crash can leave a batch partly applied. The batch is then replayed in
     /// full.
     fn skips_what_it_holds(&self) -> bool {

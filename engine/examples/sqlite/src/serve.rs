@@ -29,9 +29,12 @@ pub fn database_dir(config: &Config) -> PathBuf {
 /// If the node fails to start.
 pub fn start(config: Config) -> Result<(Node, Database), Box<dyn Error>> {
     let dir = database_dir(&config);
-    let machine_dir = dir.clone();
-    let machines: MachineFactory =
-        Arc::new(move |_group| Ok(Some(Box::new(SqliteMachine::open(&machine_dir)?) as Box<dyn StateMachine>)));
+    let main_dir = dir.clone();
+    let machines: MachineFactory = Arc::new(move |group| {
+        // Any other group, such as a restored copy, is a database of its own.
+        let dir = if group == GROUP { main_dir.clone() } else { main_dir.with_extension(format!("sqlite-{group}")) };
+        Ok(Some(Box::new(SqliteMachine::open(&dir)?) as Box<dyn StateMachine>))
+    });
     let node = Node::start(config, Options { machines: Some(machines), apply_threads: 1, ..Options::default() })?;
     let database = Database::new(node.handle(), GROUP, &dir, TIMEOUT);
     Ok((node, database))

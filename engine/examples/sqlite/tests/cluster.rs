@@ -269,6 +269,11 @@ fn the_database_comes_back_from_its_archive() {
             );
         }
         insert(&mut new);
-        new.equal(&NODES);
+        let content = new.equal(&NODES);
+
+        // A copy beside the database is a database of its own.
+        archive.restore(&config(&new), |options| (options.groups, options.into) = (vec![1], Some(9))).unwrap();
+        assert_eq!(new.equal(&NODES), content);
+        insert(&mut new);
     }
 }
