@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::io;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Detail, Error, ErrorKind, Result};
 use crate::format::{self, DataId, Name, Piece};
+use crate::leftovers;
 
 /// A request without a response is sent again after this time, and after twice as long. Each MiB adds two seconds.
 const RESEND_AFTER: Duration = Duration::from_secs(5);
@@ -31,11 +33,38 @@ pub(crate) struct Bucket {
     url: Arc<str>,
     store: Arc<dyn ObjectStore>,
     uploads: Arc<Semaphore>,
+    /// Set if the store is a directory.
+    directory: Option<PathBuf>,
 }
 
 impl Bucket {
     pub(crate) fn new(url: String, store: Arc<dyn ObjectStore>) -> Self {
-        Self { url: url.into(), store, uploads: Semaphore::new(UPLOADS_MAX).into() }
+        Self { url: url.into(), store, uploads: Semaphore::new(UPLOADS_MAX).into(), directory: None }
+    }
+
+    pub(crate) fn in_directory(self, directory: Option<&str>) -> Self {
+        Self { directory: directory.and_then(|directory| std::path::absolute(directory).ok()), ..self }
+    }
+
+    /// Returns the sizes of a folder's [abandoned uploads](leftovers), after deleting them if it `deletes`.
+    pub(crate) async fn leftovers(&self, folder: &'static str, deletes: bool) -> Result<Vec<u64>> {
+        let Some(directory) = self.directory.clone() else { return Ok(Vec::new()) };
+        let sweep = move || -> io::Result<Vec<u64>> {
+            let mut sizes = Vec::new();
+            for (path, bytes) in leftovers::find(&directory, folder)? {
+                match if deletes { std::fs::remove_file(path) } else { Ok(()) } {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                    _ => sizes.push(bytes),
+                }
+            }
+            Ok(sizes)
+        };
+        tokio::task::spawn_blocking(sweep).await?.map_err(|error| {
+            Error::new(
+                ErrorKind::Store,
+                format_args!("cannot clear the unfinished uploads in {self}/{folder}: {error}"),
+            )
+        })
     }
 
     pub(crate) async fn upload_permit(&self) -> OwnedSemaphorePermit {

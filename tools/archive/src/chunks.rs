@@ -83,15 +83,20 @@ impl Chunks {
     }
 }
 
-async fn scan(history: History, point: Position, mut wanted: Wanted, sender: mpsc::Sender<Vec<Chunk>>) -> Result<()> {
-    wanted.retain(|_, (_, indexes)| !indexes.is_empty());
+/// The last summary up to `point` that has none of the wanted entries yet.
+pub(crate) async fn point_before(history: &History, point: Position, wanted: &Wanted) -> Result<Option<Position>> {
     let is_early = |state: &State| {
         state.position.sequence <= point.sequence
             && wanted
                 .iter()
                 .all(|(id, (uid, indexes))| state.group(*id, *uid).is_none_or(|of| of.entries.end <= indexes.start))
     };
-    let first = history.search(is_early).await?.map_or(0, |state| state.position.sequence + 1);
+    Ok(history.search(is_early).await?.map(|state| state.position))
+}
+
+async fn scan(history: History, point: Position, mut wanted: Wanted, sender: mpsc::Sender<Vec<Chunk>>) -> Result<()> {
+    wanted.retain(|_, (_, indexes)| !indexes.is_empty());
+    let first = point_before(&history, point, &wanted).await?.map_or(0, |before| before.sequence + 1);
     let (mut manifests, bucket) = (history.manifests(point.archive, first..=point.sequence).await?, &history.bucket);
     let (mut batch, mut gap) = (Batch::default(), None);
     while !wanted.is_empty()

@@ -54,7 +54,8 @@ impl Error {
         self.kind
     }
 
-    /// If a restore's time is not covered: the last point before that time, which can be restored instead.
+    /// If a restore's time is not covered, or its point lacks an object: the last earlier point that can be
+    /// restored instead.
     pub fn earlier_point(&self) -> Option<SystemTime> {
         if let Detail::EarlierPoint(time) = self.detail { Some(time) } else { None }
     }

@@ -28,6 +28,8 @@ mod contents;
 mod error;
 mod format;
 mod history;
+mod inventory;
+mod leftovers;
 mod location;
 mod needs;
 mod packer;
@@ -67,7 +69,8 @@ impl Archive {
     /// # Errors
     /// If the URL or a variable is invalid.
     pub fn open(url: &str) -> Result<Self, Error> {
-        location::open(url).map(|store| Self { bucket: bucket::Bucket::new(url.trim_end_matches('/').into(), store) })
+        let bucket = bucket::Bucket::new(url.trim_end_matches('/').into(), location::open(url)?);
+        Ok(Self { bucket: bucket.in_directory(location::directory(url)) })
     }
 
     /// Uses any store whose writes are durable, and which supports [`object_store::PutMode::Create`].

@@ -16,10 +16,9 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>> {
-    let store = match url.split_once("://") {
-        None if !is_mistyped(url) => in_directory(url),
-        Some(("file", directory)) => in_directory(directory),
-        Some(("s3", location)) if !location.contains(['@', '?']) => in_s3(location),
+    let store = match (directory(url), url.split_once("://")) {
+        (Some(directory), _) => in_directory(directory),
+        (None, Some(("s3", location))) if !location.contains(['@', '?']) => in_s3(location),
         // The URL may hold a secret, so it is not repeated.
         _ => {
             return Err(Error::refused(
@@ -29,6 +28,15 @@ pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>> {
         }
     };
     store.map_err(|error| Error::refused(format_args!("{url} cannot be opened: {error}")))
+}
+
+/// The directory that a URL names, if it names one.
+pub(crate) fn directory(url: &str) -> Option<&str> {
+    match url.split_once("://") {
+        None if !is_mistyped(url) => Some(url),
+        Some(("file", directory)) => Some(directory),
+        _ => None,
+    }
 }
 
 /// Whether a new relative path was probably meant as a URL, a remote path, or a path that a shell expands.

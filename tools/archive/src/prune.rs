@@ -58,6 +58,10 @@ impl Archive {
         if !approves(&plan) {
             return Ok(None);
         }
+        // These go first, since a full disk needs their space for the announcement.
+        for folder in FOLDERS {
+            pruning.deleted.add(self.bucket.leftovers(folder, true).await?);
+        }
         match pruning.announce().await {
             Err(error) if error.detail() == Detail::Full => {
                 pruning.make_room().await?;
@@ -125,7 +129,8 @@ impl Pruning {
     async fn describe(&mut self) -> Result<PrunePlan> {
         let mut totals = Totals::default();
         for folder in FOLDERS {
-            totals.add(&self.garbage(folder).await?);
+            totals.add(self.garbage(folder).await?.into_values());
+            totals.add(self.history.bucket.leftovers(folder, false).await?);
         }
         let (old, new) = (self.history.summaries[0], self.floor.position.sequence);
         let drops = self.newest.losses.iter().filter(|loss| loss.gap.is_none() && loss.before.sequence < new);
@@ -173,14 +178,16 @@ impl Pruning {
     }
 
     async fn delete(&mut self, folder: &str, objects: BTreeMap<Name, u64>) -> Result<()> {
-        self.deleted.add(&objects);
+        self.deleted.add(objects.values().copied());
         self.history.bucket.delete(folder, objects.into_keys().collect()).await
     }
 }
 
 impl Totals {
-    fn add(&mut self, objects: &BTreeMap<Name, u64>) {
-        self.objects += objects.len() as u64;
-        self.bytes += objects.values().sum::<u64>();
+    fn add(&mut self, sizes: impl IntoIterator<Item = u64>) {
+        for bytes in sizes {
+            self.objects += 1;
+            self.bytes += bytes;
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Restores groups. All of them begin, then get their checkpoints and entries, and only then open.
 
+mod room;
 mod target;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,6 +18,7 @@ use crate::checkpoint::{Layout, find_damage};
 use crate::chunks::Chunks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::history::History;
+use crate::inventory;
 use crate::plan::{Plan, RestorePlan};
 use crate::state::Group;
 
@@ -61,12 +63,14 @@ pub struct RestoreProgress {
 }
 
 impl Archive {
-    /// Describes a restore without a cluster. Reads its checkpoints, but no entries.
+    /// Describes a restore without a cluster. Reads its checkpoints, and checks that its entries are stored.
     ///
     /// # Errors
     /// If the archive lacks the point, or is damaged or unavailable.
     pub async fn plan_restore(&self, options: &RestoreOptions) -> Result<RestorePlan> {
-        self.plan(options).await.map(Plan::describe)
+        let plan = self.plan(options).await?;
+        inventory::take(&plan).await?;
+        Ok(plan.describe())
     }
 
     /// A group begins only once, so a damaged checkpoint must be found before that.
@@ -102,7 +106,7 @@ impl Archive {
     ) -> Result<RestoreProgress> {
         let plan = self.plan(options).await?;
         plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        let (mut target, mut attempts) = (Target::new(&plan, cluster, options)?, 1);
+        let (mut target, mut attempts) = (Target::new(&plan, inventory::take(&plan).await?, cluster, options)?, 1);
         loop {
             match async { plan.run(&target.begin().await?, &mut on_progress).await }.await {
                 Err(error) if error.kind() == ErrorKind::Cluster && attempts < ATTEMPTS => {

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt, stream};
 
 use crate::Archive;
-use crate::error::{Error, ErrorKind, Result};
-use crate::format::Piece;
+use crate::error::{Detail, Error, ErrorKind, Result};
+use crate::format::{Piece, Time};
 use crate::history::History;
 use crate::needs::Needs;
+use crate::restore::RestoreOptions;
 
 const READS_IN_FLIGHT: usize = 8;
 /// The limit on the plain bytes that one read verifies, beyond its first piece.
@@ -36,8 +37,19 @@ impl Archive {
             let history = History::open(&self.bucket).await?;
             match self.verify_from(&history, &mut on_progress).await {
                 Err(error) if error.kind() == ErrorKind::Damaged && history.is_outdated().await? => {}
+                Err(error) if error.kind() == ErrorKind::Damaged => return Err(self.with_whole_point(error).await),
                 result => return result,
             }
+        }
+    }
+
+    /// Adds the point that a restore would suggest, if the newest lacks an object.
+    async fn with_whole_point(&self, damage: Error) -> Error {
+        match self.plan_restore(&RestoreOptions::default()).await.err().and_then(|error| error.earlier_point()) {
+            Some(time) => damage
+                .with_remedy(format_args!("the last point that lacks no object is --time {}", Time::from(time)))
+                .with(Detail::EarlierPoint(time)),
+            None => damage,
         }
     }
 

@@ -1,9 +1,11 @@
 //! `synod archive` and `synod tail --archive`, on a directory and on a real S3 server.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime};
 
 use rustix::process::Signal;
 use synod::MetricsConfig;
@@ -247,4 +249,60 @@ fn a_key_value_store_is_pointed_to_its_own_backup() {
     let refused = Store::in_directory(dir.path()).start("archive run --to URL", Some(&cluster)).finish();
     refused.check_failure(&["half a transaction", "synod kv backup"]);
     assert_eq!(cluster.run("archive release").success(), b"released 0 groups\n");
+}
+
+/// The files in an archive's folder of entries, oldest first.
+fn data_objects(store: &Store) -> Vec<PathBuf> {
+    let mut objects =
+        Vec::from_iter(fs::read_dir(Path::new(&store.url).join("data")).unwrap().map(|of| of.unwrap().path()));
+    objects.sort();
+    objects
+}
+
+#[test]
+fn a_missing_object_names_the_last_whole_point() {
+    let (dir, old) = (temporary(), TestCluster::start(1, 1, 1));
+    let store = Store::in_directory(dir.path());
+    for line in [b"a\n", b"b\n"] {
+        old.append_all(1, line).success();
+        store.text("archive run --to URL --once", Some(&old));
+    }
+    fs::remove_file(data_objects(&store).pop().unwrap()).unwrap();
+    let verified = store.start("archive verify URL", None).finish();
+    assert!(!verified.status.success() && verified.stderr.contains("--time "), "{verified:?}");
+    let dry_run = store.start("archive restore --from URL --dry-run", None).finish();
+    dry_run.check_failure(&["is missing", "--time "]);
+    let time = dry_run.stderr.rsplit_once("--time ").unwrap().1.trim();
+    let new = TestCluster::start(1, 1, 1);
+    store.text(&format!("archive restore --from URL --time {time}"), Some(&new));
+    new.check_tails(1, b"a\n");
+}
+
+#[test]
+fn a_prune_deletes_abandoned_uploads_only() {
+    let (dir, cluster) = (temporary(), TestCluster::start(1, 1, 1));
+    let store = Store::in_directory(dir.path());
+    cluster.append_all(1, b"a\n").success();
+    store.text("archive run --to URL --once", Some(&cluster));
+    let object = data_objects(&store).pop().unwrap();
+    let [abandoned, running] = [1, 2].map(|number| PathBuf::from(format!("{}#{number}", object.display())));
+    fs::File::create(&abandoned).unwrap().set_modified(SystemTime::now() - Duration::from_secs(7200)).unwrap();
+    fs::File::create(&running).unwrap();
+    assert!(store.text("archive prune URL --older-than 1day", None).starts_with("deleted 1 object"));
+    assert_eq!(data_objects(&store), [object, running]);
+}
+
+#[test]
+fn a_copy_that_does_not_fit_is_refused_and_leaves_no_group() {
+    let cluster = TestCluster::start_with(1, 1, 1, |config| {
+        (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max) = (Retention::UntilTrimmed, 4, 4, 48);
+    });
+    let dir = temporary();
+    let store = Store::in_directory(dir.path());
+    cluster.append_all(1, &[&[b'x'; 99_999][..], b"\n"].concat().repeat(180)).success();
+    store.text("archive run --to URL --once", Some(&cluster));
+    let copy = store.start("archive restore --from URL --group 1 --as 9", Some(&cluster)).finish();
+    copy.check_failure(&["nothing was restored", "wal_mib_max"]);
+    cluster.append_all(1, b"more\n").success();
+    cluster.run("group create --group 9").success();
 }

@@ -6,11 +6,13 @@ use std::time::Duration;
 use synod::GroupId;
 use synod::backup::{Beginning, GroupState, Restore, Source};
 use synod::client::{AsyncClient, Connector};
+use synod::config::Retention;
 use synod::log::LogError;
 use synod::placement::Replicas;
 
-use super::{COMMANDS_IN_FLIGHT, RestoreOptions, each};
+use super::{COMMANDS_IN_FLIGHT, RestoreOptions, each, room};
 use crate::error::{Error, Result};
+use crate::inventory::Size;
 use crate::plan::Plan;
 use crate::state::Group;
 use crate::survey::{Logs, Survey, connect};
@@ -23,6 +25,7 @@ const REMEDY: &str = "restore it under a new id (--as) or into a new cluster of 
 /// All ids are the archive's, until [`Self::id_in_cluster`] maps them.
 pub(super) struct Target<'a> {
     plan: &'a Plan,
+    sizes: BTreeMap<GroupId, Size>,
     cluster: &'a Connector,
     options: &'a RestoreOptions,
     client: AsyncClient,
@@ -31,12 +34,17 @@ pub(super) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(super) fn new(plan: &'a Plan, cluster: &'a Connector, options: &'a RestoreOptions) -> Result<Self> {
+    pub(super) fn new(
+        plan: &'a Plan,
+        sizes: BTreeMap<GroupId, Size>,
+        cluster: &'a Connector,
+        options: &'a RestoreOptions,
+    ) -> Result<Self> {
         if options.into.is_some_and(|id| !(1..1 << 62).contains(&id)) {
             return Err(Error::refused("a group's id is at least 1, and below 2^62"));
         }
         let client = connect(cluster)?.with_timeout(TIMEOUT + Duration::from_secs(plan.checkpoint_bytes() >> 20));
-        Ok(Self { plan, cluster, options, client, has_begun: false })
+        Ok(Self { plan, sizes, cluster, options, client, has_begun: false })
     }
 
     fn id_in_cluster(&self, id: GroupId) -> GroupId {
@@ -51,6 +59,7 @@ impl<'a> Target<'a> {
         let mut restores = each(used, COMMANDS_IN_FLIGHT, |id| self.begin_group(id)).await?;
         tracing::info!("restoring from the point {}", self.plan.point.time);
         self.prepare(&empty, &states).await?;
+        self.check_room(&empty, &states).await?;
         restores.extend(each(empty, COMMANDS_IN_FLIGHT, |id| self.begin_group(id)).await?);
         self.has_begun = true;
         Ok(restores)
@@ -96,6 +105,30 @@ impl<'a> Target<'a> {
             kept.map_err(|error| Error::from(error).in_group(id))
         };
         tokio::task::spawn_blocking(|| settings.into_iter().try_for_each(prepare)).await?
+    }
+
+    /// Only a group that exists has a known room. So a refusal drops the groups that were just created.
+    async fn check_room(&self, ids: &[GroupId], states: &BTreeMap<GroupId, Option<GroupState>>) -> Result<()> {
+        let mut needed = BTreeMap::new();
+        for id in ids.iter().filter(|id| self.plan.groups[id].state.keep == Retention::UntilTrimmed) {
+            let size = self.sizes.get(id).copied().unwrap_or_default();
+            // The nodes may compress too. A doubt must not prevent a recovery, but a copy must not endanger its
+            // original.
+            let bytes = if self.options.into.is_some() { size.plain_bytes } else { size.compressed_bytes };
+            needed.insert(self.id_in_cluster(*id), bytes);
+        }
+        let created = Vec::from_iter(ids.iter().filter(|id| states[id].is_none()).map(|id| self.id_in_cluster(*id)));
+        let mut client = self.cluster.client();
+        let check = move || {
+            let Err(mut refusal) = room::check(&mut client, &needed) else { return Ok(()) };
+            for id in created {
+                if let Err(error) = client.drop_group(id) {
+                    refusal = refusal.with_remedy(format_args!("the empty group {id} is left: {error}"));
+                }
+            }
+            Err(refusal)
+        };
+        tokio::task::spawn_blocking(check).await?
     }
 
     async fn begin_group(&self, id: GroupId) -> Result<Restore> {
