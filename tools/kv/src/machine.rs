@@ -10,6 +10,7 @@
 
 mod checkpoint;
 pub(crate) mod dedup;
+mod disk_room;
 pub(crate) mod dump;
 pub(crate) mod entry;
 mod memory;
@@ -189,7 +190,9 @@ impl Machine {
         self.memory.is_full(self.store.bytes())
     }
 
+    /// The server asks for this periodically.
     pub(crate) fn usage(&self) -> Usage {
+        self.memory.measure_disk();
         let (keys, expiring, bytes) = (self.store.len(), self.store.expiring(), self.store.bytes());
         Usage { keys, expiring, bytes, bytes_max: self.memory.bytes_max(), is_full: self.is_full() }
     }

@@ -211,7 +211,8 @@ fn run(
     store: StoreArgs,
 ) -> Result<(), ToolError> {
     let StoreArgs { groups, serving, threads, script_timeout_ms } = store;
-    let limit = MemoryLimit::new(serving.memory_mib.saturating_mul(1 << 20));
+    let checkpoints = config.checkpoint_dir.as_ref().or(config.wal_dirs.first()).unwrap_or(&config.dir);
+    let limit = MemoryLimit::new(serving.memory_mib.saturating_mul(1 << 20)).within_disk(checkpoints);
     let machines = Arc::new(move |_| Ok(Some(Box::new(Machine::with_limit(&limit)) as Box<dyn synod::StateMachine>)));
     serve::run_node(config, signals, Options { machines: Some(machines), ..Options::default() }, |node| {
         let mut nodes: BTreeMap<NodeId, SocketAddr> = clients.into_iter().collect();

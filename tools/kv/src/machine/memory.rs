@@ -1,19 +1,30 @@
 //! The memory limit that a node's groups share.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::disk_room::DiskRoom;
 
 /// A combined memory limit for the keys of several [`Machine`](crate::Machine)s. Clones share the limit.
 #[derive(Clone, Debug)]
 pub struct MemoryLimit {
     bytes_max: usize,
     used: Arc<AtomicUsize>,
+    disk: Option<Arc<DiskRoom>>,
 }
 
 impl MemoryLimit {
     /// Creates a limit. Once the keys use `bytes_max` of memory, commands that need more are rejected.
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, used: Arc::default() }
+        Self { bytes_max, used: Arc::default(), disk: None }
+    }
+
+    /// Also rejects those commands while the disk of `dir` has no room for a checkpoint of the keys. Otherwise a store
+    /// that outgrows its disk rejects deletions too.
+    #[must_use]
+    pub fn within_disk(self, dir: impl Into<PathBuf>) -> Self {
+        Self { disk: Some(Arc::new(DiskRoom::new(dir.into()))), ..self }
     }
 }
 
@@ -38,7 +49,15 @@ impl Share {
 
     /// Whether the limit is reached if this group uses `bytes`.
     pub(super) fn is_full(&self, bytes: usize) -> bool {
-        self.limit.used.load(Ordering::Relaxed) - self.bytes + bytes >= self.limit.bytes_max
+        let used = self.limit.used.load(Ordering::Relaxed) - self.bytes + bytes;
+        used >= self.limit.bytes_max || self.limit.disk.as_ref().is_some_and(|disk| used > disk.bytes_max())
+    }
+
+    /// Measures the disk again, unless that was done recently.
+    pub(super) fn measure_disk(&self) {
+        if let Some(disk) = &self.limit.disk {
+            disk.measure(self.limit.used.load(Ordering::Relaxed));
+        }
     }
 
     pub(super) fn bytes_max(&self) -> usize {

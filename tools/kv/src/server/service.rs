@@ -182,6 +182,10 @@ impl Service {
             report = report.unready("the certificate of the store's client port has expired: renew it");
         }
         match usage.is_full {
+            true if usage.bytes < usage.bytes_max => report.problem(
+                "the disk has no room for the store's next checkpoint, so it rejects new data: delete keys, or free \
+                 disk space",
+            ),
             true => report
                 .problem("the store's memory is full, so it rejects new data: delete keys, or raise `--memory-mib`"),
             false => report,
