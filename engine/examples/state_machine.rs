@@ -38,7 +38,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     let total = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&total);
     let machines: synod::machine::MachineFactory =
-        Arc::new(move |_group| Ok(Some(Box::new(Counter(Arc::clone(&counter))))));
+        Arc::new(move |group| Ok((group == 1).then(|| Box::new(Counter(Arc::clone(&counter))) as _)));
     let node = Node::start(config, Options { machines: Some(machines), ..Options::default() })?;
     let log = node.handle();
     log.wait_leader(1, Duration::from_secs(10)).ok_or("no leader")?;

@@ -1,6 +1,7 @@
 //! The files of a data directory other than the WALs: the node's identity, its known peers, and log readers' pins.
 
 pub(crate) mod bootstrap;
+pub(crate) mod cursors;
 pub(crate) mod disks;
 pub(crate) mod error;
 mod file_lock;

@@ -931,6 +931,7 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     assembled.set_registrations(introduced.now().list().to_vec());
     assembled.set_now(now_ns());
     assembled.restore_pins(pins.all());
+    assembled.restore_shared_cursors(pins.shared());
     tracing::info!(shard, verdict = ?recovery.verdict, segments = recovery.segments.len(), "the log is recovered");
     let missing = peers.missing(shard);
     if !missing.is_empty() && shared.me(shard).founder {

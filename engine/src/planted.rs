@@ -66,6 +66,12 @@ synod_core::bugs! {
     ChunksAreNotChecked,
     /// WAL segments are deleted although log readers have pinned them.
     PinsAreIgnored,
+    /// A reader's cursor is not sent to the group's other replicas.
+    CursorsStayOnTheirNode,
+    /// The lost start of a log is forgotten with its segment, as if it had been trimmed.
+    LostStartsAreReclaimed,
+    /// The first parts of a large entry keep a full disk's oldest segment, while the others wait for room.
+    HalfEntriesWaitForRoom,
     /// Votes of a group are written to the WAL before the record that creates the group.
     GroupsAreNotRecorded,
     /// A group runs on its new shard before that shard holds its records durably.

@@ -47,6 +47,7 @@ use crate::api::shard_table::ShardTable;
 pub use crate::checkpoint::files::Files;
 use crate::codec::wire::kind;
 pub use crate::config::introductions::Introductions;
+use crate::config::uids::Origin;
 use crate::config::{Config, Member};
 use crate::data_dir::meta::{MigratedGroup, MigrationUpdate, apply_migration_update, places, renew_migrated_groups};
 use crate::data_dir::seen::PeerWatermarks;
@@ -105,6 +106,14 @@ pub fn directory_uid(config: &Config, shard: usize) -> u128 {
 /// The number of the catalog that has this uid, or that created the group with this uid. Each shard has one catalog.
 pub fn directory_of(config: &Config, uid: u128) -> usize {
     config.catalog_of(uid) as usize
+}
+
+/// The catalog slot that created the group with this uid; `None` unless the group is dynamic.
+pub fn creation_slot(config: &Config, uid: u128) -> Option<u64> {
+    match config.origin_of(uid) {
+        Origin::Config(_) => None,
+        Origin::Catalog(_, slot) => Some(slot.0),
+    }
 }
 
 /// The votes in a WAL frame, in order, as (group uid, vote). `records` are the bytes after the frame's header.
@@ -553,6 +562,26 @@ impl SimShard {
     /// If the index is already trimmed, or the log has too many pins.
     pub fn pin(&mut self, group: GroupId, name: &str, index: Option<(u64, u64)>) -> Result<(), String> {
         self.shard.pin(group, name.to_owned(), index).map_err(|error| error.to_string())
+    }
+
+    /// Stores a reader's cursor on this replica, or drops it. No simulator persists cursors.
+    ///
+    /// # Errors
+    /// If the shard has no such group, or the log has too many readers.
+    pub fn set_cursor(&mut self, group: GroupId, name: &str, index: Option<u64>) -> Result<(), String> {
+        use crate::shard::storage::pins::CursorStep::{Advance, Drop, Hold};
+        let steps = index.map_or(vec![Drop], |index| vec![Hold(index), Advance(index)]);
+        for step in steps {
+            let updated = self.shard.update_cursor(group, &Default::default(), name.to_owned(), step);
+            updated.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// A reader's cursor, as this replica knows it.
+    pub fn cursor(&self, group: GroupId, name: &str) -> Option<u64> {
+        let groups = self.shard.probe().groups;
+        groups[groups.find(group)?].cursors().find(|(reader, _)| *reader == name).map(|(_, index)| index)
     }
 
     /// Whether the shard rejects all proposals for lack of space.

@@ -8,6 +8,7 @@ pub(crate) mod compacted;
 pub(crate) mod compression;
 pub(crate) mod configuration;
 pub(crate) mod control;
+pub(crate) mod cursors;
 pub(crate) mod formats;
 pub(crate) mod group_idx;
 pub(crate) mod indexes;

@@ -24,6 +24,7 @@ mod long_links;
 mod machine_starts;
 mod neighbours;
 mod on_demand;
+mod readers;
 mod request_ids;
 mod slow_disks;
 mod space;
@@ -86,6 +87,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             links::SCHEDULES,
             long_links::SCHEDULES,
             on_demand::SCHEDULES,
+            readers::SCHEDULES,
             request_ids::SCHEDULES,
             slow_disks::SCHEDULES,
             space::SCHEDULES,

@@ -1,7 +1,7 @@
 //! `synod reader`: lists and drops readers' cursors. Also stores the cursor for `synod tail --reader`.
 //!
 //! A cursor is stored on every reachable replica, so that all of them retain the log. The highest cursor applies,
-//! because a node that was down has a stale one.
+//! because a node that was down has a stale one. The nodes pass it on to the replicas that join later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -197,12 +197,27 @@ pub(crate) fn find_cursor(
     let mut first = log.first_index;
     let nodes = holders(client.connector(), group);
     // An unreachable node has no higher cursor, unless the reader last ran while only such nodes were up.
-    let known = nodes.into_iter().filter_map(|node| client.cursors(node, Some(group), TIMEOUT).ok()).flatten();
+    let (mut known, mut failures) = (Vec::new(), Vec::new());
+    for node in &nodes {
+        match client.cursors(*node, Some(group), TIMEOUT) {
+            Ok(cursors) => known.extend(cursors),
+            Err(error) => failures.push(error),
+        }
+    }
+    let known = known.into_iter();
     // Compare the groups' unique ids: a node that was down may still have a dropped group with the same number.
     let cursor = known.filter(|reader| reader.name == name && reader.uid == log.uid).map(|reader| reader.index).max();
     if let Some(cursor) = cursor {
         client.set_cursor_by_uid(node, (group, log.uid), name, cursor, TIMEOUT)?;
         return Ok((log.uid, cursor));
+    }
+    // A reader that only the silent nodes know would begin anew, and skip the entries that are trimmed here.
+    let is_silent = |error: &ClientError| matches!(error, ClientError::Connection { .. });
+    failures.retain(is_silent);
+    if from.is_none() && 2 * failures.len() > nodes.len() {
+        return Err(ClientError::Unknown(format!(
+            "reader {name:?} on the nodes that respond, but most do not: start them, or create it with `--from {first}`"
+        )));
     }
     loop {
         let begin = from.unwrap_or(first);

@@ -46,6 +46,9 @@ The new cluster keeps all entries that the node knows to be chosen, followed by 
 or not. If a leader's disk was lost, a state machine with its own storage may be ahead of the log: check that it has \
 applied nothing beyond the index shown in step 1, or restore it.
 
+With --damaged-too, a log without checkpoints keeps all intact entries. Readers get an error at a lost entry, until \
+`synod trim` gives it up. Named readers keep their places.
+
 The repair copies logs and checkpoints, but not a state machine's own storage. Step 1 names each group whose data you \
 must copy from another node.
 
@@ -87,6 +90,9 @@ pub(crate) struct Args {
     /// Also repair groups in which this node is not a voter
     #[arg(long)]
     without_vote_too: bool,
+    /// End a log without checkpoints before its first lost entry, for a state machine that is rebuilt from the log
+    #[arg(long, requires = "damaged_too")]
+    end_at_damage: bool,
     /// Restore intact WALs that an older release set aside as "cut short"; creates no new cluster
     #[arg(long, conflicts_with_all = ["with", "group", "into", "damaged_too", "without_vote_too"])]
     bring_back: bool,
@@ -121,6 +127,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         with: args.with.clone(),
         damaged_too: args.damaged_too,
         without_vote_too: args.without_vote_too,
+        end_at_damage: args.end_at_damage,
     };
     let repair = Repair::examine(&config, &options)?;
     if let Some(group) = args.group.filter(|group| repair.findings().iter().all(|finding| finding.group != *group)) {
@@ -130,7 +137,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             config.groups
         )));
     }
-    repair.warnings().iter().for_each(|warning| say(format_args!("WARNING: {}\n", flags(warning))));
+    let warnings = repair.warnings();
+    warn(&warnings);
     let shown = repair.findings().iter().filter(|finding| args.group.is_none_or(|group| finding.group == group));
     shown.for_each(|finding| {
         say(GroupReport { node: config.node, finding, lacks_state: repair.missing_state(finding.group).is_some() })
@@ -144,6 +152,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             let command = std::env::args().collect::<Vec<_>>().join(" ");
             repair.carry_out(&into, &RepairNote { seconds, command })?;
+            warn(&repair.warnings()[warnings.len()..]);
             say(format_args!(
                 "Node {} is the only voter of cluster {}, in {}. Start it, add the other nodes, and make them voters \
                  (`synod help repair`, step 3). Never start a node on an old data directory again.\n",
@@ -172,6 +181,12 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         }
     }
     Ok(())
+}
+
+fn warn(warnings: &[String]) {
+    for warning in warnings {
+        say(format_args!("WARNING: {}\n", flags(warning)));
+    }
 }
 
 fn bring_back(config: &Config) -> Result<(), ToolError> {
@@ -223,7 +238,9 @@ fn confirm(config: &Config) -> Result<(), ToolError> {
 
 /// Replaces the library's option names in a message with this command's flags.
 fn flags(text: &str) -> String {
-    text.replace("`damaged_too`", "--damaged-too").replace("`without_vote_too`", "--without-vote-too")
+    text.replace("`damaged_too`", "--damaged-too")
+        .replace("`without_vote_too`", "--without-vote-too")
+        .replace("`end_at_damage`", "--end-at-damage")
 }
 
 impl From<RepairError> for ToolError {

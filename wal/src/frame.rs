@@ -19,8 +19,7 @@ use crate::{
     codec::{is_zero, put, round_up, u16_at, u32_at, u64_at},
     planted::{Bug, is},
     record::{
-        RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, body_crc,
-        record_bytes,
+        RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, record_bytes,
     },
     segment::NUMBER_MAX,
 };
@@ -124,15 +123,15 @@ impl Frame {
         self.buf = buf;
     }
 
-    /// Appends a record whose body is the concatenation of the `body` slices.
+    /// Appends a record whose body is the concatenation of the `body` slices. The header's `body_crc` is not checked,
+    /// so a copy of a damaged record stays damaged.
     ///
     /// # Panics
-    /// If it does not fit, or the header's `body_len` differs (in debug builds also its `body_crc`).
+    /// If it does not fit, or the header's `body_len` differs.
     #[inline(always)]
     pub fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> RecordSpan {
         let body_len: usize = body.iter().map(|part| part.len()).sum();
         assert!(body_len == header.body_len as usize, "the header states another body length");
-        debug_assert_eq!(body_crc(body), header.body_crc, "the header states another body CRC");
         let start = self.buf.len();
         let (body_end, end) = (start + RECORD_HEADER_BYTES + body_len, start + header.record_bytes());
         let record = self.buf.extend_by(header.record_bytes());

@@ -449,6 +449,20 @@ impl Writer {
         }
     }
 
+    /// Handles a segment that has no file. If it is a spare, that and all later spares are prepared again; those that
+    /// still have their files keep them. Returns whether it is a spare.
+    pub fn on_spare_missing(&mut self, generation: u64, ops: &mut Vec<DiskOp>) -> bool {
+        let is_ready = |spare: &Spare| spare.state == Preparation::Ready;
+        if self.poison.is_some() || !self.spares.get(&generation).is_some_and(is_ready) {
+            return false;
+        }
+        for (generation, spare) in self.spares.range_mut(generation..).filter(|(_, spare)| is_ready(spare)) {
+            *spare = Spare { recycled: true, state: Preparation::InProgress };
+            ops.push(DiskOp::Prepare { generation: *generation, recycle: Some(*generation) });
+        }
+        true
+    }
+
     /// Reclaims the oldest segment: its file is recycled or deleted. It must hold no live records, and any records that
     /// supersede its own must be durable.
     ///

@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use super::error::{DataDirError, io_error};
 use super::file_lock::{FileLock, LOCK_TIMEOUT};
 use super::meta::era_of;
-use super::sealed::sync_dir;
+use super::sealed::{create_dir_durably, sync_dir};
 use crate::config::Config;
 use crate::platform::exchange;
 use crate::random::random_u128;
@@ -132,12 +132,12 @@ fn place(path: &Path, disk: Option<&Path>) -> io::Result<()> {
     discard(&staging)?;
     let current = own_target(path).map(fs::canonicalize).transpose()?;
     if current.as_deref().and_then(Path::parent) == disk {
-        return fs::create_dir_all(path);
+        return create_dir_durably(path);
     }
     let switch = || if path.try_exists()? { exchange(&staging, path) } else { fs::rename(&staging, path) };
     let moved = stage(path, &staging, disk).and_then(|()| switch()).map_err(|error| {
         let to = disk.or(path.parent()).unwrap_or(path).display();
-        io::Error::other(format!("cannot be moved to {to}, and stays where it was: {error}"))
+        io::Error::new(error.kind(), format!("cannot be moved to {to}, and stays where it was: {error}"))
     });
     moved.and(discard(&staging))
 }
@@ -149,7 +149,8 @@ fn stage(path: &Path, staging: &Path, disk: Option<&Path>) -> io::Result<()> {
         disk.map_or(staging.to_owned(), |disk| disk.join(format!("{PREFIX}{name}-{:0RANDOM_DIGITS$x}", random_u128())));
     if disk.is_some() {
         // The link comes first, so that the next start finds an unfinished copy.
-        symlink(&target, staging)?;
+        symlink(&target, staging)
+            .map_err(|error| io::Error::new(error.kind(), format!("the disk of `dir` takes no link to it: {error}")))?;
         sync_parent(staging)?;
     }
     fs::create_dir(&target)?;

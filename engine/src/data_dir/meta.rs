@@ -495,7 +495,9 @@ impl DataDir {
             }
         }
         write_meta(path, &meta)?;
-        [peers::PEERS, super::pins::PINS].into_iter().for_each(|name| sealed::reserve(path, name));
+        for name in [peers::PEERS, super::pins::PINS, super::cursors::CURSORS] {
+            sealed::reserve(path, name);
+        }
         // Finish any WAL replacement that a crash interrupted.
         for shard in 0..meta.logs.len() {
             if meta.logs[shard].aside != 0 {
@@ -665,7 +667,6 @@ pub(crate) fn open_stopped(
     if meta.logs.iter().any(|log| log.aside != 0) {
         return Err(DataDirError::HalfDone(path.to_owned()));
     }
-    (0..meta.logs.len()).try_for_each(|shard| disks::check_mounts(&log_dir(&era_dir(path, meta.era), shard)))?;
     Ok((meta, lock))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Renewing a pin does not rewrite the file: after a restart, the log is retained from the pin's first stored index
 //! until the reader renews it. A *cursor* is a pin that never expires, and is persisted whenever it moves. One thread
-//! writes all queued cursor updates together, at most twice a second.
+//! writes all queued cursor updates together, at most twice a second, and the [shared cursors](cursors) too.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,9 @@ use crate::api::binding::Binding;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::clock::now_ns;
+use crate::data_dir::cursors::{self, CursorsByGroup};
 use crate::data_dir::sealed::{self, Broken};
+use crate::state::cursors::SharedCursors;
 
 const MAGIC: [u8; 8] = *b"SYNODPIN";
 const FORMAT: u32 = 1;
@@ -81,9 +83,17 @@ struct UpdateQueue {
     updates: Vec<CursorUpdate>,
     /// The ids and uids of dropped groups that had cursors.
     dropped: Vec<(GroupId, u128)>,
+    /// The groups whose shared cursors have changed.
+    shared: CursorsByGroup,
     /// When the writer thread last took a batch of updates.
     last_batch_at: Option<Instant>,
     stopping: bool,
+}
+
+impl UpdateQueue {
+    fn is_empty(&self) -> bool {
+        self.updates.is_empty() && self.shared.is_empty()
+    }
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -96,6 +106,7 @@ pub(crate) struct Pins {
     dir: PathBuf,
     /// Each pin with its expiry time.
     stored: Mutex<Vec<(StoredPin, u64)>>,
+    shared: Mutex<CursorsByGroup>,
     waiting: Mutex<UpdateQueue>,
     /// Signaled when the queue changes.
     woken: Condvar,
@@ -105,13 +116,17 @@ impl Pins {
     /// Loads the `pins` file. If it is damaged, readers lose their pins, but the node still starts.
     pub(crate) fn open(dir: &Path) -> Self {
         let pins = read(dir).unwrap_or_else(|reason| {
-            tracing::error!(reason, "readers' pins are lost: the log is no longer retained for them");
+            tracing::error!(reason, "this node's pins are lost: the log is retained only for readers' shared cursors");
             Vec::new()
         });
         let now_ns = now_ns();
         let stored = pins.into_iter().map(|pin| (now_ns.saturating_add(pin.age_ns), pin)).map(|(at, pin)| (pin, at));
         let stored = Mutex::new(stored.collect());
-        Self { dir: dir.to_owned(), stored, waiting: Mutex::default(), woken: Condvar::new() }
+        let shared = Mutex::new(cursors::read(dir).unwrap_or_else(|reason| {
+            tracing::warn!(reason, "the shared cursors are lost until other nodes send them");
+            CursorsByGroup::new()
+        }));
+        Self { dir: dir.to_owned(), stored, shared, waiting: Mutex::default(), woken: Condvar::new() }
     }
 
     pub(crate) fn all(&self) -> Vec<StoredPin> {
@@ -155,8 +170,9 @@ impl Pins {
     ) -> io::Result<()> {
         let dropped = std::mem::take(&mut self.waiting().dropped);
         self.change(|stored| {
-            let mut changed = false;
+            let before = stored.len();
             stored.retain(|(pin, _)| !dropped.iter().any(|(group, uid)| pin.group == *group && pin.is_of(*uid)));
+            let mut changed = stored.len() < before;
             for (group, uid, name, index) in cursors {
                 let at = stored.iter().position(|(of, _)| (of.group, &*of.name) == (group, name));
                 let cursor = index.map(|index| StoredPin::cursor(group, uid, name, index));
@@ -170,9 +186,32 @@ impl Pins {
         })
     }
 
-    /// Omits a dropped group's cursors from the next write. Does not block.
+    /// Has the cursors of a group that has left the node deleted. Does not block.
     pub(crate) fn forget_cursors(&self, group: GroupId, uid: u128) {
         self.waiting().dropped.push((group, uid));
+        self.queue_shared(group, uid, SharedCursors::default());
+    }
+
+    pub(crate) fn shared(&self) -> CursorsByGroup {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Queues a group's shared cursors for the writer thread.
+    pub(crate) fn queue_shared(&self, group: GroupId, uid: u128, cursors: SharedCursors) {
+        self.waiting().shared.insert((group, uid), cursors);
+        self.woken.notify_all();
+    }
+
+    /// Writes the queued shared cursors. After an error, they are part of the next write.
+    pub(crate) fn persist_shared(&self) -> io::Result<()> {
+        let changed = std::mem::take(&mut self.waiting().shared);
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.extend(changed);
+        shared.retain(|_, cursors| !cursors.is_empty());
+        cursors::write(&self.dir, &shared)
     }
 
     /// Queues a cursor update for the writer thread.
@@ -195,14 +234,13 @@ impl Pins {
 
     /// Blocks until the next batch of cursor updates is due; `None` when the thread should exit.
     pub(crate) fn next_updates(&self) -> Option<Vec<CursorUpdate>> {
-        let idle = |waiting: &mut UpdateQueue| waiting.updates.is_empty() && !waiting.stopping;
+        let idle = |waiting: &mut UpdateQueue| waiting.is_empty() && !waiting.stopping;
         let waiting = self.woken.wait_while(self.waiting(), idle).unwrap_or_else(PoisonError::into_inner);
         let rest = waiting.last_batch_at.map_or(Duration::ZERO, |at| WRITE_INTERVAL.saturating_sub(at.elapsed()));
         let rested = self.woken.wait_timeout_while(waiting, rest, |waiting| !waiting.stopping);
         let (mut waiting, _) = rested.unwrap_or_else(PoisonError::into_inner);
         waiting.last_batch_at = Some(Instant::now());
-        let updates = std::mem::take(&mut waiting.updates);
-        (!updates.is_empty()).then_some(updates)
+        (!waiting.is_empty()).then(|| std::mem::take(&mut waiting.updates))
     }
 
     /// Stops the writer thread once it has drained the queue.

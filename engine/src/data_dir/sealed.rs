@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rkyv::util::AlignedVec;
+use synod_wal::disk::{create_overwritable, restore_blocks};
 
 const HEAD_BYTES: usize = 16;
 /// The most bytes read from a metadata file; far above what the largest node needs.
@@ -60,13 +61,22 @@ pub(crate) fn create(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Reserves the blocks for a file's next replacement, if there is space.
+/// Reserves the blocks for a file's next replacement, if there is space. The last replacement must be durable.
 pub(super) fn reserve(dir: &Path, name: &str) {
-    if let Ok(found) = fs::metadata(dir.join(name))
-        && let Ok(mut spare) = File::create_new(temporary(dir, name))
-    {
-        let _ = spare.write_all(&vec![0; found.len().min(FILE_BYTES_MAX) as usize]);
+    let Ok(found) = fs::metadata(dir.join(name)) else { return };
+    let spare = temporary(dir, name);
+    if is_reusable(&spare) && fs::metadata(&spare).is_ok_and(|spare| spare.len() > 0) {
+        return;
     }
+    let zeros = vec![0; found.len().min(FILE_BYTES_MAX) as usize];
+    if let Err(error) = create_overwritable(&spare).and_then(|mut file| file.write_all(&zeros)) {
+        tracing::warn!(file = %spare.display(), %error, "cannot reserve space for the file's next update");
+    }
+}
+
+/// Whether a file can take the next version on a full disk. A copy made of hard links must keep its content.
+fn is_reusable(spare: &Path) -> bool {
+    fs::metadata(spare).is_ok_and(|found| found.nlink() == 1) && restore_blocks(spare).unwrap_or(false)
 }
 
 pub(super) fn temporary(dir: &Path, name: &str) -> PathBuf {
@@ -76,18 +86,12 @@ pub(super) fn temporary(dir: &Path, name: &str) -> PathBuf {
 /// Writes and syncs the next version of the file `name`, and returns its path.
 fn write_temporary(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<PathBuf> {
     let temporary = temporary(dir, name);
-    // A copy made of hard links must keep its content.
-    if !File::options()
-        .write(true)
-        .open(&temporary)
-        .and_then(|spare| spare.metadata())
-        .is_ok_and(|found| found.nlink() == 1)
-    {
-        let _ = fs::remove_file(&temporary);
-    }
     // A killed process may have left the last exchange unsynced.
     sync_dir(dir)?;
-    let mut new = File::options().write(true).create(true).truncate(false).open(&temporary)?;
+    let mut new = match is_reusable(&temporary) {
+        true => File::options().write(true).open(&temporary)?,
+        false => create_overwritable(&temporary)?,
+    };
     new.write_all(bytes)?;
     new.set_len(bytes.len() as u64)?;
     new.sync_all()?;
@@ -99,10 +103,19 @@ pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let (temporary, file) = (write_temporary(dir, name, bytes)?, dir.join(name));
     if !file.is_file() || crate::platform::exchange(&temporary, &file).is_err() {
         fs::rename(&temporary, file)?;
-        reserve(dir, name);
     }
     // The new name is durable only once the directory is synced.
-    sync_dir(dir)
+    sync_dir(dir)?;
+    reserve(dir, name);
+    Ok(())
+}
+
+/// Creates a directory and its missing ancestors, and makes their names durable.
+pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|ancestor| !ancestor.exists()).count();
+    fs::create_dir_all(&dir)?;
+    dir.ancestors().skip(1).take(missing).try_for_each(sync_dir)
 }
 
 /// Makes a directory's entries durable.

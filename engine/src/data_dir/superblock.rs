@@ -6,11 +6,12 @@
 //! Invariant: a shard is correct without its superblock, and only detects less.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use synod_wal::disk::{create_overwritable, restore_blocks};
 use synod_wal::{Extent, PAGE_BYTES};
 
 use super::sealed;
@@ -113,10 +114,28 @@ impl SuperblockFile {
         })
     }
 
+    /// Makes sure that updates need no free space, also after the data directory was copied. No update may be running.
+    pub(crate) fn reserve(&self) -> io::Result<()> {
+        let Ok(found) = self.read() else { return Ok(()) };
+        if !self.path.try_exists()? || restore_blocks(&self.path)? { Ok(()) } else { self.create(found.encode()) }
+    }
+
+    /// Frees the unused end of the file, for a step that needs a block on a full disk. [`Self::reserve`] undoes that.
+    pub(crate) fn free_unused_blocks(&self) -> io::Result<()> {
+        let used = self.read().map_err(io::Error::other)?.encode().len();
+        let file = File::options().write(true).open(&self.path)?;
+        file.set_len((COPY_BYTES + used) as u64)?;
+        file.set_len(2 * COPY_BYTES as u64)?;
+        file.sync_all()
+    }
+
     fn create(&self, mut copy: Vec<u8>) -> io::Result<()> {
         copy.resize(COPY_BYTES, 0);
         let unfinished = self.path.with_extension("tmp");
-        let written = fs::write(&unfinished, copy.repeat(2)).and_then(|()| File::open(&unfinished)?.sync_all());
+        let written = create_overwritable(&unfinished).and_then(|mut file| {
+            file.write_all(&copy.repeat(2))?;
+            file.sync_all()
+        });
         written.inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
         fs::rename(&unfinished, &self.path)?;
         sealed::sync_dir(&self.logs)

@@ -17,9 +17,22 @@ use crate::api::outcome::NodeId;
 
 /// Creates a data directory at `dir`, which may be missing. See [`EmptyVolume::init`].
 pub(crate) fn init(dir: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DataDirError> {
-    let opened = fs::create_dir_all(dir).and_then(|()| File::open(dir)).map_err(io_error(dir))?;
-    let volume = EmptyVolume::lock(dir, opened, LOCK_TIMEOUT)?;
+    let volume = EmptyVolume::of_locked(dir, create_and_lock(dir)?)?;
     volume.ok_or_else(|| DataDirError::NotEmpty(dir.to_owned()))?.init(meta, founding)
+}
+
+/// Creates `dir` if it is missing, and keeps other processes from initializing it.
+pub(crate) fn create_and_lock(dir: &Path) -> Result<Option<FileLock>, DataDirError> {
+    let opened = sealed::create_dir_durably(dir).and_then(|()| File::open(dir)).map_err(io_error(dir))?;
+    lock_directory(dir, opened, LOCK_TIMEOUT)
+}
+
+fn lock_directory(dir: &Path, opened: File, timeout: Duration) -> Result<Option<FileLock>, DataDirError> {
+    match FileLock::acquire(opened, timeout) {
+        Err(Errno::WOULDBLOCK) => Err(DataDirError::InUse(dir.to_owned())),
+        // Some network file systems cannot lock a directory. The node's own lock still lets only one process start.
+        lock => Ok(lock.ok()),
+    }
 }
 
 /// A directory without a node. No other process can initialize it until this is dropped.
@@ -34,15 +47,11 @@ impl<'a> EmptyVolume<'a> {
         if is_initialised(dir)? {
             return Ok(None);
         }
-        Self::lock(dir, open_mounted(dir, allow_root_disk).map_err(io_error(dir))?, Duration::ZERO)
+        let opened = open_mounted(dir, allow_root_disk).map_err(io_error(dir))?;
+        Self::of_locked(dir, lock_directory(dir, opened, Duration::ZERO)?)
     }
 
-    fn lock(dir: &'a Path, opened: File, timeout: Duration) -> Result<Option<Self>, DataDirError> {
-        let lock = FileLock::acquire(opened, timeout);
-        // Some network file systems cannot lock a directory. The node's own lock still lets only one process start.
-        if matches!(lock, Err(Errno::WOULDBLOCK)) {
-            return Err(DataDirError::InUse(dir.to_owned()));
-        }
+    fn of_locked(dir: &'a Path, lock: Option<FileLock>) -> Result<Option<Self>, DataDirError> {
         if is_initialised(dir)? {
             return Ok(None);
         }
@@ -50,7 +59,7 @@ impl<'a> EmptyVolume<'a> {
         // This reports a read-only volume now, and not after a bootstrap's wait for peers.
         let probe = sealed::temporary(dir, META);
         File::create(&probe).and_then(|_| fs::remove_file(&probe)).map_err(io_error(dir))?;
-        Ok(Some(Self { dir, _lock: lock.ok() }))
+        Ok(Some(Self { dir, _lock: lock }))
     }
 
     /// Writes a new node's files. `founding` lists the cluster's initial members: see [`peers::init`].

@@ -56,6 +56,8 @@ pub(crate) enum Mail {
     SuperblockWritten,
     /// The WAL segment with this generation has no file.
     SegmentMissing(u64),
+    /// The first segment after the newest that has no file.
+    SparesEnd(u64),
     /// Another file has the name of the WAL segment with this generation.
     SegmentReplaced(u64),
     /// The free bytes on the WAL's disk.

@@ -112,6 +112,10 @@ impl Worker {
             }
             let missing = (latest.oldest..=latest.newest).filter(|generation| self.is_missing(*generation));
             missing.for_each(|generation| drop(self.mailbox.send(Mail::SegmentMissing(generation))));
+            // Only the shard knows how many spare segments there should be.
+            if let Some(end) = (latest.newest + 1..).find(|generation| inode(&self.segment(*generation)).is_none()) {
+                let _ = self.mailbox.send(Mail::SparesEnd(end));
+            }
         }
     }
 

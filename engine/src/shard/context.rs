@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::config::introductions::NodeRegistration;
 use crate::metrics::Phases;
 use crate::protocol::message::ClientRequest;
+use crate::state::cursors::SharedCursors;
 use crate::state::large::LargePermit;
 use counters::ShardCounters;
 use due::Due;
@@ -36,8 +37,10 @@ pub(crate) enum Notice {
     Forward(u64, u64, ClientRequest, Option<LargePermit>),
     /// A client connection now has the receive buffer that it has waited for.
     Receive(u64),
-    /// Forget the readers' cursors in a dropped group: id and uid.
+    /// Forget the readers' cursors in a group that has left the node: id and uid.
     ForgetCursors(GroupId, u128),
+    /// Persist the shared cursors of the group with this id and uid.
+    SharedCursors(GroupId, u128, SharedCursors),
 }
 
 pub(crate) struct Context {

@@ -315,6 +315,11 @@ impl Shard {
         self.storage.on_segment_missing(generation, &mut self.cx);
     }
 
+    /// This is the first segment after the newest that has no file.
+    pub(crate) fn on_spares_end(&mut self, generation: u64) {
+        self.storage.on_spares_end(generation, &self.cx);
+    }
+
     /// Another file has a segment's name. A copy of a sealed segment is as good as the original.
     pub(crate) fn on_segment_replaced(&mut self, generation: u64) {
         if self.storage.writer().open_generation() == Some(generation) {

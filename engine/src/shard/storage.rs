@@ -19,6 +19,7 @@ pub(crate) mod batches;
 pub(crate) mod cache;
 mod closing;
 pub(crate) mod compaction;
+pub(crate) mod cursor_sharing;
 pub(crate) mod disk_reads;
 pub(crate) mod formats;
 pub(crate) mod frames;
@@ -53,6 +54,7 @@ use crate::state::group_idx::GroupIdx;
 use cache::{CachedFrame, MemoryLimits};
 use closing::Closing;
 use compaction::Compaction;
+use cursor_sharing::CursorExchange;
 use disk_reads::DiskReads;
 use formats::FormatGuard;
 use frames::WalFrames;
@@ -95,6 +97,7 @@ pub(crate) struct Storage {
     disk_reads: DiskReads,
     repairs: Repairs,
     scrub: Scrub,
+    pub(crate) cursor_exchange: CursorExchange,
     /// The value cache may use its full size until this time.
     full_cache_until_ns: u64,
 }
@@ -113,6 +116,7 @@ impl Storage {
             repairs: Repairs::default(),
             pages: PageQueue::default(),
             scrub: Scrub::default(),
+            cursor_exchange: CursorExchange::default(),
             cached: VecDeque::new(),
             stalled: StalledValues::default(),
             full_cache_until_ns: 0,

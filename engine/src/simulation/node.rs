@@ -269,7 +269,9 @@ impl SimShard {
                 panic!("connection {connection} is no client's")
             }
             // Simulators persist no cursors, and poll `needs`.
-            Output::Cursor { .. } | Output::Notice(Notice::ForgetCursors(..)) | Output::Needs(..) => {}
+            Output::Cursor { .. }
+            | Output::Notice(Notice::ForgetCursors(..) | Notice::SharedCursors(..))
+            | Output::Needs(..) => {}
         });
         outputs
     }

@@ -17,6 +17,7 @@ use crate::checkpoint::store::Store;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::config::Config;
 use crate::data_dir::disks;
+use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, DataDir};
 use crate::data_dir::peers::{Genesis, Peers};
 use crate::data_dir::seen::PeerWatermarks;
@@ -164,6 +165,26 @@ impl Opening<'_> {
         })
     }
 
+    /// Moves a shard's files to their configured disks, and restores the reserved space of its superblock.
+    fn arrange_files(&self, shard: usize) -> Result<(), DataDirError> {
+        let logs = self.directory.logs();
+        let superblock = SuperblockFile::new(&logs, shard);
+        let arrange = || disks::arrange(self.config, shard, &meta::log_dir(&logs, shard));
+        let arranged = match arrange() {
+            // The link to another disk needs a block, although the move frees many.
+            Err(DataDirError::Io { error, .. })
+                if error.kind() == std::io::ErrorKind::StorageFull && superblock.free_unused_blocks().is_ok() =>
+            {
+                arrange()
+            }
+            arranged => arranged,
+        };
+        if let Err(error) = superblock.reserve() {
+            tracing::warn!(file = %superblock.path().display(), %error, "cannot reserve the superblock's space");
+        }
+        arranged
+    }
+
     fn recover(&self, shard: usize) -> Result<(Shard, Recovery, Store), AssembleError> {
         let logs = self.directory.logs();
         let log = meta::log_dir(&logs, shard);
@@ -171,7 +192,7 @@ impl Opening<'_> {
         if let Some(reason) = meta::suspect_reason(&logs, shard).map_err(failed)? {
             return Err(AssembleError::Damaged(format!("the log in {}: {reason}", log.display())));
         }
-        disks::arrange(self.config, shard, &log).map_err(|error| AssembleError::Refused(error.to_string()))?;
+        self.arrange_files(shard).map_err(|error| AssembleError::Refused(error.to_string()))?;
         // Fail here, because recovery's errors do not include the path.
         std::fs::read_dir(&log).map_err(failed)?;
         let meta = self.directory.snapshot();

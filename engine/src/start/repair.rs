@@ -21,6 +21,7 @@ mod copy;
 mod fragments;
 mod merge;
 mod plan;
+mod readers;
 pub(crate) mod record;
 mod set_aside;
 mod sources;
@@ -31,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use synod_core::Slot;
 
@@ -43,13 +45,14 @@ use crate::checkpoint::format::{Encoder, Head};
 use crate::config::{Config, ConfigError};
 use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, MetaV8};
-use crate::data_dir::peers;
-use crate::data_dir::sealed;
+use crate::data_dir::{cursors, disks, peers, sealed, volume};
 use crate::state::apply::{ApplyState, Effect};
+use crate::state::cursors::SharedCursors;
 use crate::state::payload::Payload;
 pub(crate) use copy::ShardWriter;
 use fragments::Fragments;
 use plan::{Plan, ReplicaState};
+use readers::FoundReaders;
 use record::quoted;
 pub use set_aside::{SetAsideFinding, SetAsideLogs};
 use sources::{Planned, Sources};
@@ -93,6 +96,9 @@ pub struct RepairOptions {
     pub damaged_too: bool,
     /// Include groups in which this node is not a voter.
     pub without_vote_too: bool,
+    /// End a log without checkpoints before its first entry that has no intact copy. A state machine that is rebuilt
+    /// from the log alone needs that. By default, the intact entries after the damage are kept.
+    pub end_at_damage: bool,
 }
 
 /// Audit information for the repair history.
@@ -165,6 +171,10 @@ pub struct Repair {
     options: RepairOptions,
     fragments: Fragments,
     warnings: Vec<String>,
+    /// The warnings about data directories that could not be retired.
+    unretired: OnceLock<Vec<String>>,
+    /// The readers of each group that has any.
+    readers: BTreeMap<GroupId, SharedCursors>,
     /// The new data directory's `meta`, except for the cluster id.
     meta: MetaV8,
 }
@@ -221,7 +231,7 @@ impl Repair {
         for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
             meta.formats.insert(name, version);
         }
-        let mut sources = Sources::read(&survivors, &config, options.damaged_too)?;
+        let mut sources = Sources::read(&survivors, &config, options)?;
         // The catalogs list the dynamic groups.
         let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());
         for number in 0..first_shards as u64 {
@@ -237,14 +247,29 @@ impl Repair {
         for survivor in &mut survivors {
             made.iter().for_each(|made| survivor.meet(&config, made));
         }
+        let found_readers = FoundReaders::read(&survivors, &mut sources.warnings);
+        let mut readers = BTreeMap::new();
         let mut others = Vec::new();
         for subject in (1..=config.groups).filter(|id| !dropped.contains(id)).map(SourceGroup::of).chain(made) {
-            let (planned, finding, _) = sources.plan_group(&survivors, &config, &meta, subject)?;
+            let ids = (subject.id, subject.uid(&config));
+            let (planned, finding, after) = sources.plan_group(&survivors, &config, &meta, subject)?;
+            let (cursors, moved_back) = found_readers.of_group(ids, after.next_index);
+            for name in moved_back {
+                sources.warnings.push(format!(
+                    "reader {name:?} of {} has read entries that are lost: it continues at index {}",
+                    finding.name(),
+                    after.next_index
+                ));
+            }
+            if !cursors.is_empty() {
+                readers.insert(finding.group, cursors);
+            }
             others.push((planned, finding));
         }
         let (groups, findings) = others.into_iter().chain(directories).unzip();
         let Sources { fragments, warnings, .. } = sources;
-        Ok(Self { config, survivors, findings, groups, options: options.clone(), fragments, warnings, meta })
+        let (options, unretired) = (options.clone(), OnceLock::new());
+        Ok(Self { config, survivors, findings, groups, options, fragments, warnings, unretired, readers, meta })
     }
 
     /// The finding for each group, in order.
@@ -258,13 +283,16 @@ impl Repair {
         self.groups.iter().find(|of| of.subject.id == group)?.missing_state.as_deref()
     }
 
-    /// Non-fatal problems in the survivors' data.
+    /// Non-fatal problems in the survivors' data. [`Self::carry_out`] may add some at the end.
     pub fn warnings(&self) -> Vec<String> {
         let shards = self.survivors.iter().flat_map(|survivor| &survivor.shards);
-        let nowhere = self.findings.iter().filter(|of| !of.ending && !of.votes && of.accepted == 0);
+        let has_lost_log = shards.clone().any(|shard| shard.is_lost);
+        let nowhere = self.findings.iter().filter(|of| !of.ending && of.accepted == 0 && (!of.votes || has_lost_log));
         let nowhere = nowhere.map(|of| format!("none of these directories has {}: it would begin empty", of.name()));
         let damage = shards.flat_map(|shard| shard.damage.iter().chain(&shard.torn)).chain(&self.warnings);
-        damage.chain(self.groups.iter().flat_map(|of| &of.missing_state)).cloned().chain(nowhere).collect()
+        let missing_states = self.groups.iter().flat_map(|of| &of.missing_state);
+        let unretired = self.unretired.get().cloned().unwrap_or_default();
+        damage.chain(missing_states).cloned().chain(nowhere).chain(unretired).collect()
     }
 
     /// The reason why the repair must not proceed, if any.
@@ -299,6 +327,7 @@ impl Repair {
 
     fn carry_out_up_to(&self, steps: usize, into: &Config, note: &RepairNote) -> Result<(), RepairError> {
         self.check(into)?;
+        let _lock = volume::create_and_lock(&into.dir)?;
         let first = if self.is_committed(into)? { COMMIT_STEP + 1 } else { 0 };
         STEPS[..steps].iter().skip(first).try_for_each(|step| step(self, into, note))
     }
@@ -361,7 +390,6 @@ impl Repair {
 
     fn begin(&self, into: &Config, _: &RepairNote) -> Result<(), RepairError> {
         let dir = &into.dir;
-        fs::create_dir_all(dir).map_err(at(dir))?;
         let mark = dir.join(UNFINISHED);
         let ours = mark.try_exists().map_err(at(&mark))?;
         for entry in fs::read_dir(dir).map_err(at(dir))? {
@@ -374,28 +402,23 @@ impl Repair {
             }
             // Left over from an earlier attempt, and never used.
             if path != mark {
-                let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-                removed.map_err(at(&path))?;
+                disks::remove_all(&path).map_err(at(&path))?;
             }
         }
-        sealed::create(dir, UNFINISHED, self.mark(into).as_bytes()).map_err(at(&mark))?;
-        if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            sealed::sync_dir(parent).map_err(at(parent))?;
-        }
-        Ok(())
+        sealed::create(dir, UNFINISHED, self.mark(into).as_bytes()).map_err(at(&mark))
     }
 
     fn write_logs(&self, into: &Config, _: &RepairNote) -> Result<(), RepairError> {
         for shard in 0..into.shards {
             let dir = meta::log_dir(&into.dir, shard);
-            fs::create_dir(&dir).map_err(at(&dir))?;
+            disks::arrange(into, shard, &dir)?;
             let log = self.meta.logs[shard].log;
             let mut writer = ShardWriter::create(&dir, shard, log, into.segment_mib * MIB)?;
             for Planned { subject, plan, merged, .. } in self.groups_on(shard, into) {
                 let (old, ids) = (subject.uid(&self.config), (subject.id, subject.uid(into)));
                 if let Some(merged) = merged {
                     let (fragments, mut read) = (self.fragments.groups.get(&old), self.fragments.reader());
-                    writer.copy(ids, merged, |slot| Some(read(fragments?.value(slot)?.0)), plan)?;
+                    writer.copy(ids, merged, |slot| Some(read(fragments?.record(slot)?)), plan)?;
                 } else {
                     let source = self.survivors[plan.base].log_of(old);
                     let mut reader = RecordReader::new(&source.dir);
@@ -419,7 +442,6 @@ impl Repair {
         let cluster = into.cluster_id().expect("validated");
         for shard in 0..into.shards {
             let dir = meta::log_dir(&into.dir, shard).join("checkpoints");
-            fs::create_dir(&dir).map_err(at(&dir))?;
             let mut stores = BTreeMap::new();
             for Planned { subject, checkpoint, .. } in self.groups_on(shard, into) {
                 let (old, uid) = (subject.uid(&self.config), subject.uid(into));
@@ -454,6 +476,12 @@ impl Repair {
             meta::mark_opened(dir, shard).map_err(at(dir))?;
         }
         peers::init(dir, self.meta.incarnation, Vec::new())?;
+        let readers = self.groups.iter().filter_map(|Planned { subject, .. }| {
+            Some(((subject.id, subject.uid(into)), self.readers.get(&subject.id)?.clone()))
+        });
+        if !self.readers.is_empty() {
+            cursors::write(dir, &readers.collect()).map_err(at(dir))?;
+        }
         record::write(&self.config.dir, dir, &self.lines(into, note)).map_err(at(dir))?;
         sealed::sync_dir(dir).map_err(at(dir))
     }
@@ -465,8 +493,8 @@ impl Repair {
     }
 
     /// Retires the survivors' data directories, so that an operator cannot restart the old cluster by mistake. The new
-    /// cluster is safe regardless, because of its id. This node's own is retired last, so that the repair can be
-    /// repeated until then.
+    /// cluster is safe regardless, because of its id. So a full or read-only disk is worth only a warning. This node's
+    /// own is retired last, so that the repair can be repeated until then.
     fn retire_old(&self, into: &Config, note: &RepairNote) -> Result<(), RepairError> {
         let text = format!(
             "at {} its groups went on in {} as cluster {}",
@@ -474,9 +502,14 @@ impl Repair {
             real(&into.dir).display(),
             into.cluster
         );
+        let mut warnings = Vec::new();
         for survivor in self.survivors.iter().rev() {
-            meta::mark_repaired(&survivor.path, &text)?;
+            if let Err(error) = meta::mark_repaired(&survivor.path, &text) {
+                let path = survivor.path.display();
+                warnings.push(format!("{path} is not marked as repaired, so a node could still start on it ({error})"));
+            }
         }
+        self.unretired.get_or_init(|| warnings);
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use super::catalog::CatalogCommand;
 use super::control::LogCommand;
 use super::payload::{BATCH, PART};
 use super::requests::RequestKey;
-use super::sessions::command::{Command, KEEP};
+use super::sessions::command::{Command, EXPIRE, KEEP};
 
 const TAG_SHIFT: u32 = 56;
 /// The largest epoch or session that fits beside a tag.
@@ -133,6 +133,8 @@ pub(crate) fn is_command(client: u64) -> bool {
 pub(crate) fn releases_entries(client: u64) -> bool {
     tag(client) == TRUNCATE
         || client == KEEP
+        // A leader aborts a large entry with this command.
+        || client == EXPIRE
         || (BACKUP..0xff).contains(&tag(client)) && BatchKind::of((client, 0)).frees_space()
 }
 

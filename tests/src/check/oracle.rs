@@ -159,8 +159,8 @@ pub struct Restarted<'a> {
 pub struct Oracle {
     /// The initial voters and quorum size.
     founders: Configuration,
-    /// Per-group overrides of the initial quorum size.
-    begin_with: BTreeMap<u64, usize>,
+    /// Per-group overrides of `founders`.
+    begin_with: BTreeMap<u64, Configuration>,
     witnesses: BTreeSet<Member>,
     groups: BTreeMap<u64, Group>,
 }
@@ -179,12 +179,12 @@ struct Configuration {
 }
 
 impl Configuration {
-    fn choose(&self, voters: &[Member], quorum: usize) -> bool {
+    fn choose(&self, voters: &[Member]) -> bool {
         let votes = match &self.voters {
             Some(electorate) => electorate.iter().filter(|m| voters.contains(m)).count(),
             None => voters.len(),
         };
-        quorum <= votes
+        self.quorum <= votes
     }
 }
 
@@ -237,7 +237,15 @@ impl Oracle {
 
     /// Sets a group's initial quorum size.
     pub fn begins_with(&mut self, group: u64, quorum: usize) {
-        self.begin_with.insert(group, quorum);
+        self.begin_with.insert(group, Configuration { quorum, ..self.founders.clone() });
+    }
+
+    /// Lets a group begin with the voters that govern `slot` of the catalog that created it.
+    pub fn inherits_voters(&mut self, group: u64, catalog: u64, slot: u64, phase_2: u16) {
+        let changed = self.groups.get(&catalog).and_then(|state| state.governing.range(..slot).next_back());
+        let voters = changed.map_or(self.founders(catalog), |(_, electorate)| electorate).voters.clone();
+        let quorum = quorum_of(voters.as_ref().map_or(0, Vec::len), phase_2);
+        self.begin_with.insert(group, Configuration { voters, quorum });
     }
 
     /// Records that a value is a configuration. Once it is chosen in `slot`, later slots use these voters and this
@@ -250,16 +258,16 @@ impl Oracle {
     /// The quorum size of the last chosen configuration.
     pub fn quorum(&self, group: u64) -> usize {
         let governing = self.groups.get(&group).and_then(|state| state.governing.last_key_value());
-        governing.map_or_else(|| self.founding_quorum(group), |(_, electorate)| electorate.quorum)
+        governing.map_or_else(|| self.founders(group).quorum, |(_, electorate)| electorate.quorum)
     }
 
-    fn founding_quorum(&self, group: u64) -> usize {
-        self.begin_with.get(&group).copied().unwrap_or(self.founders.quorum)
+    fn founders(&self, group: u64) -> &Configuration {
+        self.begin_with.get(&group).unwrap_or(&self.founders)
     }
 
     /// The voters of the last chosen configuration, and whether any later slot is chosen.
     pub fn voters(&self, group: u64) -> (&[Member], bool) {
-        let founders = self.founders.voters.as_deref().unwrap_or(&[]);
+        let founders = self.founders(group).voters.as_deref().unwrap_or(&[]);
         let Some(state) = self.groups.get(&group) else { return (founders, true) };
         match state.governing.last_key_value() {
             Some((slot, electorate)) => (electorate.voters.as_deref().unwrap_or(&[]), *slot < state.last_chosen),
@@ -279,7 +287,7 @@ impl Oracle {
 
     /// Records and checks a durable vote. Idempotent.
     pub fn voted(&mut self, group: u64, member: Member, vote: Vote) -> Result<(), OracleViolation> {
-        let founding_quorum = self.founding_quorum(group);
+        let founders = self.begin_with.get(&group).unwrap_or(&self.founders);
         let state = self.groups.entry(group).or_default();
         let promised = state.promised.entry(member).or_insert(0);
         let is_repeated = state.slots.get(&vote.slot).is_some_and(|slot| slot.has(member, vote));
@@ -305,8 +313,8 @@ impl Oracle {
             voters.push(member);
         }
         let is_chosen = match state.governing.range(..vote.slot).next_back() {
-            Some((_, electorate)) => electorate.choose(voters, electorate.quorum),
-            None => self.founders.choose(voters, founding_quorum),
+            Some((_, electorate)) => electorate.choose(voters),
+            None => founders.choose(voters),
         };
         let is_chosen = is_chosen && voters.iter().any(|member| !self.witnesses.contains(member));
         let was_chosen = slot.chosen.is_some();

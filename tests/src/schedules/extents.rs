@@ -11,7 +11,7 @@ use super::damage::{
 use super::{Schedule, schedules};
 use crate::disk::harm::Harm;
 use crate::disk::{OpKind, Outcome};
-use crate::shards::{Setup, Shards};
+use crate::shards::{MS, Setup, Shards};
 
 /// Zeroes `pages` pages, from `back` pages before the WAL's end on.
 fn zero(world: &mut Shards, at: usize, back: usize, pages: usize) {
@@ -144,6 +144,29 @@ fn lost_oldest_segments_are_fetched() {
     }
 }
 
+fn a_lost_start_stays_lost_until_a_peer_responds() {
+    let mut world = cluster(Setup::default(), |_| ());
+    // Each start begins a segment, with a summary at which a trimmed log could begin too.
+    for indexes in [1..=5, 6..=10, 11..=90] {
+        fill(&mut world, 1, indexes);
+        world.stop(2);
+        world.start(2);
+    }
+    world.shard(2).trim(1, 6, 5000 * MS);
+    world.run(6000);
+    stop(&mut world, &ALL);
+    world.nodes[2].disk.lose_file(2);
+    world.nodes[2].config.retain_mib = 0;
+    for _ in 0..3 {
+        world.start(2);
+        world.run(15_000);
+        assert!(!is_intact(&world, 2), "the evidence is gone");
+        world.stop(2);
+    }
+    start(&mut world, &ALL);
+    check_logs(&mut world, 1, 6..=90);
+}
+
 fn segments_that_are_deleted_under_a_running_node_are_restored() {
     let mut world = cluster(Setup::default(), |config| config.scrub_mib_per_second = 0);
     fill(&mut world, 1, 1..=70);
@@ -185,6 +208,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     no_single_page_of_a_full_disk_costs_the_vote,
     a_damaged_marker_costs_no_vote_at_a_second_start shows StartsForgetRedundantFrames,
     lost_oldest_segments_are_fetched,
+    a_lost_start_stays_lost_until_a_peer_responds shows LostStartsAreReclaimed,
     segments_that_are_deleted_under_a_running_node_are_restored shows MissingSegmentsAreIgnored,
     a_reclaimed_segment_is_not_reported_as_lost shows SegmentsGoBeforeTheSuperblock,
 ];

@@ -185,6 +185,16 @@ fn a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment() {
     assert!(bytes <= 16 * SEGMENT_BYTES, "node 3 has {bytes} bytes for no entries");
 }
 
+fn a_large_entry_that_fills_the_disk_does_not_keep_it_full() {
+    let setup = Setup { nodes: 1, segment_bytes: SEGMENT_BYTES, part_bytes: 16_000, ..Setup::default() };
+    let mut world = Shards::new(setup).configured(|config| config.retain_mib = 0).led();
+    world.nodes[0].disk.limit_bytes(16 * SEGMENT_BYTES);
+    let large = world.propose_in(1, 0, &vec![7; 40 * SEGMENT_BYTES as usize]);
+    world.run(5000);
+    assert!(*large.lock().unwrap() == Some(Err(ProposeError::Superseded)), "{large:?}");
+    assert_eq!(append_patiently(&mut world, 1).map(|committed| committed.first_index), Ok(1));
+}
+
 fn a_crash_loop_on_a_full_disk_wastes_no_space_on_copies() {
     let mut world = lone(|config| {
         (config.groups, config.keep, config.retain_mib, config.wal_mib_max) = (2, Retention::UntilTrimmed, 0, 8);
@@ -224,6 +234,7 @@ fn a_leader_refuses_what_full_voters_cannot_choose() {
 }
 
 pub(super) const SCHEDULES: &[Schedule] = schedules![
+    a_large_entry_that_fills_the_disk_does_not_keep_it_full shows HalfEntriesWaitForRoom,
     summaries_larger_than_a_segment_take_a_bounded_share shows SummariesFillTheLog,
     sessions_are_refused_before_they_fill_the_log,
     a_log_that_cannot_shrink_is_not_copied_again_and_again,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use synod::admin::catalog_group;
-use synod::simulation::{SimShard, directory_of, directory_uid};
+use synod::simulation::{SimShard, creation_slot, directory_of, directory_uid};
 use synod::{Entries, GroupError, GroupId, GroupOutcome, Outcome, ProposeError, Rejection};
 
 use super::plan::{MS, S};
@@ -54,10 +54,25 @@ impl World {
         // On every node, the id modulo the shard count is the shard of the group's catalog.
         let next = (NAMES + self.uids.len() as u64) * SHARDS_MULTIPLE * self.plan.shards as u64 + shard as u64;
         self.uids.insert(uid, next);
-        if uid != directory_uid(&self.nodes[0].config, shard) {
-            self.begin_group(next);
+        if let Some(slot) = creation_slot(&self.nodes[0].config, uid) {
+            let catalog = self.name_of(directory_uid(&self.nodes[0].config, shard));
+            self.observer.created(next, catalog, slot, self.plan.phase_2);
         }
         next
+    }
+
+    /// The observer's ids of all groups that need their voters: the static ones and, in a plan with dynamic groups, the
+    /// catalogs and the groups that they list.
+    pub(super) fn live_groups(&mut self) -> Vec<GroupId> {
+        let mut uids = BTreeSet::new();
+        if self.plan.groups_ns > 0 {
+            uids.extend((0..self.plan.shards).map(|shard| directory_uid(&self.nodes[0].config, shard)));
+            uids.extend(self.groups.made.difference(&self.groups.ending));
+            for sim in self.nodes.iter().filter_map(|node| node.process.as_ref()).flat_map(|process| &process.shards) {
+                uids.extend(sim.made_groups().iter().map(|made| made.uid));
+            }
+        }
+        (1..=self.plan.groups).chain(uids.into_iter().map(|uid| self.name_of(uid))).collect()
     }
 
     /// Tells the observer that a group starts with the plan's quorum size. Catalogs use a majority instead.
@@ -172,7 +187,9 @@ impl World {
         for (uid, name) in &self.uids {
             let directory = directory_uid(config, directory_of(config, *uid));
             let is_made = *name >= NAMES && *name % shards == shard as u64 && *uid != directory;
-            let lost = is_made && !here.contains(uid) && !self.groups.ending.contains(uid);
+            // A migrated replica outlives the WAL of its catalog.
+            let may_be_unlisted = self.lost.log && !self.is_on(node, *uid, shard);
+            let lost = is_made && !may_be_unlisted && !here.contains(uid) && !self.groups.ending.contains(uid);
             if lost && self.observer.has_voted(node, *name) {
                 return Err(format!("node {} has voted in group {uid:032x}, and has forgotten it", node + 1));
             }

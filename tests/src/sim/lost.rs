@@ -105,6 +105,7 @@ impl World {
         if !self.rotten_nodes().is_empty() {
             return false;
         }
+        let groups = self.live_groups();
         let others = || (0..self.plan.nodes).filter(move |other| *other != node);
         let sound = |at: &usize| self.nodes[*at].logs.iter().all(|log| log.corruption.is_none());
         let group_survives = |group: GroupId| others().all(|other| self.observer.vote(other, group) == (true, true));
@@ -114,13 +115,14 @@ impl World {
             // A new replica needs the log or a checkpoint to rebuild its state machine.
             && !self.machines_need_votes()
             && (0..self.plan.nodes).all(|at| sound(&at))
-            && (1..=self.plan.groups).all(group_survives)
+            && groups.into_iter().all(group_survives)
     }
 
     /// How many nodes lack a vote in some group. Counts all nodes if a checkpoint was lost, a WAL awaits repair
     /// or a membership change is undecided.
-    pub(super) fn without_votes(&self) -> usize {
-        let votes = |node: usize| (1..=self.plan.groups).map(move |group| self.observer.vote(node, group));
+    pub(super) fn without_votes(&mut self) -> usize {
+        let (groups, observer) = (self.live_groups(), &self.observer);
+        let votes = |node: usize| groups.iter().map(move |group| observer.vote(node, *group));
         if self.lost.checkpoint
             || self.nodes.iter().flat_map(|node| &node.logs).any(|log| log.is_rotten)
             || !self.members.is_quiet()

@@ -144,6 +144,11 @@ impl Observer {
         self.oracle.begins_with(group, quorum);
     }
 
+    /// Records that a dynamic group was created in `slot` of a catalog.
+    pub fn created(&mut self, group: u64, catalog: u64, slot: u64, phase_2: u16) {
+        self.oracle.inherits_voters(group, catalog, slot, phase_2);
+    }
+
     /// A group's current phase 2 quorum size.
     pub fn quorum(&self, group: u64) -> usize {
         self.oracle.quorum(group)

@@ -496,11 +496,10 @@ impl Plan {
         self
     }
 
-    /// 1 in 4 of the plans that lose no WAL has dynamic groups.
+    /// 1 plan in 4 has dynamic groups.
     fn with_groups(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x06e0_0b5e);
-        let loses = self.loses_wals();
-        if !loses && dice.below(4) == 0 {
+        if dice.below(4) == 0 {
             self.groups_ns = self.safety_ns / pick(&mut dice, &[10, 40, 100]);
         }
         self

@@ -109,7 +109,11 @@ fn the_database_comes_back_from_its_archive() {
         archive.restore(&new.configs[0], |options| options.time = time).unwrap();
         for server in &servers {
             assert!((archived..=last).contains(&count(server)) && server.ask("get key7") == key7);
-            (8..16).for_each(|key| assert_eq!(server.ask(&format!("set key{key} {key}")), format!("ok {key}")));
+            for key in 8..16 {
+                // The read waits for this node's checkpoint, which could otherwise skip the write and its response.
+                assert_eq!(server.ask(&format!("get key{key}")), format!("ok {key}"));
+                assert_eq!(server.ask(&format!("set key{key} {key}")), format!("ok {key}"));
+            }
         }
         stop(servers);
     }

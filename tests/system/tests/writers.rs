@@ -291,8 +291,8 @@ async fn a_client_reads_in_its_own_zone_while_it_can() {
     });
     let client = client(&cluster);
     client.submit_batch(1, Entries::one(b"kept").unwrap()).await.unwrap();
-    // A reader that only node 3 knows of keeps the entry readable there, which shows where a read was served.
-    cluster.node(3).set_cursor(1, "local", 1).await.unwrap();
+    // A pin on node 3 keeps the entry readable there, which shows where a read was served.
+    cluster.node(3).pin_log(1, "local", 1, Duration::from_secs(600)).unwrap();
     while let Err(error) = client.open_log(1).truncate(2).await {
         assert!(matches!(error, LogError::Pinned(_)), "{error}");
         wait_until("node 1 leads", || cluster.leader(1).node() == 1);

@@ -267,4 +267,9 @@ tests! {
     compression_waits_until_all_peers_are_known_to_read_it,
     readers_get_plain_entries_within_their_limit_from_memory_and_from_the_wal,
     a_read_is_limited_although_no_earlier_one_predicts_its_size,
+    a_lost_start_stays_lost_until_a_peer_responds,
+    a_cursor_on_one_node_holds_the_log_on_all,
+    a_cursor_outlives_the_node_that_stored_it,
+    a_node_that_missed_a_drop_does_not_bring_the_reader_back,
+    a_large_entry_that_fills_the_disk_does_not_keep_it_full,
 }

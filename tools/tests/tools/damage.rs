@@ -24,7 +24,7 @@ fn append_lines(cluster: &TestCluster, group: GroupId, numbers: std::ops::Range<
 }
 
 /// The segment that holds these bytes, its whole content, and where they are in it.
-fn find_in_segments(shard: &Path, wanted: &[u8]) -> (PathBuf, Vec<u8>, usize) {
+pub(crate) fn find_in_segments(shard: &Path, wanted: &[u8]) -> (PathBuf, Vec<u8>, usize) {
     for path in segments(shard) {
         let bytes = fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(wanted.len()).position(|window| window == wanted) {

@@ -369,3 +369,22 @@ fn every_node_knows_how_long_a_group_keeps_its_log() {
     let directory = synod::admin::catalog_group(0);
     check(&args(&cluster, "group keep", &format!("--group {directory} window")), &["directory 0 has no entries"]);
 }
+
+#[test]
+fn a_reader_keeps_its_place_while_all_nodes_are_replaced() {
+    let mut cluster = TestCluster::start(3, 1, 1);
+    cluster.append_all(1, &lines(1..=10)).success();
+    check_lines(&cluster.tail(1, 1, &["--reader", "billing"]), 1..=10);
+    cluster.append_all(1, &lines(11..=20)).success();
+    for node in 1..=3 {
+        cluster.stop(node);
+        std::fs::remove_dir_all(cluster.node_dir(node)).unwrap();
+        run(&["init", "--replace", "--config", arg(&cluster.config_file(node))]).success();
+        cluster.serve(node);
+        cluster.run("status --wait 30").success();
+    }
+    // The cursor is on their disks too.
+    (1..=3).for_each(|node| cluster.stop(node));
+    (1..=3).for_each(|node| cluster.serve(node));
+    check_lines(&cluster.tail(2, 1, &["--reader", "billing"]), 11..=20);
+}

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use synod::config::Retention;
 use synod::{Config, new_cluster_id};
 
 use crate::cluster::TestCluster;
-use crate::process::{Running, arg, check, run, run_with_input};
+use crate::damage::find_in_segments;
+use crate::process::{Finished, Running, arg, check, run, run_with_input};
 
 /// All files below a directory.
 pub(crate) fn bytes(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -129,4 +131,81 @@ fn a_cluster_that_lost_its_quorum_goes_on_from_one_node() {
         }
     }
     drop(others);
+}
+
+/// Node 2 as the only survivor of a log of nine lines, after `damage` has changed the page with the fourth. A reader
+/// has read two lines.
+fn survivor_with_damage(damage: fn(&mut [u8], usize)) -> TestCluster {
+    let mut cluster = TestCluster::start_with(3, 1, 1, |config| config.keep = Retention::UntilTrimmed);
+    for number in 1..=9 {
+        cluster.append_all(1, format!("line number {number}\n").as_bytes()).success();
+        if number == 2 {
+            cluster.tail(1, 1, &["--reader", "billing"]);
+        }
+        // Each start writes a summary, from which a log can go on after a lost page.
+        if number == 6 {
+            cluster.stop(2);
+            cluster.serve(2);
+        }
+        cluster.wait_whole();
+    }
+    cluster.tail(2, 1, &[]);
+    cluster.stop(2);
+    cluster.kill(1);
+    cluster.kill(3);
+    let (segment, mut bytes, at) = find_in_segments(&cluster.node_dir(2).join("shard-0"), b"line number 4");
+    damage(&mut bytes, at);
+    fs::write(segment, bytes).unwrap();
+    cluster
+}
+
+/// Repairs and starts node 2. Returns the report, the node and the new cluster file.
+fn repair_node_2(cluster: &TestCluster, flags: &[&str]) -> (String, Running, PathBuf) {
+    let (old, new) = (cluster.config_file(2), write_new(cluster, 2, new_cluster_id()));
+    let repair = ["repair", "--config", arg(&old), "--into", arg(&new), "--damaged-too", "--accept-data-loss", "--yes"];
+    let report = String::from_utf8(run(&[&repair, flags].concat()).success()).unwrap();
+    let file = new.with_file_name("new-cluster.toml");
+    fs::write(&file, toml::to_string(&Config::read(&new).unwrap().cluster()).unwrap()).unwrap();
+    (report, serve(&new), file)
+}
+
+fn tail_of_node_2(file: &Path, flags: &[&str]) -> Finished {
+    run(&[&["tail", "--cluster", arg(file), "--node", "2", "--group", "1", "--until-end"], flags].concat())
+}
+
+#[test]
+fn a_repair_keeps_the_entries_on_both_sides_of_damage_and_the_readers() {
+    let damages: [fn(&mut [u8], usize); 2] =
+        [|bytes, at| bytes[at] ^= 1, |bytes, at| bytes[at / 4096 * 4096..][..4096].fill(0)];
+    for damage in damages {
+        let cluster = survivor_with_damage(damage);
+        let (report, _node, file) = repair_node_2(&cluster, &[]);
+        assert!(report.contains("index 4"), "{report}");
+        let reader = tail_of_node_2(&file, &["--reader", "billing"]);
+        assert!(!reader.status.success() && reader.stdout == b"line number 3\n", "{reader:?}");
+        assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
+    }
+}
+
+#[test]
+fn a_repair_can_end_the_log_at_its_damage() {
+    let cluster = survivor_with_damage(|bytes, at| bytes[at] ^= 1);
+    let (_, _node, file) = repair_node_2(&cluster, &["--end-at-damage"]);
+    assert_eq!(tail_of_node_2(&file, &[]).success(), b"line number 1\nline number 2\nline number 3\n");
+}
+
+#[test]
+fn a_repair_uses_the_wal_dirs_and_survives_a_lost_shard() {
+    let mut cluster = TestCluster::start(3, 2, 2);
+    cluster.append_all(1, b"one\n").success();
+    cluster.check_tails(1, b"one\n");
+    (1..=3).for_each(|node| cluster.kill(node));
+    fs::remove_dir_all(cluster.node_dir(2).join("shard-0")).unwrap();
+    let disk = cluster.cluster_file().with_file_name("disk");
+    fs::create_dir(&disk).unwrap();
+    cluster.configure(2, |config| config.wal_dirs = vec![disk.clone()]);
+    let (report, _node, file) = repair_node_2(&cluster, &[]);
+    assert!(report.contains("group 2: it would begin empty"), "{report}");
+    assert_eq!(tail_of_node_2(&file, &[]).success(), b"one\n");
+    assert_eq!(fs::read_dir(disk).unwrap().count(), 2);
 }

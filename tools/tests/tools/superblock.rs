@@ -71,6 +71,18 @@ fn an_open_segment_that_is_deleted_or_replaced_on_all_nodes_is_restored() {
 }
 
 #[test]
+fn a_deleted_spare_segment_is_created_again() {
+    let mut cluster = TestCluster::start_with(1, 1, 1, |config| (config.segment_mib, config.spare_segments) = (4, 2));
+    let spare = cluster.node_dir(1).join("shard-0").join("0000000000000002.seg");
+    wait_for("a spare segment", || fs::remove_file(&spare).ok());
+    cluster.wait_log(1, "a spare WAL segment was deleted");
+    let lines = [&[b'x'; 99_999][..], b"\n"].concat().repeat(60);
+    cluster.append_all(1, &lines).success();
+    cluster.check_tails(1, &lines);
+    wait_for("the new file", || spare.exists().then_some(()));
+}
+
+#[test]
 #[ignore = "needs root"]
 fn the_scrub_reads_the_device_and_not_the_page_cache() {
     let mount = temporary();

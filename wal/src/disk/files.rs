@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
-    disk::DiskConfig,
+    disk::{DiskConfig, restore_blocks},
     ops::DiskError,
     platform::{self, DIRECT_FLAG, FileSystem, disable_copy_on_write},
     recover::SegmentSource,
@@ -63,8 +63,8 @@ fn make_sparse(file: &File, end: u64, size: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// The ends that segments' headers record for their predecessors, oldest first.
-fn sealed_ends(directory: &Path) -> io::Result<Vec<End>> {
+/// The intact headers of the segments that are in use, oldest first.
+fn headers(directory: &Path) -> io::Result<Vec<SegmentHeader>> {
     let mut source = FileSource::new(directory);
     let mut generations = source.generations()?;
     generations.sort_unstable();
@@ -74,7 +74,12 @@ fn sealed_ends(directory: &Path) -> io::Result<Vec<End>> {
         source.read_at(generation, 0, &mut page).ok().filter(|bytes| *bytes == PAGE_BYTES)?;
         SegmentHeader::decode(&page).ok().filter(|header| header.generation == generation)
     };
-    let headers = Vec::from_iter(generations.into_iter().filter_map(&mut header));
+    Ok(generations.into_iter().filter_map(&mut header).collect())
+}
+
+/// The ends that segments' headers record for their predecessors, oldest first.
+fn sealed_ends(directory: &Path) -> io::Result<Vec<End>> {
+    let headers = headers(directory)?;
     let owner = |header: &SegmentHeader| (header.incarnation, header.shard);
     let pairs = headers.iter().zip(headers.iter().skip(1)).filter(|(sealed, next)| owner(sealed) == owner(next));
     Ok(pairs.filter_map(|(sealed, next)| next.previous.filter(|end| end.generation == sealed.generation)).collect())
@@ -124,7 +129,43 @@ impl SegmentFiles {
         let reserves = !kind.copies_on_write
             || kind.has_nocow && files.probe(|path| disable_copy_on_write(&File::create(path)?)).is_ok();
         let direct = !files.is_in_memory() && files.supports_direct_io().map_err(|error| failed(&error))?;
-        Ok(Self { direct, reserves, ..files })
+        let files = Self { direct, reserves, ..files };
+        files.reserve_newest().map_err(|error| failed(&error))?;
+        Ok(files)
+    }
+
+    /// Restores the blocks of the newest segment, which a start on a full disk continues.
+    fn reserve_newest(&self) -> io::Result<()> {
+        if let Some(newest) = headers(&self.directory)?.pop()
+            && !self.restore_reserve(newest.generation)?
+        {
+            tracing::warn!(
+                file = self.file(newest.generation),
+                "the newest segment has no reserved space, as after a copy: this start needs free space"
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether an existing segment is as good as a new one for writes on a full disk, or has been made so.
+    pub(crate) fn restore_reserve(&self, generation: u64) -> io::Result<bool> {
+        if self.reserves { restore_blocks(&self.path(generation)) } else { Ok(true) }
+    }
+
+    /// Creates the file of a spare segment if it has been deleted. Blocks the caller, and so writes no zeros.
+    pub(crate) fn replace_missing_spare(&self, generation: u64) -> io::Result<()> {
+        // Another directory at this path may belong to another node.
+        if self.path(generation).try_exists()? || self.directory.metadata()?.ino() != self.directory_inode {
+            return Ok(());
+        }
+        tracing::warn!(file = self.file(generation), "a spare WAL segment was deleted: creating it again");
+        let unfinished = self.unfinished_path(generation);
+        let file = self.create(&unfinished)?;
+        self.reserve(&file)?;
+        file.set_len(self.segment_bytes)?;
+        file.sync_all()?;
+        std::fs::rename(&unfinished, self.path(generation))?;
+        sync_directory(&self.directory)
     }
 
     /// Frees the unused tails of sealed segments, in case a crash or an older release left them allocated.

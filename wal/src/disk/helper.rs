@@ -61,6 +61,7 @@ pub(crate) struct FileThread {
     jobs: Option<Sender<Job>>,
     done: Option<Receiver<DiskDone>>,
     backlog: VecDeque<Job>,
+    files: SegmentFiles,
     /// The previous segment's end, held until the open segment's first frame proves that its header is durable.
     previous_end: Option<End>,
     completions_due: usize,
@@ -101,7 +102,7 @@ impl FileThread {
         let frame_sizes = FrameSizes::default();
         let worker = Worker {
             frame_sizes: frame_sizes.clone(),
-            files,
+            files: files.clone(),
             stop: Arc::clone(&stop),
             jobs: jobs_out,
             deferred: VecDeque::new(),
@@ -120,6 +121,7 @@ impl FileThread {
             jobs: Some(jobs),
             done: Some(done),
             backlog: VecDeque::new(),
+            files,
             previous_end: None,
             completions_due: 0,
             frame_sizes,
@@ -140,7 +142,13 @@ impl FileThread {
     /// then durably records the end.
     pub(crate) fn observe(&mut self, op: &DiskOp) {
         match op {
-            DiskOp::Write { generation, data: WriteData::Page(page), .. } => {
+            DiskOp::Write { generation, offset, data: WriteData::Page(page), .. } => {
+                // The file may have been deleted too recently for the writer to know.
+                if *offset == 0
+                    && let Err(error) = self.files.replace_missing_spare(*generation)
+                {
+                    tracing::error!(file = self.files.file(*generation), %error, "cannot create a spare segment again");
+                }
                 self.submit(Job::Open { generation: *generation });
                 self.previous_end = SegmentHeader::decode(page).ok().and_then(|header| header.previous);
             }
@@ -352,7 +360,7 @@ impl Worker {
         self.close(old);
         let path = self.files.path(old);
         match std::fs::metadata(&path) {
-            Ok(found) if found.len() == self.files.segment_bytes => {}
+            Ok(found) if found.len() == self.files.segment_bytes && self.files.restore_reserve(old)? => {}
             Ok(_) => {
                 std::fs::remove_file(&path)?;
                 return Ok(false);

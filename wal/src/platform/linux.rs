@@ -44,6 +44,18 @@ pub(crate) fn disable_copy_on_write(file: &File) -> io::Result<()> {
     Ok(ioctl_setflags(file, ioctl_getflags(file)? | IFlags::NOCOW)?)
 }
 
+pub(crate) fn is_copy_on_write_disabled(file: &File) -> bool {
+    ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::NOCOW))
+}
+
+/// Copies the blocks that a file shares with another, as after `cp` on XFS.
+pub(crate) fn unshare(file: &File, bytes: u64) -> io::Result<()> {
+    match retry_on_intr(|| fallocate(file, FallocateFlags::UNSHARE_RANGE, 0, bytes)) {
+        Err(Errno::NOTSUP | Errno::NOSYS | Errno::INVAL) => Ok(()),
+        unshared => Ok(unshared?),
+    }
+}
+
 /// Writes and syncs in one call. `None`: there is no such call, and nothing was written.
 pub(crate) fn write_synced(file: &File, bytes: &[u8], offset: u64) -> Option<io::Result<usize>> {
     match retry_on_intr(|| pwritev2(file, &[IoSlice::new(bytes)], offset, ReadWriteFlags::DSYNC)) {

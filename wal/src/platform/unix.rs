@@ -22,6 +22,14 @@ pub(crate) fn disable_copy_on_write(_: &File) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+pub(crate) fn is_copy_on_write_disabled(_: &File) -> bool {
+    false
+}
+
+pub(crate) fn unshare(_: &File, _: u64) -> io::Result<()> {
+    Ok(())
+}
+
 pub(crate) fn write_synced(_: &File, _: &[u8], _: u64) -> Option<io::Result<usize>> {
     None
 }

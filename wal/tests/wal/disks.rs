@@ -434,7 +434,7 @@ fn failures_are_answered_with_the_file_and_the_cause() {
         };
         // No such file.
         for alone in [false, true] {
-            let write = DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(), alone };
+            let write = DiskOp::Write { ticket: 1, generation: 1, offset: 4096, data: page(), alone };
             let error = answer(write).expect_err("no file");
             assert!(
                 error.to_string().starts_with("cannot write ") && error.to_string().contains(&segment_name(1)),

@@ -59,6 +59,8 @@ impl Release {
     pub(crate) const CURRENT: Self = Self::SharedRequests;
     /// The first release that finds a migrated group on a node with another shard count.
     pub(crate) const SHARDING_KEYS: Self = Self::SharedRequests;
+    /// The first release whose replicas exchange their readers' cursors.
+    pub(crate) const SHARED_CURSORS: Self = Self::SharedRequests;
 
     /// A later release counts as the current one.
     pub(crate) fn of_number(number: u8) -> Self {

@@ -7,6 +7,7 @@ use super::{Malformed, append_record, kind, plain_header};
 use crate::api::outcome::GroupId;
 use crate::api::placement::Move;
 use crate::api::placement::choice::check_zone;
+use crate::state::cursors::NamedVersion;
 use crate::state::varint;
 
 /// Wire frame kind: a [`PlacementMessage`].
@@ -51,6 +52,8 @@ pub(crate) enum PlacementMessage {
     Wish(Move),
     /// Whether the sender needs this connection. Initially it does.
     Needs(bool),
+    /// Updates of a group's shared cursors.
+    Cursors { uid: u128, updates: Vec<NamedVersion> },
 }
 
 impl PlacementMessage {

@@ -98,7 +98,7 @@ impl Handle {
         }
     }
 
-    /// The group's reader cursors that this node stores: see [`Handle::set_cursor`].
+    /// The group's reader cursors, as this node knows them: see [`Handle::set_cursor`].
     ///
     /// # Errors
     /// The same as for [`Handle::log`].
@@ -118,7 +118,10 @@ impl Handle {
 
     /// Stores a reader's cursor: `index` is the first entry that it has not read. This node retains its log from there
     /// on, across restarts, until the cursor is moved or dropped: unlike a pin ([`Handle::pin_log`]), it never expires.
-    /// Resolves to `Ok` once the cursor is durable, which takes up to half a second under frequent updates.
+    /// Resolves to `Ok` once the cursor is durable here, which takes up to half a second under frequent updates.
+    ///
+    /// The group's other replicas get the cursor too, also those that are added later. Each retains its log for it,
+    /// unless a cursor with the same name was set on that node.
     ///
     /// Fails if the name is invalid (it must have 1 to 256 bytes and no control characters), the log has too many
     /// readers, the group is dropped meanwhile, or the cursor cannot be persisted.
@@ -127,7 +130,7 @@ impl Handle {
         self.queue_cursor_update(group, name, Some(index))
     }
 
-    /// Deletes a reader's cursor, if it has one.
+    /// Deletes a reader's cursor, if it has one. The reader stays for as long as another node has set a cursor for it.
     #[doc(alias = "drop_reader")]
     pub fn drop_cursor(&self, group: GroupId, name: &str) -> Pending<Result<(), Error>> {
         self.queue_cursor_update(group, name, None)
@@ -167,6 +170,9 @@ impl Handle {
                 };
                 (placing.reply)(done);
             }
+            if let Err(error) = self.pins.persist_shared() {
+                tracing::warn!(%error, "cannot persist the shared cursors");
+            }
         }
     }
 
@@ -177,6 +183,11 @@ impl Handle {
 
     /// Deletes the readers' cursors in dropped groups, which are harmless but would accumulate.
     fn delete_stale_cursors(&self) {
+        for (group, uid) in self.pins.shared().into_keys() {
+            if self.log(group).is_ok_and(|log| log.is_none_or(|log| log.uid != uid)) {
+                self.pins.forget_cursors(group, uid);
+            }
+        }
         let mut places = self.pins.all();
         places.retain(|pin| {
             pin.is_cursor() && self.log(pin.group).is_ok_and(|log| log.is_none_or(|log| !pin.is_of(log.uid)))

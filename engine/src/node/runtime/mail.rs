@@ -73,6 +73,7 @@ fn deliver(shard: &mut Shard, mail: Mail) {
         Mail::Failed(reason) => shard.on_failure(reason),
         Mail::SuperblockWritten => shard.on_superblock_written(),
         Mail::SegmentMissing(generation) => shard.on_segment_missing(generation),
+        Mail::SparesEnd(generation) => shard.on_spares_end(generation),
         Mail::SegmentReplaced(generation) => shard.on_segment_replaced(generation),
         Mail::FreeSpace(bytes) => shard.on_free_space(bytes),
         Mail::Genesis(of, genesis) => shard.set_initial_members(of, &genesis),

@@ -133,6 +133,7 @@ impl Driver {
             }
             Notice::Receive(connection) => self.resume_reading(connection),
             Notice::ForgetCursors(group, uid) => self.pins.forget_cursors(group, uid),
+            Notice::SharedCursors(group, uid, cursors) => self.pins.queue_shared(group, uid, cursors),
             Notice::Registrations(list) => self.registrar.send(RegistrarMessage::Gossip(list)),
         }
     }

@@ -86,7 +86,8 @@ pub(crate) fn ahead_of_history(group: GroupId, durable_index: u64, last_index: u
     format!(
         "the state machine of group {group} reports durable index {durable_index}, but the group's history ends at \
          index {last_index}, so new entries would be skipped. Its data is from another cluster, or from before a \
-         repair: delete the data, or give all replicas the same data with durable index {last_index}"
+         repair, and may be the only copy of the later entries: move it aside, or give all replicas the same data \
+         with durable index {last_index}"
     )
 }
 

@@ -40,8 +40,8 @@ pub(crate) fn open(factory: Option<&MachineFactory>, id: GroupId, old_data: OldD
     drop(machine);
     match open()? {
         Some(machine) if machine.durable_index() > 0 => Err(format!(
-            "the state machine of new group {id} is already at index {}: delete its data, which belongs to an \
-             earlier group with this id and should have been deleted by `StateMachine::dropped`",
+            "the state machine of new group {id} is already at index {}. Its data may be another group's, and in use: \
+             the factory must give each group its own storage, and `StateMachine::dropped` must empty it",
             machine.durable_index()
         )),
         machine => Ok(machine),

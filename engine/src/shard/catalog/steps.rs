@@ -19,7 +19,6 @@ use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::assignments::needs_homes;
 use crate::shard::clients::replies::ReplyTo;
-use crate::shard::context::Notice;
 use crate::shard::context::events::Event;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::writes::batches::{ProposalReply, ProposalRun};
@@ -177,9 +176,7 @@ impl Shard {
         if let Some(machine) = group.delivery.machine_mut() {
             machine.dropped();
         }
-        if group.cursors().next().is_some() {
-            self.cx.notices.push(Notice::ForgetCursors(id, uid));
-        }
+        group.forget_cursors(&mut self.cx);
         let has_migrated = group.migration > 0;
         let change = MembershipError::Rejected(Rejection::UnknownGroup);
         self.remove_group(idx, TransferError::UnknownGroup(id), change, &ReadError::UnknownGroup(id));

@@ -22,8 +22,10 @@ use crate::shard::Shard;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::{GroupKind, ReplicaPlacement};
+use crate::shard::storage::cursor_sharing::send_readers;
 use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::apply::ApplyState;
+use crate::state::backup::Phase;
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
@@ -36,6 +38,14 @@ impl Shard {
         let checkpoints = &groups[idx].checkpoints;
         if !checkpoints.supported || peers.replica_of(&groups[idx], peer as usize).is_witness() {
             return send_state(idx, peer, cx, groups, peers, storage);
+        }
+        let group = &groups[idx];
+        // A group that is being restored has no state for a checkpoint yet, and no entry precedes its beginning.
+        if group.apply.backup().phase() == Phase::Loading
+            && let Some(start) = group.anchor_at(group.retention.reclaimed_to).filter(|start| start.next_index == 1)
+        {
+            return storage
+                .read_disk(vec![start.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
         if !catch_up.demand_checkpoint(idx, peer as usize, checkpoints.slot().0 >= from, cx, groups) {
             return;
@@ -417,6 +427,7 @@ impl Shard {
             extend_peer_retention(&mut self.groups[idx], peer as usize, from, &self.cx);
         }
         let group = &self.groups[idx];
+        send_readers(group, peer as usize, &mut self.peers);
         let log = group.replica.log();
         if from <= log.floor() {
             let records = self.storage.index().range(group.ids.uid, from.0, bytes_max as u64);

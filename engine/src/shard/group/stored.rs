@@ -10,6 +10,7 @@ use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
 use crate::state::anchors::{Anchors, WRITTEN_AT_START};
 use crate::state::compacted::Copied;
+use crate::state::cursors::SharedCursors;
 
 /// Which of a group's records are appended, and which are durable.
 #[derive(Default)]
@@ -127,5 +128,6 @@ pub(crate) struct Pin {
 #[derive(Default)]
 pub(crate) struct Pins {
     pub(crate) by_name: BTreeMap<String, Pin>,
+    pub(crate) shared: SharedCursors,
     pub(crate) trimming_paused: bool,
 }

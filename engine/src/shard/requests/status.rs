@@ -22,12 +22,14 @@ use crate::shard::groups::Groups;
 use crate::shard::leadership::refusals::leader_refuses;
 use crate::shard::peers::peer::Peer;
 use crate::shard::storage::pins::{PINS_MAX, pin_stats};
+use crate::state::cursors::READERS_MAX;
 use crate::state::group_idx::GroupIdx;
 
 /// An upper bound on the encoded size of one log or reader in a response, excluding its name.
 const ITEM_BYTES_MAX: usize = 160;
 const _: () = assert!(
-    (GROUPS_TOLD_MAX + PINS_MAX) * (ITEM_BYTES_MAX + READER_NAME_BYTES_MAX) < FRAME_BODY_BYTES_MAX as usize,
+    (GROUPS_TOLD_MAX + PINS_MAX + READERS_MAX) * (ITEM_BYTES_MAX + READER_NAME_BYTES_MAX)
+        < FRAME_BODY_BYTES_MAX as usize,
     "a full response must fit in one wire frame"
 );
 

@@ -1,7 +1,8 @@
 //! Pins: readers' claims that keep a suffix of a group's log from being trimmed.
 //!
-//! A reader's *cursor* is a pin that never expires. A *hold* is a client's pin, for example for an export: it is not
-//! persisted, has a short lease, and is dropped before the WAL fills.
+//! A reader's *cursor* is a pin that never expires, and is [shared](super::cursor_sharing) with the other replicas. A
+//! *hold* is a client's pin, for example for an export: it is not persisted, has a short lease, and is dropped before
+//! the WAL fills.
 //!
 //! Invariants:
 //! - The log is trimmed only up to a cursor's durable position, so a restart never finds the cursor before the log's
@@ -15,7 +16,7 @@ use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::protocol::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
-use crate::shard::context::Context;
+use crate::shard::context::{Context, Notice};
 use crate::shard::group::Group;
 use crate::shard::group::stored::Pin;
 use crate::shard::groups::Groups;
@@ -108,10 +109,10 @@ impl Group {
         self.retention.pins.by_name.insert(name, Pin { index, until_ns: None, is_durable: true, is_hold: false });
     }
 
-    /// The first index that a read may name. A truncation takes nothing from an archive, or from a reader that only
-    /// this node knows of.
+    /// The first index that a read may name. A truncation takes nothing from an archive, or from a reader that the
+    /// leader had no cursor for.
     pub(crate) fn first_readable_index(&self) -> u64 {
-        let pinned = self.retention.pins.by_name.values().map(|pin| pin.index).chain(self.unarchived_index());
+        let pinned = self.pinned_indexes().chain(self.unarchived_index());
         pinned.fold(self.apply.control().first_index(), u64::min).max(self.first_index())
     }
 
@@ -135,8 +136,32 @@ impl Group {
         ))
     }
 
-    /// A group's cursors: (reader name, index), sorted by name.
+    /// The indexes from which readers need the log.
+    pub(super) fn pinned_indexes(&self) -> impl Iterator<Item = u64> {
+        let own = self.retention.pins.by_name.values().map(|pin| pin.index);
+        own.chain(self.inherited_cursors().map(|(_, index)| index))
+    }
+
+    /// All readers of the group, each with its index.
     pub(crate) fn cursors(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.own_cursors().chain(self.inherited_cursors())
+    }
+
+    /// The shared cursors of the readers for which this replica has no cursor of its own.
+    fn inherited_cursors(&self) -> impl Iterator<Item = (&str, u64)> {
+        let pins = &self.retention.pins;
+        pins.shared.readers().filter(|(name, _)| pins.by_name.get(*name).is_none_or(|pin| pin.until_ns.is_some()))
+    }
+
+    /// Has the files forget the readers of a replica that is being deleted.
+    pub(crate) fn forget_cursors(&self, cx: &mut Context) {
+        if self.own_cursors().next().is_some() || !self.retention.pins.shared.is_empty() {
+            cx.notices.push(Notice::ForgetCursors(self.ids.id, self.ids.uid));
+        }
+    }
+
+    /// The cursors that were stored on this replica: (reader name, index), sorted by name.
+    pub(crate) fn own_cursors(&self) -> impl Iterator<Item = (&str, u64)> {
         let pins = self.retention.pins.by_name.iter();
         pins.filter(|(_, pin)| pin.until_ns.is_none()).map(|(name, pin)| (&**name, pin.index))
     }
@@ -229,10 +254,9 @@ pub(crate) fn pause_trimming(id: GroupId, paused: bool, groups: &mut Groups) -> 
 
 /// The lowest pinned index, the number of pins, and the seconds until the first pin expires (0 if none does).
 pub(crate) fn pin_stats(group: &Group, cx: &Context) -> (u64, u64, u64) {
-    let pins = &group.retention.pins.by_name;
-    let until_ns = pins.values().filter_map(|pin| pin.until_ns).min().unwrap_or(0);
+    let until_ns = group.retention.pins.by_name.values().filter_map(|pin| pin.until_ns).min().unwrap_or(0);
     let left = until_ns.saturating_sub(cx.now_ns).div_ceil(1_000_000_000);
-    (pins.values().map(|pin| pin.index).min().unwrap_or(0), pins.len() as u64, left)
+    (group.pinned_indexes().min().unwrap_or(0), group.pinned_indexes().count() as u64, left)
 }
 
 fn too_many_pins() -> Error {

@@ -21,6 +21,7 @@ use synod_wal::recover::is_lost;
 
 use super::Storage;
 use super::disk_reads::ReadPurpose;
+use super::space::Pressure;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
@@ -99,11 +100,6 @@ impl Repairs {
         self.groups.remove(&idx);
     }
 
-    /// Whether a group has values before the start of its log, which retention does not know of.
-    pub(super) fn has_lost_start(&self) -> bool {
-        self.groups.values().any(|repair| repair.damage.has_lost_start())
-    }
-
     pub(super) fn on_submitted(&mut self, idx: GroupIdx, slot: Slot, location: RecordPlace, sequence: u64) {
         if let Some((_, at)) = self.groups.get_mut(&idx).and_then(|repair| repair.appended.get_mut(&slot)) {
             *at = Some((location, sequence));
@@ -177,6 +173,19 @@ impl Storage {
         tracing::error!(shard = cx.shard, file, "a WAL segment's file was deleted: repairing its records");
     }
 
+    /// Whether no segment may be reclaimed, because a group has lost the start of its log. The damaged segments hold
+    /// the values that are left of it, and are the only evidence that it was not trimmed.
+    pub(super) fn keeps_lost_start(&self, cx: &Context, groups: &Groups) -> bool {
+        let mut lost = self.repairs.groups.iter().filter(|(_, repair)| repair.damage.has_lost_start());
+        lost.any(|(idx, _)| self.pressure() == Pressure::Low || self.misses_retained_entries(*idx, cx, groups))
+    }
+
+    /// Whether a group's retention policy covers entries before the start of its log.
+    pub(super) fn misses_retained_entries(&self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
+        let (group, window) = (&groups[idx], self.retention_window(groups));
+        self.policy_covers(group, group.log_start(), window, cx) && !is(Bug::LostStartsAreReclaimed)
+    }
+
     pub(crate) fn has_damaged_records(&self, idx: GroupIdx) -> bool {
         self.repairs.groups.get(&idx).is_some_and(|repair| repair.damage.count() > 0)
     }
@@ -196,7 +205,8 @@ impl Storage {
         let repair = self.repairs.groups.get(&idx)?;
         let Some(position) = group.indexes.partition_point(|(_, first)| *first <= index).checked_sub(1) else {
             let (start, state) = (repair.damage.start?, repair.search.state());
-            return (start.is_evident || state == RepairState::Pending).then_some(state);
+            let is_lost = start.is_evident && index >= group.released_index();
+            return (is_lost || state == RepairState::Pending).then_some(state);
         };
         let (slot, _) = group.indexes.at(position);
         self.repair_of_slots(idx, slot.0..slot.0 + group.indexes.slots(slot), group)

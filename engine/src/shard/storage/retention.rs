@@ -95,7 +95,7 @@ impl Group {
         }
         let covered = || if self.checkpoints.on_demand { self.restored_index() } else { self.checkpoints.index() };
         let held = (hold_entries > 0).then(|| (covered() + 1).saturating_sub(hold_entries));
-        let pinned = self.retention.pins.by_name.values().map(|pin| pin.index).chain(held).min();
+        let pinned = self.pinned_indexes().chain(held).min();
         let unpinned = match pinned {
             Some(index) if !is(Bug::PinsAreIgnored) => self.last_slot_before(index),
             _ => self.apply.slot,
@@ -201,7 +201,7 @@ impl Storage {
             // On a shard without groups, no missing summary makes a sealed segment wait for its successor.
             && oldest.sealed
             && self.writer.segments().nth(1).is_some()
-            && (!self.repairs.has_lost_start() || self.pressure() > Pressure::Low)
+            && !self.keeps_lost_start(cx, groups)
             && self.may_reclaim(oldest.generation, cx, groups)
         {
             mark(Mark::SegmentReleased);
@@ -418,7 +418,18 @@ impl Storage {
 
     /// Whether a group's retention policy covers any entry up to a position.
     pub(super) fn is_retained(&self, group: &Group, up_to: LogPosition, window: RetentionWindow, cx: &Context) -> bool {
-        if up_to.next_index <= group.first_index().max(group.released_index()) || is(Bug::PromisesToKeepAreIgnored) {
+        up_to.next_index > group.first_index() && self.policy_covers(group, up_to, window, cx)
+    }
+
+    /// Like [`Self::is_retained`], whether or not the log has those entries.
+    pub(super) fn policy_covers(
+        &self,
+        group: &Group,
+        up_to: LogPosition,
+        window: RetentionWindow,
+        cx: &Context,
+    ) -> bool {
+        if up_to.next_index <= group.released_index().max(1) || is(Bug::PromisesToKeepAreIgnored) {
             return false;
         }
         let (newer_bytes, newer_slots) = (group.records.written - up_to.written, group.apply.slot.0 - up_to.slot.0);

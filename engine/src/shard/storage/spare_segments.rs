@@ -81,6 +81,14 @@ impl Storage {
         self.writer.prepare_ahead(requested, &mut self.disk_ops);
     }
 
+    /// Replaces the spare segments from this one on, if it is a spare: it has no file.
+    pub(crate) fn on_spares_end(&mut self, generation: u64, cx: &Context) {
+        if self.writer.on_spare_missing(generation, &mut self.disk_ops) {
+            let file = synod_wal::segment_name(generation);
+            tracing::warn!(shard = cx.shard, file, "a spare WAL segment was deleted: creating it again");
+        }
+    }
+
     /// Notes that a summary in a segment covers the slots after `from` up to `to`.
     pub(super) fn count_summarized(&mut self, group: &Group, from: Slot, to: Slot, generation: u64) {
         *self.spares.summarized.entry(generation).or_default() += self.value_bytes(group, from, to);

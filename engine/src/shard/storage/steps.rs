@@ -8,6 +8,7 @@ use synod_wal::record::RecordHeader;
 use super::Storage;
 use super::batches::{entries_of, expansion_of};
 use super::closing::{Closing, ROUNDS_MAX};
+use super::cursor_sharing;
 use super::disk_reads::ReadPurpose;
 use super::pins::CursorStep;
 use super::records::split_value_record;
@@ -20,6 +21,7 @@ use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::codec::wire::{append_record, kind};
+use crate::data_dir::cursors::CursorsByGroup;
 use crate::data_dir::pins::StoredPin;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
@@ -73,7 +75,25 @@ impl Shard {
                 format!("{} any more: a new group has its id", ReadError::UnknownGroup(id)),
             ));
         }
-        groups[idx].step_cursor(name, step).map(|()| groups[idx].ids.uid)
+        let group = &mut groups[idx];
+        group.step_cursor(name.clone(), step)?;
+        match step {
+            CursorStep::Hold(_) => {}
+            CursorStep::Advance(_) | CursorStep::Drop => {
+                let index = group.own_cursors().find(|(own, _)| *own == name).map(|(_, index)| index);
+                cursor_sharing::publish(group, &name, index, cx, peers);
+            }
+        }
+        Ok(group.ids.uid)
+    }
+
+    /// Restores the persisted shared cursors, before the shard starts.
+    pub(crate) fn restore_shared_cursors(&mut self, stored: CursorsByGroup) {
+        for ((_, uid), cursors) in stored {
+            if let Some(idx) = self.groups.find_uid(uid) {
+                self.groups[idx].retention.pins.shared = cursors;
+            }
+        }
     }
 
     /// Restores persisted pins and cursors, before the shard starts.

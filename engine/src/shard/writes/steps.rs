@@ -3,6 +3,8 @@
 
 use std::rc::Rc;
 
+use synod_core::Slot;
+
 use super::batches::{OpenBatch, ProposalReply, ProposalRun, WriteRequest};
 use super::deferred::awaits_rewrite_hook;
 use super::forwarding::serving::ForwardedAttempt;
@@ -414,6 +416,24 @@ impl Shard {
         run: ProposalRun,
     ) -> Result<(), Rejected> {
         self.propose(idx, Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
+    }
+
+    /// Aborts the large entries whose remaining parts a full disk has no room for. No segment with a part of an
+    /// unfinished entry can be reclaimed, so the disk would stay full.
+    pub(crate) fn abort_entries_without_room(&mut self) {
+        if self.storage.writer().out_of_space().is_none()
+            || self.storage.has_room_to_propose(self.writes.proposals.slot_bytes as u64, false, &self.cx)
+            || is(Bug::HalfEntriesWaitForRoom)
+        {
+            return;
+        }
+        for idx in self.writes.proposals.dirty.clone() {
+            if self.writes[idx].open().front().is_some_and(OpenBatch::has_begun) {
+                self.writes.reject_open(idx, Overload::Disk.rejection());
+                // Any value other than its next part ends the entry. This command changes nothing else.
+                self.propose_expiry(idx, Command::Expire { unused_since: Slot::ZERO });
+            }
+        }
     }
 
     /// Proposes the expiry of idle sessions and old request ids, in the groups that this node leads.

@@ -37,6 +37,18 @@ fn reset() -> Payload {
     )
 }
 
+/// A value whose body fails its checksum. It stands for a lost one, so that the node treats the slot as damaged.
+fn lost_value() -> Value<Payload> {
+    let body = Entries::one(b"").expect("nothing fits everywhere").parts(&mut Vec::new()).concat();
+    let (bytes, crc) = (body.len() as u32, !body_crc(&[&body]));
+    let header = BatchHeader { entries: 1, bytes, crc, client: 0, sequence: 0, part: None };
+    Value { origin: Ballot::ZERO, body: Body::Batch(Payload::new(header, PayloadLocation::Owned(body.into()))) }
+}
+
+fn is_damaged(value: &Value<Payload>) -> bool {
+    matches!(&value.body, Body::Batch(batch) if batch.with_body(|body| body_crc(&[body])) != batch.header().crc)
+}
+
 /// A group that was written to the repaired WAL, or is being written.
 struct Written {
     uid: u128,
@@ -47,6 +59,8 @@ struct Written {
 pub(crate) struct ShardWriter {
     log: NewLog,
     groups: Vec<Written>,
+    /// A damaged value has been written since the last summary.
+    follows_damage: bool,
 }
 
 impl ShardWriter {
@@ -54,7 +68,7 @@ impl ShardWriter {
         let disk = DiskConfig { directory: dir.to_owned(), segment_bytes, sync: SyncMode::Durable };
         let disk = BlockingDisk::new(disk).map_err(failed)?;
         let log = NewLog::create(Box::new(disk), shard, replica, segment_bytes).map_err(failed)?;
-        Ok(Self { log, groups: Vec::new() })
+        Ok(Self { log, groups: Vec::new(), follows_damage: false })
     }
 
     /// Appends a record of the current group.
@@ -80,6 +94,13 @@ impl ShardWriter {
         let (uid, slot) = (*uid, state.slot.next());
         self.push_learned(uid, slot, value)?;
         self.group().state.apply(slot, value);
+        // A trim and a new replica can begin the log only at a summary.
+        self.follows_damage |= is_damaged(value);
+        if self.follows_damage && self.group().state.entry_boundary() == slot {
+            self.follows_damage = false;
+            let state = self.group().state.clone();
+            self.begin_at(uid, state)?;
+        }
         Ok(())
     }
 
@@ -92,7 +113,7 @@ impl ShardWriter {
         }
     }
 
-    /// Begins the group's log after `state`.
+    /// Writes a summary, so that the group's log can begin after `state`.
     fn begin_at(&mut self, uid: u128, state: ApplyState) -> Result<(), RepairError> {
         let (promised, chosen, apply) = (Ballot::ZERO, state.slot, state.clone());
         let (header, body) = Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(uid);
@@ -140,6 +161,9 @@ impl ShardWriter {
         mut read: impl FnMut(Slot) -> Option<Result<(RecordHeader, Vec<u8>), RepairError>>,
     ) -> Result<(), RepairError> {
         let mut value_of = |slot: u64| {
+            if found.holes.iter().any(|hole| hole.contains(&Slot(slot))) {
+                return Ok(lost_value());
+            }
             let record =
                 read(Slot(slot)).ok_or_else(|| failed(format!("slot {slot} of {} is missing", name_of(id))))?;
             value_in(record?, Slot(slot))
@@ -160,6 +184,9 @@ impl ShardWriter {
                 let (header, body) = readable_record(uid, gone, runs);
                 self.push(&header, &body)?;
             }
+        }
+        if !found.holes.is_empty() {
+            self.begin_at(uid, base.clone())?;
         }
         for page in found.requests.pages(base.request_span()) {
             let (header, body) = page_record(uid, &page);
@@ -184,7 +211,7 @@ impl ShardWriter {
     }
 
     /// Makes everything durable.
-    pub(crate) fn finish(mut self) -> Result<(), RepairError> {
-        self.log.flush().map_err(failed)
+    pub(crate) fn finish(self) -> Result<(), RepairError> {
+        self.log.finish().map_err(failed)
     }
 }

@@ -18,6 +18,7 @@ use super::survey::RecordReader;
 use crate::api::outcome::NodeId;
 use crate::codec::persist::base_of;
 use crate::codec::wire::kind;
+use crate::state::payload::{BATCH, PART};
 
 /// A readable record.
 #[derive(Clone)]
@@ -25,7 +26,7 @@ pub(super) struct Fragment {
     /// The position of its WAL in [`Fragments::logs`].
     pub(super) log: usize,
     place: RecordPlace,
-    /// The record itself, if its body is intact but its other bytes are not.
+    /// The record with its true header, if the WAL's bytes cannot be read as they are.
     corrected: Option<Box<(RecordHeader, Vec<u8>)>>,
 }
 
@@ -35,6 +36,8 @@ struct Vote {
     origin: u64,
     /// `None` if the body is damaged.
     fragment: Option<Fragment>,
+    /// The record, if it holds entries and only its body is damaged.
+    remains: Option<Fragment>,
 }
 
 /// The records of one group in all WALs.
@@ -78,13 +81,28 @@ impl GroupFragments {
         Some((copies.find_map(|vote| vote.fragment.as_ref())?, chosen.is_some()))
     }
 
-    fn add(&mut self, scan: &mut GroupScan, header: &RecordHeader, body: &[u8], fragment: Option<Fragment>) {
+    /// The damaged record of a chosen batch. Its header is enough to apply the slot.
+    pub(super) fn remains(&self, slot: Slot) -> Option<&Fragment> {
+        self.chosen.get(&slot)?.remains.as_ref()
+    }
+
+    /// The best record of a slot's value.
+    pub(super) fn record(&self, slot: Slot) -> Option<&Fragment> {
+        self.value(slot).map(|(fragment, _)| fragment).or_else(|| self.remains(slot))
+    }
+
+    fn add(&mut self, scan: &mut GroupScan, header: &RecordHeader, body: &[u8], found: Fragment) {
+        let is_intact = found.corrected.is_none() || header.check_body(body).is_ok();
+        let (fragment, remains) = match is_intact {
+            true => (Some(found), None),
+            false => (None, matches!(header.flags, BATCH | PART).then_some(found)),
+        };
         let [slot, ballot, origin, _, commit, ..] = header.numbers;
         let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
         match header.kind {
             kind::ACCEPT | kind::LEARNED | kind::KEPT => {
                 scan.continues_from(Slot(slot.0.saturating_sub(1)));
-                let vote = Vote { ballot, origin, fragment };
+                let vote = Vote { ballot, origin, fragment, remains };
                 let replaced = if header.kind == kind::ACCEPT {
                     scan.pending.insert(slot, vote)
                 } else {
@@ -144,10 +162,13 @@ impl Fragments {
         self.logs.push((node, dir.to_owned()));
         let salvaged = salvage(&mut FileSource::new(dir), expect, &mut |found| match found {
             Salvaged::Record { place, header, body, is_intact, .. } => {
-                let corrected = (!is_intact).then(|| Box::new((*header, body.to_vec())));
-                let fragment =
-                    (is_intact || header.check_body(body).is_ok()).then_some(Fragment { log, place, corrected });
-                groups.entry(header.uid).or_default().add(scans.entry(header.uid).or_default(), header, body, fragment);
+                let corrected = (!is_intact).then(|| {
+                    let mut body = body.to_vec();
+                    body.resize(header.body_len as usize, 0);
+                    Box::new((*header, body))
+                });
+                let found = Fragment { log, place, corrected };
+                groups.entry(header.uid).or_default().add(scans.entry(header.uid).or_default(), header, body, found);
             }
             Salvaged::Gap { .. } => {
                 for (uid, scan) in &mut scans {

@@ -1,11 +1,14 @@
 //! Merges a group's [fragments](super::fragments) and checkpoints into one log.
 //!
 //! A *run* begins at an apply state, and takes each slot from any WAL that has an intact copy. It ends at a slot that
-//! none has. The latest run becomes the log, unless only an earlier one can rebuild a state machine.
+//! none has. For a state machine, the latest run that can rebuild it becomes the log. A group without checkpoints keeps
+//! all runs, and the slots between them stay damaged, so that readers get errors there.
 //!
 //! Invariant: a value is in a run's chosen prefix only if a commit index or a later chained checksum confirms it.
 
-use synod_core::Slot;
+use std::ops::{Range, RangeInclusive};
+
+use synod_core::{Body, Slot};
 
 use super::RepairError;
 use super::fragments::{Fragments, GroupFragments};
@@ -14,7 +17,7 @@ use super::survey::{FoundCheckpoint, FoundGroup, value_in};
 use crate::api::groups::catalog_number;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::codec::persist::base_of;
-use crate::state::apply::ApplyState;
+use crate::state::apply::{ApplyState, Effect};
 use crate::state::requests::table::RequestTable;
 
 /// A group's merged log.
@@ -24,6 +27,8 @@ pub(super) struct MergedLog {
     pub(super) from: Option<NodeId>,
     /// A chosen slot without an intact copy, because of which intact slots before it are left out.
     pub(super) skipped: Option<Slot>,
+    /// The indexes within the log whose entries are lost.
+    pub(super) lost: Vec<Range<u64>>,
 }
 
 struct Run {
@@ -32,12 +37,43 @@ struct Run {
     confirmed: ApplyState,
     last: Slot,
     from: Option<NodeId>,
+    /// The slots with entries: first slot, slot count, first index.
+    readable: Vec<(Slot, u64, u64)>,
+    /// The indexes of the entries in damaged records.
+    lost: Vec<Range<u64>>,
+}
+
+/// The runs before the last one, with the holes between them.
+#[derive(Default)]
+struct EarlierRuns {
+    /// The slot after which the first run begins.
+    start: Option<Slot>,
+    readable: Vec<(Slot, u64, u64)>,
+    holes: Vec<RangeInclusive<Slot>>,
+    lost: Vec<Range<u64>>,
+}
+
+impl EarlierRuns {
+    /// Adds the confirmed slots of a run, and the hole from there up to the state `next`.
+    fn add(&mut self, run: Run, next: &ApplyState) {
+        let end = run.confirmed.at_entry_boundary();
+        self.start.get_or_insert(run.base.slot);
+        self.readable.extend(run.readable.into_iter().filter(|(_, _, index)| *index < end.next_index));
+        self.lost.extend(run.lost.into_iter().filter(|lost| lost.start < end.next_index));
+        self.holes.push(end.slot.next()..=next.slot);
+        if end.next_index < next.next_index {
+            self.readable.push((end.slot.next(), 1, end.next_index));
+            self.lost.push(end.next_index..next.next_index);
+        }
+    }
 }
 
 struct Sources<'a> {
     all: &'a Fragments,
     group: &'a GroupFragments,
     checkpoints: &'a [FoundCheckpoint],
+    /// Whether the log goes on after entries that have no intact copy.
+    passes_damage: bool,
 }
 
 impl Sources<'_> {
@@ -45,12 +81,29 @@ impl Sources<'_> {
         let (mut read, mut state) = (self.all.reader(), base.clone());
         // The state before the first value that is still unconfirmed.
         let mut confirmed = None;
-        while let Some((fragment, is_chosen)) = self.group.value(state.slot.next()) {
+        let (mut readable, mut lost) = (Vec::new(), Vec::new());
+        // A large entry is lost with any of its parts.
+        let mut last_damaged = Slot::ZERO;
+        loop {
             let slot = state.slot.next();
+            let (fragment, is_chosen) = match (self.group.value(slot), self.group.remains(slot)) {
+                (Some(intact), _) => intact,
+                (None, Some(remains)) if self.passes_damage => {
+                    last_damaged = slot;
+                    (remains, true)
+                }
+                (None, _) => break,
+            };
             if !is_chosen {
                 confirmed.get_or_insert_with(|| state.clone());
             }
-            state.apply(slot, &value_in(read(fragment)?, slot)?);
+            let value = value_in(read(fragment)?, slot)?;
+            if let (Effect::Entries { first_index }, Body::Batch(batch)) = (state.apply(slot, &value), &value.body) {
+                let slots = batch.header().slots();
+                let first = Slot(slot.0 + 1 - slots);
+                readable.push((first, slots, first_index));
+                lost.extend((last_damaged >= first).then_some(first_index..state.next_index));
+            }
             from = Some(self.all.logs[fragment.log].0);
             let checkpoint = self.checkpoints.iter().find(|of| of.state.slot == slot).map(|of| of.state.chain);
             match self.group.states.get(&slot).map(|(chain, _)| *chain).or(checkpoint) {
@@ -63,7 +116,7 @@ impl Sources<'_> {
                 None => {}
             }
         }
-        Ok(Run { base, last: state.slot, confirmed: confirmed.unwrap_or(state), from })
+        Ok(Run { base, last: state.slot, confirmed: confirmed.unwrap_or(state), from, readable, lost })
     }
 
     /// The run from the first apply state after a slot.
@@ -92,16 +145,24 @@ pub(super) fn merge(
     (id, uid): (GroupId, u128),
     replicas: &[&FoundGroup],
     checkpoints: &[FoundCheckpoint],
+    passes_damage: bool,
 ) -> Result<MergedLog, RepairError> {
     let none = GroupFragments::default();
     let group = all.groups.get(&uid).unwrap_or(&none);
-    let sources = Sources { all, group, checkpoints };
+    let sources = Sources { all, group, checkpoints, passes_damage };
     let mut best = sources.run_from(ApplyState::default(), None)?;
     let (mut end, mut skipped) = (best.last, None);
     // The end of a lagging replica's log is no damage.
     let trimmed = replicas.iter().map(|replica| replica.evidence.gone).fold(group.trimmed, Slot::max);
+    let mut earlier = EarlierRuns::default();
     while let Some(run) = sources.run_after(end)? {
         end = run.last;
+        let has_entries = best.confirmed.next_index > best.base.next_index || earlier.start.is_some();
+        if passes_damage && has_entries && best.last >= trimmed {
+            let next = run.base.clone();
+            earlier.add(std::mem::replace(&mut best, run), &next);
+            continue;
+        }
         // A catalog's apply state is all its state.
         let is_whole = catalog_number(id).is_some() || sources.rebuilds_state(&run);
         if is_whole || best.last < trimmed || !sources.rebuilds_state(&best) {
@@ -109,10 +170,10 @@ pub(super) fn merge(
             best = run;
         }
     }
-    let Run { base, confirmed: apply, last, from } = best;
+    let Run { base, confirmed: apply, last, from, lost, .. } = best;
     let (mut read, mut accepted) = (all.reader(), Vec::new());
     for slot in (apply.slot.0 + 1..=last.0).map(Slot) {
-        let (fragment, _) = group.value(slot).expect("the run has passed this slot");
+        let fragment = group.record(slot).expect("the run has passed this slot");
         // At this ballot the plan prefers the value to every single replica's.
         accepted.push((group.promised, value_in(read(fragment)?, slot)?));
     }
@@ -122,7 +183,11 @@ pub(super) fn merge(
         .iter()
         .filter(|of| of.base.slot == base.slot && (of.evidence.gone.0 + 1..=base.slot.0).all(is_chosen))
         .min_by_key(|of| of.evidence.gone);
-    let (gone, readable) = earliest.map_or((base.slot, Vec::new()), |of| (of.evidence.gone, of.readable.clone()));
+    let (gone, readable) = match (earlier.start, earliest) {
+        (Some(start), _) => (start, earlier.readable),
+        (None, Some(of)) => (of.evidence.gone, of.readable.clone()),
+        (None, None) => (base.slot, Vec::new()),
+    };
     let evidence = ReplicaState {
         replica: MERGED,
         sound: false,
@@ -137,5 +202,6 @@ pub(super) fn merge(
     for replica in replicas {
         replica.requests.pages(base.request_span()).for_each(|page| requests.insert_page(page));
     }
-    Ok(MergedLog { group: FoundGroup { id, uid, stay: 0, evidence, base, readable, apply, requests }, from, skipped })
+    let group = FoundGroup { id, uid, stay: 0, evidence, base, readable, apply, requests, holes: earlier.holes };
+    Ok(MergedLog { group, from, skipped, lost: [earlier.lost, lost].concat() })
 }

@@ -21,6 +21,7 @@ use super::survey::{FoundGroup, ShardLog, open_peers};
 use super::{RepairError, at};
 use crate::api::groups::catalog_number;
 use crate::config::Config;
+use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDirLock, MetaV8};
 use crate::data_dir::peers::Peers;
 use crate::data_dir::sealed;
@@ -76,6 +77,9 @@ impl SetAsideLogs {
         let cluster = config.cluster_id().expect("validated");
         let (found, lock) =
             meta::open_stopped(&config.dir, (cluster, Some(config.node), config.shards), config.groups)?;
+        for shard in 0..found.logs.len() {
+            disks::check_mounts(&meta::log_dir(&meta::era_dir(&config.dir, found.era), shard))?;
+        }
         let config = &Config { first_shards: Some(found.first.len()), ..config.clone() };
         let peers = open_peers(&config.dir, &found)?;
         let (mut meta, mut findings, mut returning) = (found.clone(), Vec::new(), Vec::new());

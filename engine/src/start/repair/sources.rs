@@ -1,5 +1,6 @@
 //! Plans each group's repair from all sources: the survivors' WALs, those that they have set aside, and checkpoints.
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use synod_core::ReplicaId;
@@ -10,7 +11,7 @@ use super::merge::merge;
 use super::plan::{Plan, plan};
 use super::set_aside::log_files;
 use super::survey::{FoundCheckpoint, FoundGroup, SourceGroup, Survivor, look_at_checkpoints};
-use super::{GroupFinding, RepairError, at, finding};
+use super::{GroupFinding, RepairError, RepairOptions, at, finding};
 use crate::api::groups::{catalog_number, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::NodeId;
@@ -40,11 +41,12 @@ pub(super) struct Sources {
     stores: Vec<(NodeId, PathBuf, Store)>,
     /// The nodes of which a damaged or set-aside WAL is used.
     damaged: Vec<NodeId>,
+    ends_at_damage: bool,
 }
 
 impl Sources {
-    pub(super) fn read(survivors: &[Survivor], config: &Config, damaged_too: bool) -> Result<Self, RepairError> {
-        let mut sources = Self::default();
+    pub(super) fn read(survivors: &[Survivor], config: &Config, options: &RepairOptions) -> Result<Self, RepairError> {
+        let mut sources = Self { ends_at_damage: options.end_at_damage, ..Self::default() };
         for Survivor { path, meta, shards, .. } in survivors {
             let expect = |shard: usize, incarnation| Expect::new(shard as u32, incarnation, config.segment_mib * MIB);
             for (shard, log) in shards.iter().enumerate().filter(|(_, log)| log.dir.is_dir()) {
@@ -54,7 +56,7 @@ impl Sources {
             // The node may have had more shards when it set a WAL aside.
             for shard in 0..meta.past.iter().map(|past| past.shards as usize).fold(shards.len(), usize::max) {
                 for dir in meta::aside_dirs(path, shard).map_err(at(path))? {
-                    let verdict = if damaged_too {
+                    let verdict = if options.damaged_too {
                         sources.damaged.push(meta.node);
                         let files = log_files(dir.clone()).map_err(at(&dir))?;
                         // Without an intact segment header, the directory's name has half of the WAL's id.
@@ -113,7 +115,11 @@ impl Sources {
         let (uid, home) = (subject.uid(config), subject.home(config));
         let (checkpoints, has_lost_checkpoint) = self.checkpoints(&subject, uid);
         let mut logs = Vec::from_iter(survivors.iter().map(|of| of.group(uid)));
-        let mut merged = merge(&self.fragments, (subject.id, uid), &logs, &checkpoints)?;
+        // A checkpoint shows that the group has a state machine, which cannot apply a log with holes.
+        let has_machine = !checkpoints.is_empty() || has_lost_checkpoint;
+        let is_plain = catalog_number(subject.id).is_none() && !has_machine && !subject.ending;
+        let passes_damage = is_plain && !self.ends_at_damage && !self.damaged.is_empty();
+        let mut merged = merge(&self.fragments, (subject.id, uid), &logs, &checkpoints, passes_damage)?;
         if self.damaged.is_empty() {
             // The plan sees all votes, and knows which of them count.
             merged.group.evidence.accepted.clear();
@@ -138,6 +144,9 @@ impl Sources {
             self.warnings
                 .push(format!("no WAL has an intact copy of slot {slot} of {name}: its log begins at index {first}"));
         }
+        if survivor.is_none() && !merged.lost.is_empty() {
+            self.warnings.push(lost_entries(&name, &merged.lost));
+        }
         let checkpoint = checkpoints.into_iter().max_by_key(|of| of.state.slot);
         let is_covered = checkpoint.as_ref().map_or(1, |of| of.state.next_index) >= first;
         // This node has trimmed only the entries that its own state machine or checkpoint held.
@@ -153,4 +162,16 @@ impl Sources {
         let merged = survivor.is_none().then_some(merged.group);
         Ok((Planned { subject, plan, merged, checkpoint, missing_state }, finding, after))
     }
+}
+
+fn lost_entries(name: &str, lost: &[Range<u64>]) -> String {
+    let count: u64 = lost.iter().map(|range| range.end - range.start).sum();
+    let (first, end) = (lost[0].start, lost[lost.len() - 1].end);
+    format!(
+        "{count} entries of {name}, from index {first} to {}, are in no intact record. The repaired log keeps all \
+         other entries. Reads of the lost ones fail, and `synod status` reports damage until the log is trimmed before \
+         index {end}. New replicas begin there too. A state machine cannot apply such a log: for one, use \
+         `end_at_damage`",
+        end - 1
+    )
 }

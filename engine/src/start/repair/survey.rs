@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::fs::File;
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -24,6 +25,7 @@ use crate::checkpoint::store::Store;
 use crate::codec::persist::{Summary, base_of};
 use crate::codec::wire::{kind, value_with};
 use crate::config::Config;
+use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Owner, Peers};
 use crate::data_dir::superblock::SuperblockFile;
@@ -47,6 +49,8 @@ pub(crate) struct ShardLog {
     pub(crate) dir: PathBuf,
     /// The WAL has no segments.
     is_empty: bool,
+    /// The WAL had groups, and its files are gone.
+    pub(crate) is_lost: bool,
     /// Why the WAL's votes may be incomplete, if they may be.
     pub(crate) damage: Option<String>,
     /// Where a torn tail was cut off, if there was one.
@@ -116,6 +120,8 @@ pub(crate) struct FoundGroup {
     /// The apply state after the chosen slots.
     pub(crate) apply: ApplyState,
     pub(crate) requests: RequestTable,
+    /// The slots of a merged log that no WAL has a record for, or whose entries' indexes are unknown.
+    pub(crate) holes: Vec<RangeInclusive<Slot>>,
 }
 
 /// An intact checkpoint.
@@ -148,7 +154,16 @@ impl Survivor {
         let peers = open_peers(path, &meta)?;
         let mut shards = Vec::new();
         for shard in 0..config.shards {
-            shards.push(ShardLog::read(config, path, &meta, (shard, &peers), damaged_too)?);
+            shards.push(ShardLog::read(config, path, &meta, (shard, &peers))?);
+        }
+        if let Some(lost) = shards.iter().find(|log| log.is_lost).filter(|_| shards.iter().all(|log| log.is_empty)) {
+            return Err(RepairError::Refused(format!(
+                "the log in {} is lost: there is nothing to repair from. Restore its files (is its disk mounted?)",
+                lost.dir.display()
+            )));
+        }
+        if let Some(damage) = shards.iter().find_map(|log| log.damage.clone()).filter(|_| !damaged_too) {
+            return Err(RepairError::Damaged(damage));
         }
         Ok(Self { path: path.to_owned(), meta, shards, _lock: lock })
     }
@@ -176,29 +191,25 @@ impl Survivor {
 }
 
 impl ShardLog {
-    fn read(
-        config: &Config,
-        path: &Path,
-        meta: &MetaV8,
-        (shard, peers): (usize, &Peers),
-        damaged_too: bool,
-    ) -> Result<Self, RepairError> {
+    fn read(config: &Config, path: &Path, meta: &MetaV8, (shard, peers): (usize, &Peers)) -> Result<Self, RepairError> {
         let logs = &meta::era_dir(path, meta.era);
         let dir = meta::log_dir(logs, shard);
         let at = |error: io::Error| RepairError::Io { path: dir.clone(), error };
         let suspect =
             meta::suspect_reason(logs, shard).map_err(at)?.map(|reason| format!("{}: {reason}", dir.display()));
         let mut log = Self::read_at(config, (&dir, meta.logs[shard].log), meta, (shard, peers), suspect)?;
-        if log.is_empty && !log.groups.is_empty() && meta::was_opened(logs, shard).map_err(at)? {
-            return Err(RepairError::Refused(format!(
-                "the log in {} is lost: there is nothing to repair from. Restore its files (is its disk mounted?)",
-                dir.display()
-            )));
+        if let Err(error) = disks::check_mounts(&dir) {
+            log.damage = Some(error.to_string());
         }
-        if let Some(damage) = &log.damage {
-            if !damaged_too {
-                return Err(RepairError::Damaged(damage.clone()));
-            }
+        if log.is_empty && !log.groups.is_empty() && meta::was_opened(logs, shard).map_err(at)? {
+            log.is_lost = true;
+            log.damage = Some(format!(
+                "the log in {} is lost, with the groups that only it had: restore its files if you can (is its disk \
+                 mounted?)",
+                dir.display()
+            ));
+        }
+        if log.damage.is_some() {
             log.groups.values_mut().for_each(|group| group.evidence.sound = false);
         }
         Ok(log)
@@ -313,10 +324,20 @@ impl ShardLog {
                 readable,
                 apply: found.apply,
                 requests: found.requests,
+                holes: Vec::new(),
             };
             groups.insert(uid, group);
         }
-        Ok(Self { dir: dir.to_owned(), is_empty: empty, damage, torn, index: recoverer.index, groups, founders })
+        Ok(Self {
+            dir: dir.to_owned(),
+            is_empty: empty,
+            is_lost: false,
+            damage,
+            torn,
+            index: recoverer.index,
+            groups,
+            founders,
+        })
     }
 
     pub(crate) fn group(&self, uid: u128) -> &FoundGroup {
@@ -359,7 +380,8 @@ impl FoundGroup {
             accepted: Vec::new(),
         };
         let (base, apply) = (ApplyState::default(), ApplyState::default());
-        Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply, requests: RequestTable::default() }
+        let requests = RequestTable::default();
+        Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply, requests, holes: Vec::new() }
     }
 
     /// The first index in the log.

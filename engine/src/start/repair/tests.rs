@@ -249,7 +249,7 @@ fn what_an_earlier_try_left_is_thrown_away() {
     let repair = room.examine();
     repair.carry_out_up_to(2, &room.into, &note()).unwrap();
     let log = meta::log_dir(&room.into.dir, 0);
-    for entry in fs::read_dir(&log).unwrap().map(Result::unwrap) {
+    for entry in fs::read_dir(&log).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_file()) {
         fs::write(entry.path(), b"half").unwrap();
     }
     room.carry_out(repair, 5, 3);

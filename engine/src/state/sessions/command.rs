@@ -6,7 +6,7 @@ use crate::api::keep::Retention;
 
 const OPEN: u64 = u64::MAX;
 const CLOSE: u64 = u64::MAX - 1;
-const EXPIRE: u64 = u64::MAX - 2;
+pub(crate) const EXPIRE: u64 = u64::MAX - 2;
 pub(crate) const KEEP: u64 = u64::MAX - 3;
 const FORGET_REQUESTS: u64 = u64::MAX - 4;
 const FORGET_REQUESTS_BEFORE: u64 = u64::MAX - 5;

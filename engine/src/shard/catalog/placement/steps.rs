@@ -22,6 +22,7 @@ use crate::api::reads::ReadError;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::planted::{Bug, is};
+use crate::protocol::log_requests::check_reader_name;
 use crate::protocol::texts::ALREADY_MOVING;
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
@@ -31,6 +32,7 @@ use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::{GroupKind, ReplicaPlacement};
 use crate::shard::peers::peer::Peer;
+use crate::shard::storage::cursor_sharing;
 use crate::shard::storage::pins::PINS_MAX;
 use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
@@ -75,6 +77,14 @@ impl Shard {
             }
             PlacementMessage::Needs(needs) => self.peers[peer].needed_by_peer = needs,
             PlacementMessage::Awaited { uid, readers } => self.on_awaited(peer, uid, readers),
+            PlacementMessage::Cursors { uid, updates } => {
+                if updates.iter().any(|(name, _)| check_reader_name(name).is_err()) {
+                    return Err(Malformed("the name of a reader"));
+                }
+                if let Some(idx) = self.groups.find_uid(uid) {
+                    cursor_sharing::on_updates(&mut self.groups[idx], peer, updates, &mut self.cx, &mut self.peers);
+                }
+            }
             PlacementMessage::Reached { uid, chosen } => {
                 on_reached(peer, uid, Slot(chosen), &mut self.groups, &self.peers)
             }
@@ -457,11 +467,10 @@ impl Shard {
 
     /// Deletes this node's replica of a group that has moved away or was dropped.
     fn evict(&mut self, idx: GroupIdx) {
-        let (id, uid) = (self.groups[idx].ids.id, self.groups[idx].ids.uid);
+        let id = self.groups[idx].ids.id;
         self.end_own_removal(idx);
-        let cursors = self.groups[idx].cursors().map(|(name, _)| (id, uid, name.to_owned(), None));
-        self.catalog.placing.cursor_updates.extend(cursors);
         let group = &mut self.groups[idx];
+        group.forget_cursors(&mut self.cx);
         // After a WAL reset, the node replays the catalog's past evictions. These must not delete current data.
         let owns_data = group.apply.next_index > 1 || group.kind != GroupKind::Static;
         if let Some(machine) = group.delivery.machine_mut().filter(|_| owns_data) {

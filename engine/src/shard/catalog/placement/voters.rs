@@ -30,7 +30,7 @@ pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &m
     let (uid, chosen) = (group.ids.uid, group.replica.log().chosen());
     group.placed().goal.get_or_insert(chosen);
     group.placed().due_ns = cx.now_ns + RETRY_NS;
-    let readers = group.cursors().map(|(name, index)| (name.to_owned(), index)).collect();
+    let readers = group.own_cursors().map(|(name, index)| (name.to_owned(), index)).collect();
     peers.send_placement(peer, &PlacementMessage::Awaited { uid, readers });
 }
 

@@ -230,8 +230,12 @@ impl History {
             let is_evident = end.base.is_none() || self.copies.contains_key(&start);
             let has_earlier =
                 self.newest(start).is_some_and(|at| follows_gap || end.first < (at.generation, at.offset));
-            damage.start =
-                Some(LostStart { end: SpanEnd::of(&end.state), is_evident: is_evident && has_earlier, hidden_max });
+            damage.start = Some(LostStart {
+                end: SpanEnd::of(&end.state),
+                is_evident: is_evident && has_earlier,
+                follows_gap,
+                hidden_max,
+            });
         }
         damage.spans.reverse();
         self.candidates.retain(|slot, _| *slot <= start || damage.is_in_span(*slot));

@@ -43,8 +43,11 @@ impl DamagedValue {
 pub(crate) struct LostStart {
     /// The state at which the log begins now.
     pub(crate) end: SpanEnd,
-    /// Values before that state are visible. Otherwise a peer's longer log counts only if the gaps could hide it.
+    /// Values before that state are visible, or a gap precedes it and the retention policy covers earlier entries.
+    /// Otherwise a peer's longer log counts only if the gaps could hide it.
     pub(crate) is_evident: bool,
+    /// A gap lies before the record of that state.
+    pub(crate) follows_gap: bool,
     /// How many records the gaps can hide.
     pub(crate) hidden_max: u64,
 }

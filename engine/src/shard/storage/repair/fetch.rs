@@ -7,6 +7,7 @@ use synod_wal::record::RecordHeader;
 
 use super::damage::splice;
 use super::{GroupRepair, RepairState, Replacement};
+use crate::api::keep::Retention;
 use crate::api::outcome::NodeId;
 use crate::codec::persist::{base_record, kept_header};
 use crate::codec::wire::{self, REPAIR_REQUEST_BYTES, kind, value_with};
@@ -17,7 +18,7 @@ use crate::shard::storage::Storage;
 use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::shard::storage::frames::TrackedRecord;
 use crate::shard::storage::records::split_record;
-use crate::shard::storage::retention::{RetentionWindow, TrimBlocker};
+use crate::shard::storage::retention::{RetentionWindow, TrimBlocker, retention_policy};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BATCH, BATCH_STUB, PART, PART_STUB, PayloadLocation};
@@ -255,8 +256,8 @@ impl Storage {
         }
     }
 
-    /// Trims the log past its first slot without a good copy, if retention allows that, or if all other voters have
-    /// trimmed the slot. Returns the obstacle otherwise.
+    /// Trims the log past its first slot without a good copy, if retention allows that, or if the slot has left
+    /// the window of all other voters. Returns the obstacle otherwise.
     pub(super) fn trim_damage(&mut self, repair: &GroupRepair, group: &mut Group, cx: &Context) -> Option<TrimBlocker> {
         let slot = repair.damage.next_lacking(Slot::ZERO)?;
         let (retention, durable) = (&group.retention, self.writer.durable_through());
@@ -264,7 +265,9 @@ impl Storage {
         let anchor = *anchors.into_iter().flatten().min_by_key(|anchor| anchor.slot)?;
         let voters = other_voters(group, cx);
         let has_trimmed = |node| repair.search.starts.get(node).is_some_and(|start| start.slot >= slot);
-        let is_trimmed_elsewhere = !voters.is_empty() && voters.iter().all(has_trimmed);
+        // The other logs may begin later only because they were copied from this one.
+        let has_window = retention_policy(group, cx) != Some(Retention::UntilTrimmed);
+        let is_trimmed_elsewhere = has_window && !voters.is_empty() && voters.iter().all(has_trimmed);
         let is_retained =
             !is_trimmed_elsewhere && self.is_retained(group, anchor.position(), RetentionWindow::UNLIMITED, cx);
         // `hold_entries` only saves peers a checkpoint transfer. In a quiet group it would block compaction for ever.

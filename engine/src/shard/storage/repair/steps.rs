@@ -25,6 +25,9 @@ impl Shard {
         for (uid, mut damage) in found {
             let idx = groups.find_uid(uid).expect("the group was recovered");
             damage.start.take_if(|_| retention_policy(&groups[idx], cx).is_none());
+            if let Some(start) = &mut damage.start {
+                start.is_evident |= start.follows_gap && storage.misses_retained_entries(idx, cx, groups);
+            }
             if !damage.is_empty() {
                 storage.repairs.groups.insert(idx, GroupRepair { damage, ..GroupRepair::default() });
             }

@@ -54,7 +54,11 @@ fn flip(page: &mut [u8]) {
 
 fn examine(room: &Room, others: &[Config]) -> Repair {
     let with = others.iter().map(|other| other.dir.clone()).collect();
-    Repair::examine(&room.config, &RepairOptions { with, damaged_too: true, without_vote_too: true }).unwrap()
+    Repair::examine(
+        &room.config,
+        &RepairOptions { with, damaged_too: true, without_vote_too: true, end_at_damage: false },
+    )
+    .unwrap()
 }
 
 #[test]
@@ -90,9 +94,13 @@ fn a_vote_before_damage_is_chosen_only_if_a_checksum_confirms_it() {
         });
         // The record that has replaced the vote.
         spoil(&room.config, 5, erase);
-        let repair = examine(&room, &[]);
-        let finding = &repair.findings()[0];
+        let options = RepairOptions { damaged_too: true, end_at_damage: true, ..RepairOptions::default() };
+        let finding = Repair::examine(&room.config, &options).unwrap().findings()[0].clone();
         assert_eq!((finding.chosen, finding.lost + finding.kept as u64), expected);
+        // Otherwise the log goes on after the unconfirmed votes, which are lost.
+        let repair = examine(&room, &[]);
+        let holes = &repair.groups[0].merged.as_ref().unwrap().holes;
+        assert_eq!(holes.iter().any(|hole| hole.contains(&Slot(3))), expected.1 > 0);
     }
 }
 

@@ -1,0 +1,98 @@
+//! Exchanges a group's [shared cursors](crate::state::cursors) with its other replicas.
+//!
+//! A replica retains its log for each reader: from its own cursor if it has one, or else from the shared cursor. So a
+//! program may use one name on all nodes, each at its own pace.
+//!
+//! An update is sent at once. Replicas that miss it get it when they catch up, or with the next periodic exchange.
+
+use crate::codec::wire::condition::Release;
+use crate::codec::wire::placement::PlacementMessage;
+use crate::planted::{Bug, is};
+use crate::shard::context::{Context, Notice};
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::state::cursors::NamedVersion;
+
+const EXCHANGE_INTERVAL_NS: u64 = 5_000_000_000;
+
+#[derive(Default)]
+pub(crate) struct CursorExchange {
+    due_ns: u64,
+}
+
+impl CursorExchange {
+    pub(crate) fn tick(&mut self, cx: &mut Context, groups: &mut Groups, peers: &mut Peers) {
+        if cx.now_ns < self.due_ns {
+            return;
+        }
+        self.due_ns = groups.next_sweep_ns(EXCHANGE_INTERVAL_NS, cx);
+        for group in groups.iter_mut() {
+            // These cursors are from an earlier release, or were dropped only on other nodes.
+            let is_unshared = |name: &str| group.retention.pins.shared.get(name).index.is_none();
+            let unshared = group.own_cursors().filter(|(name, _)| is_unshared(name));
+            for (name, index) in Vec::from_iter(unshared.map(|(name, index)| (name.to_owned(), index))) {
+                publish(group, &name, Some(index), cx, peers);
+            }
+            broadcast(group, &group.retention.pins.shared.current(), peers);
+        }
+    }
+}
+
+/// Shares a change of this replica's own cursor; `None` drops the reader.
+pub(super) fn publish(group: &mut Group, name: &str, index: Option<u64>, cx: &mut Context, peers: &mut Peers) {
+    if let Some(update) = group.retention.pins.shared.set(name, index) {
+        persist(group, cx);
+        broadcast(group, &[update], peers);
+    }
+}
+
+/// Sends all readers to a replica that catches up, and so may be new.
+pub(crate) fn send_readers(group: &Group, peer: usize, peers: &mut Peers) {
+    send(group, peer, &group.retention.pins.shared.current(), peers);
+}
+
+/// Takes a peer's updates, and responds to the outdated ones.
+pub(crate) fn on_updates(
+    group: &mut Group,
+    peer: usize,
+    updates: Vec<NamedVersion>,
+    cx: &mut Context,
+    peers: &mut Peers,
+) {
+    let shared = &mut group.retention.pins.shared;
+    let mut has_changed = false;
+    let mut later = Vec::new();
+    for (name, update) in updates {
+        has_changed |= shared.merge(&name, update);
+        let known = shared.get(&name);
+        if known > update {
+            later.push((name, known));
+        }
+    }
+    if has_changed {
+        persist(group, cx);
+    }
+    send(group, peer, &later, peers);
+}
+
+fn persist(group: &Group, cx: &mut Context) {
+    cx.notices.push(Notice::SharedCursors(group.ids.id, group.ids.uid, group.retention.pins.shared.clone()));
+}
+
+fn broadcast(group: &Group, updates: &[NamedVersion], peers: &mut Peers) {
+    if !updates.is_empty() {
+        for peer in peers.replica_peers(group) {
+            send(group, peer, updates, peers);
+        }
+    }
+}
+
+fn send(group: &Group, peer: usize, updates: &[NamedVersion], peers: &mut Peers) {
+    if updates.is_empty() || is(Bug::CursorsStayOnTheirNode) {
+        return;
+    }
+    if peers.both_run(peer, Release::SHARED_CURSORS) && !peers.replica_of(group, peer).is_witness() {
+        peers.send_placement(peer, &PlacementMessage::Cursors { uid: group.ids.uid, updates: updates.to_vec() });
+    }
+}

@@ -1,0 +1,104 @@
+//! A group's *shared cursors*: the latest position of each named reader, whichever replica it was stored on.
+//!
+//! Replicas exchange them outside the log, so they need no quorum and no WAL space, and earlier releases can still read
+//! the WAL. For each name the highest version wins, so all replicas agree once they have heard from each other.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The limit on readers. The limit on all names, with those of dropped readers, is twice as high.
+pub(crate) const READERS_MAX: usize = 64;
+
+/// One update of a reader's cursor. A later update compares greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CursorVersion {
+    pub(crate) version: u64,
+    /// `None` once the reader is dropped. The name stays, so that a replica that was down does not bring it back.
+    pub(crate) index: Option<u64>,
+}
+
+pub(crate) type NamedVersion = (String, CursorVersion);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SharedCursors {
+    by_name: BTreeMap<String, CursorVersion>,
+}
+
+impl SharedCursors {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    pub(crate) fn get(&self, name: &str) -> CursorVersion {
+        self.by_name.get(name).copied().unwrap_or_default()
+    }
+
+    /// The readers that are not dropped, with their indexes.
+    pub(crate) fn readers(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.by_name.iter().filter_map(|(name, cursor)| Some((name.as_str(), cursor.index?)))
+    }
+
+    /// The latest updates of the readers that are not dropped.
+    pub(crate) fn current(&self) -> Vec<NamedVersion> {
+        self.readers().map(|(name, _)| (name.to_owned(), self.get(name))).collect()
+    }
+
+    /// Records a change on this replica, and returns the update for the others, unless it changes nothing.
+    pub(crate) fn set(&mut self, name: &str, index: Option<u64>) -> Option<NamedVersion> {
+        let known = self.get(name);
+        let update = CursorVersion { version: known.version.saturating_add(1), index };
+        (known.index != index && self.merge(name, update)).then(|| (name.to_owned(), update))
+    }
+
+    /// Takes an update, unless a later one is known or the group has too many readers. Returns whether it did.
+    pub(crate) fn merge(&mut self, name: &str, update: CursorVersion) -> bool {
+        let known = self.get(name);
+        let adds_reader = known.index.is_none() && update.index.is_some();
+        if update <= known || adds_reader && self.readers().count() >= READERS_MAX {
+            return false;
+        }
+        if self.by_name.len() >= 2 * READERS_MAX && !self.by_name.contains_key(name) {
+            self.forget_a_dropped_reader();
+        }
+        self.by_name.insert(name.to_owned(), update);
+        true
+    }
+
+    fn forget_a_dropped_reader(&mut self) {
+        let dropped = self.by_name.iter().filter(|(_, cursor)| cursor.index.is_none());
+        if let Some(name) = dropped.min_by_key(|(_, cursor)| cursor.version).map(|(name, _)| name.clone()) {
+            self.by_name.remove(&name);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_agree_in_whatever_order_updates_arrive() {
+        let [mut one, mut other] = [(); 2].map(|()| SharedCursors::default());
+        let updates = [one.set("a", Some(9)), one.set("a", Some(5)), other.set("a", Some(7)), other.set("b", Some(1))];
+        let mut updates = Vec::from_iter(updates.into_iter().chain([other.set("b", None)]).flatten());
+        for _ in 0..updates.len() {
+            updates.rotate_left(1);
+            let mut replica = SharedCursors::default();
+            for (name, update) in &updates {
+                replica.merge(name, *update);
+            }
+            assert_eq!(Vec::from_iter(replica.readers()), [("a", 5)]);
+        }
+    }
+
+    #[test]
+    fn dropped_readers_make_room_for_new_ones() {
+        let mut cursors = SharedCursors::default();
+        for name in (0..1000).map(|number| number.to_string()) {
+            assert!(cursors.set(&name, Some(1)).is_some() && cursors.set(&name, None).is_some());
+        }
+        let added = (0..1000).filter_map(|number| cursors.set(&format!("new {number}"), Some(1))).count();
+        assert_eq!((added, cursors.by_name.len()), (READERS_MAX, 2 * READERS_MAX));
+    }
+}
