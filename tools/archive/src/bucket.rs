@@ -198,16 +198,30 @@ impl Bucket {
 
     /// The sizes of a folder's objects, optionally only of those after a name. Foreign objects are ignored.
     pub(crate) async fn list(&self, folder: &str, after: Option<Name>) -> Result<BTreeMap<Name, u64>> {
-        let objects = || match after {
-            Some(after) => self.store.list_with_offset(Some(&folder.into()), &path(after)),
+        let list_after = |after: Option<&Path>| match after {
+            Some(after) => self.store.list_with_offset(Some(&folder.into()), after),
             None => self.store.list(Some(&folder.into())),
         };
-        let known = || {
-            objects().try_filter_map(|object| async move {
-                Ok(Name::parse(object.location.as_ref()).zip(Some(object.size)))
-            })
-        };
-        self.send(folder, 0, || known().try_collect()).await.map_err(|error| self.failed("list", folder, &error))
+        let failed = |error| self.failed("list", folder, &error);
+        let after = after.map(path);
+        let (mut objects, mut known) = (list_after(after.as_ref()), BTreeMap::new());
+        let mut resends = 0;
+        loop {
+            // A listing has many pages. Only the wait for one of them counts.
+            let patience = if resends < RESENDS_MAX { (resends + 1) * RESEND_AFTER } else { Duration::MAX };
+            match tokio::time::timeout(patience, objects.try_next()).await {
+                Ok(Ok(Some(object))) => known.extend(Name::parse(object.location.as_ref()).zip(Some(object.size))),
+                Ok(Ok(None)) => return Ok(known),
+                Ok(Err(error)) => return Err(failed(error)),
+                Err(_) => {
+                    tracing::warn!("the store is slow or failing: asking again for {self}/{folder}");
+                    resends += 1;
+                    // A store need not list in order, so the objects so far give no place to resume from.
+                    objects = list_after(after.as_ref());
+                    known.clear();
+                }
+            }
+        }
     }
 
     pub(crate) async fn delete(&self, folder: &str, names: Vec<Name>) -> Result<()> {
