@@ -7,6 +7,7 @@ mod copy;
 mod endpoint;
 mod loader;
 pub(crate) mod lock;
+mod route;
 mod source;
 
 use std::io;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use crate::machine::dump::Piece;
 use crate::server::builtin::BACKUP;
-use backup_file::{Reader, Writer};
+use backup_file::{PartialFile, Reader, Writer};
 pub use copy::{CopyOptions, copy};
 pub use endpoint::Endpoint;
 use loader::{Loader, MARKER};
@@ -91,7 +92,29 @@ fn complete_keys(pieces: &[Piece<'_>]) -> u64 {
 /// # Errors
 /// If the store or one of the nodes that send its keys fails, or the file cannot be written.
 pub fn backup(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Progress, Error> {
-    let (mut writer, mut link) = (Writer::create(file)?, store.connect_to_store()?);
+    let mut partial = PartialFile::create(file)?;
+    let progress = write_backup(store, partial.writer(), on_progress)?;
+    partial.finish().map(|()| progress)
+}
+
+/// Like [`backup`], to a stream. After a failure, the stream has a part of a backup, which [`verify`] rejects.
+///
+/// # Errors
+/// As for [`backup`]; the stream is called `-`.
+pub fn backup_to(
+    store: &Endpoint,
+    out: &mut dyn io::Write,
+    on_progress: &mut dyn FnMut(Progress),
+) -> Result<Progress, Error> {
+    write_backup(store, Writer::new(Path::new("-"), out), on_progress)
+}
+
+fn write_backup(
+    store: &Endpoint,
+    mut writer: Writer<'_>,
+    on_progress: &mut dyn FnMut(Progress),
+) -> Result<Progress, Error> {
+    let mut link = store.connect_to_store()?;
     let (time_ms, keys_total) = link.query(redis::cmd(BACKUP).arg("begin"))?;
     let mut progress = Progress { keys_total, time_ms, ..Progress::default() };
     writer.begin(crate::cluster::random(), time_ms)?;
@@ -125,6 +148,9 @@ pub fn verify(file: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Prog
 /// # Errors
 /// If the file is corrupt, or the store has other keys or rejects a command, for example at its memory limit.
 pub fn restore(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Progress, Error> {
+    if file.metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(Error::Refused(format!("{}: not a regular file: a restore reads its file twice", file.display())));
+    }
     let mut reader = Reader::open(file)?;
     let mut loader = Loader::connect(store, format!("backup {:016x}", reader.id()))?;
     let mut progress = Progress { is_checking: false, keys: 0, ..verify(file, on_progress)? };

@@ -1,11 +1,12 @@
 //! `synod kv backup`, `restore` and `copy`.
 
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use synod::time_text;
 use synod_kv::client::{self, CopyOptions, Endpoint};
+use tempfile::NamedTempFile;
 
 use super::access::{self, Access};
 use crate::error::ToolError;
@@ -14,6 +15,7 @@ use crate::terminal::{Progress, complain, say};
 const BACKUP_HELP: &str = "\
 Examples:
   synod kv backup store.backup
+  synod kv backup - | gzip > store.backup.gz
   synod kv backup store.backup --store rediss://root@db-1.example:6379
 
 The backup is a point-in-time snapshot of all keys and their expiry times, with no partial transactions and no locks. \
@@ -58,7 +60,7 @@ impl Store {
 #[derive(clap::Args)]
 #[command(after_help = format!("{BACKUP_HELP}\n\n{}", access::HELP))]
 pub(super) struct BackupArgs {
-    /// The file to write
+    /// The file to write, or - for stdout
     file: PathBuf,
     #[command(flatten)]
     store: Store,
@@ -68,7 +70,7 @@ pub(super) struct BackupArgs {
 #[derive(clap::Args)]
 #[command(after_help = format!("{RESTORE_HELP}\n\n{}", access::HELP))]
 pub(super) struct RestoreArgs {
-    /// A file written by `synod kv backup`
+    /// A file written by `synod kv backup`, or - for stdin, which is first copied to TMPDIR
     file: PathBuf,
     /// Only verify the file
     #[arg(long)]
@@ -121,16 +123,47 @@ fn with_progress(
 
 pub(super) fn backup(args: &BackupArgs) -> Result<(), ToolError> {
     let store = args.store.endpoint()?;
+    if is_stream(&args.file, "/dev/stdout") {
+        let mut stdout = std::io::stdout().lock();
+        if stdout.is_terminal() {
+            return Err(ToolError::Usage("a backup is not text: redirect stdout, or name a file".into()));
+        }
+        let done = with_progress("saved", |on_progress| client::backup_to(&store, &mut stdout, on_progress))?;
+        complain(format_args!("saved {}", keys(done.keys)));
+        return Ok(());
+    }
     let done = with_progress("saved", |on_progress| client::backup(&store, &args.file, on_progress))?;
     say(format_args!("saved {} in {}\n", keys(done.keys), args.file.display()));
     Ok(())
 }
 
+fn is_stream(file: &Path, device: &str) -> bool {
+    file == Path::new("-") || file == Path::new(device)
+}
+
+/// Copies stdin to a temporary file, because a restore verifies all its input before it writes.
+fn spool_stdin() -> Result<NamedTempFile, ToolError> {
+    let failed = |error| ToolError::Io {
+        what: format!("cannot copy stdin to {} (set TMPDIR to a directory with room)", std::env::temp_dir().display()),
+        error,
+    };
+    let mut spooled = NamedTempFile::new().map_err(failed)?;
+    std::io::copy(&mut std::io::stdin().lock(), &mut spooled).map_err(failed)?;
+    Ok(spooled)
+}
+
 pub(super) fn restore(args: &RestoreArgs) -> Result<(), ToolError> {
     let store = args.store.endpoint()?;
+    let is_stdin = is_stream(&args.file, "/dev/stdin");
+    let spooled = if is_stdin && !args.check { Some(spool_stdin()?) } else { None };
+    let file = match &spooled {
+        Some(spooled) => spooled.path(),
+        None if is_stdin => Path::new("/dev/stdin"),
+        None => &args.file,
+    };
     let done = with_progress("restored", |on_progress| match args.check {
-        true => client::verify(&args.file, on_progress),
-        false => client::restore(&store, &args.file, on_progress),
+        true => client::verify(file, on_progress),
+        false => client::restore(&store, file, on_progress),
     })?;
     let age = (UNIX_EPOCH + Duration::from_millis(done.time_ms)).elapsed().unwrap_or_default();
     let (verb, age) =

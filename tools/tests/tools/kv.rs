@@ -260,3 +260,19 @@ fn scripts_and_expiry_work_beside_released_nodes() {
         }
     }
 }
+
+#[test]
+fn locks_and_piped_backups_work_where_the_announced_addresses_do_not() {
+    let cluster = TestCluster::prepare(1, 1, 1, |_| ());
+    let [address, unreachable] = free_addresses(2)[..] else { unreachable!() };
+    let _node = serve(&cluster, 1, unreachable, &["--forward", &format!("--listen={address}")]);
+    let (mut connection, store) = (connect(address), format!("--store={address}"));
+    wait_for("a leader", || redis::cmd("set").arg("key").arg("value").exec(&mut connection).ok());
+    assert_eq!(run(&["lock", "job", "--wait", "0", &store, "--", "echo", "ran"]).success(), b"ran\n");
+
+    let backup = run(&["kv", "backup", "-", &store]).success();
+    redis::cmd("flushall").exec(&mut connection).unwrap();
+    run_as(SYNOD.as_ref(), &["kv", "restore", "-", &store], &backup[..backup.len() - 1]).check_failure(&["at byte"]);
+    run_as(SYNOD.as_ref(), &["kv", "restore", "-", &store], &backup).success();
+    assert_eq!(redis::cmd("get").arg("key").query::<String>(&mut connection).unwrap(), "value");
+}

@@ -36,15 +36,14 @@ fn at(file: &Path) -> impl Fn(io::Error) -> Error {
 }
 
 /// Writes to `FILE.partial`, which is deleted on drop unless finished. A killed writer's file is overwritten.
-pub(super) struct Writer {
+pub(super) struct PartialFile {
     file: PathBuf,
     partial: PathBuf,
     out: File,
-    checksum: u32,
     is_finished: bool,
 }
 
-impl Drop for Writer {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         if !self.is_finished {
             let _ = std::fs::remove_file(&self.partial);
@@ -52,7 +51,7 @@ impl Drop for Writer {
     }
 }
 
-impl Writer {
+impl PartialFile {
     pub(super) fn create(file: &Path) -> Result<Self, Error> {
         let refused = |why| Error::Refused(format!("{}: {why}", file.display()));
         if file.metadata().is_ok_and(|found| !found.is_file()) {
@@ -69,17 +68,43 @@ impl Writer {
             return Err(refused("another backup is being written to this file"));
         }
         out.set_len(0).map_err(at(file))?;
-        Ok(Self { file: file.to_owned(), partial, out, checksum: 0, is_finished: false })
+        Ok(Self { file: file.to_owned(), partial, out, is_finished: false })
+    }
+
+    pub(super) fn writer(&mut self) -> Writer<'_> {
+        Writer::new(&self.file, &mut self.out)
+    }
+
+    pub(super) fn finish(mut self) -> Result<(), Error> {
+        self.out.sync_all().and_then(|()| std::fs::rename(&self.partial, &self.file)).map_err(at(&self.file))?;
+        self.is_finished = true;
+        let directory = self.file.parent().filter(|directory| !directory.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))
+            .and_then(|directory| directory.sync_all())
+            .map_err(at(&self.file))
+    }
+}
+
+pub(super) struct Writer<'a> {
+    /// For errors.
+    file: &'a Path,
+    out: &'a mut dyn Write,
+    checksum: u32,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(file: &'a Path, out: &'a mut dyn Write) -> Self {
+        Self { file, out, checksum: 0 }
     }
 
     fn block(&mut self, kind: u8, body: &[u8]) -> Result<(), Error> {
         self.checksum = crc32c::crc32c_append(crc32c::crc32c_append(self.checksum, &[kind]), body);
         let head = [&(body.len() as u32 + 1).to_le_bytes()[..], &self.checksum.to_le_bytes(), &[kind]].concat();
-        self.out.write_all(&head).and_then(|()| self.out.write_all(body)).map_err(at(&self.file))
+        self.out.write_all(&head).and_then(|()| self.out.write_all(body)).map_err(at(self.file))
     }
 
     pub(super) fn begin(&mut self, id: u64, time_ms: u64) -> Result<(), Error> {
-        self.out.write_all(&[&MAGIC[..], &VERSION.to_le_bytes()].concat()).map_err(at(&self.file))?;
+        self.out.write_all(&[&MAGIC[..], &VERSION.to_le_bytes()].concat()).map_err(at(self.file))?;
         self.block(FIRST, [id, time_ms].map(u64::to_le_bytes).as_flattened())
     }
 
@@ -89,12 +114,7 @@ impl Writer {
 
     pub(super) fn finish(mut self, keys: u64) -> Result<(), Error> {
         self.block(LAST, &keys.to_le_bytes())?;
-        self.out.sync_all().and_then(|()| std::fs::rename(&self.partial, &self.file)).map_err(at(&self.file))?;
-        self.is_finished = true;
-        let directory = self.file.parent().filter(|directory| !directory.as_os_str().is_empty());
-        File::open(directory.unwrap_or(Path::new(".")))
-            .and_then(|directory| directory.sync_all())
-            .map_err(at(&self.file))
+        self.out.flush().map_err(at(self.file))
     }
 }
 
@@ -212,8 +232,10 @@ mod tests {
         }
         let directory = tempfile::tempdir().unwrap();
         let (file, mut dump) = (directory.path().join("backup"), machine.dump().1);
-        let mut writer = Writer::create(&file).unwrap();
+        let mut partial = PartialFile::create(&file).unwrap();
+        let mut writer = partial.writer();
         writer.begin(7, 5).and_then(|()| writer.chunk(&dump.next_chunk())).and_then(|()| writer.finish(6)).unwrap();
+        partial.finish().unwrap();
         assert!(dump.next_chunk().is_empty() && std::fs::read(&file).unwrap() == GOLDEN);
         assert_eq!(verify(&file, &mut |_| ()).map(|whole| (whole.keys, whole.time_ms)).unwrap(), (6, 5));
         assert_eq!(directory.path().read_dir().unwrap().count(), 1);

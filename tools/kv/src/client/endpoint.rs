@@ -121,6 +121,12 @@ impl Endpoint {
         Ok(connection)
     }
 
+    /// Connects with one timeout for all I/O.
+    pub(super) fn open_within(&self, timeout: Duration) -> RedisResult<Connection> {
+        let invalid = |error: Error| (ErrorKind::InvalidClientConfig, "TLS", error.to_string());
+        self.open(self.certificates().map_err(invalid)?, [timeout; 2])
+    }
+
     pub(super) fn connect(&self) -> Result<Link, Error> {
         match self.open(self.certificates()?, [CONNECT_TIMEOUT, RESPONSE_TIMEOUT]) {
             Ok(connection) => Ok(Link { connection, server: self.to_string() }),

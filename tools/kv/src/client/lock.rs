@@ -5,10 +5,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use redis::cluster::{ClusterClient, ClusterConnection};
+use redis::cluster::ClusterClient;
 use redis::{RedisError, RedisResult};
 
 use super::Endpoint;
+use super::route::Route;
 use crate::cluster::random;
 use crate::store::locks::usable_ms;
 
@@ -92,7 +93,8 @@ impl LockClient {
         let cluster =
             cluster.connection_timeout(request_timeout).response_timeout(request_timeout).retries(1).build()?;
         let owner = format!("{:016x}{:016x}", random(), random());
-        let mut claimant = Claimant { cluster, connection: None, name: name.into(), owner, lease_ms };
+        let route = Route::new(cluster, self.nodes.clone(), request_timeout);
+        let mut claimant = Claimant { route, name: name.into(), owner, lease_ms };
         let (begin, waits) = (synod::uptime(), keep_waiting(Duration::ZERO));
         loop {
             let sent = synod::uptime();
@@ -113,7 +115,8 @@ impl LockClient {
                     }
                 }
                 Err(error)
-                    if matches!(error.code(), Some("ERR" | "NOPERM")) || !keep_waiting(synod::uptime() - begin) =>
+                    if matches!(error.code(), Some("ERR" | "NOPERM"))
+                        || !(keep_waiting(synod::uptime() - begin) || claimant.route.has_alternative()) =>
                 {
                     claimant.leave();
                     return Err(error.into());
@@ -135,8 +138,7 @@ impl LockClient {
 
 /// One owner's requests for a lock, as its holder or as a waiter.
 struct Claimant {
-    cluster: ClusterClient,
-    connection: Option<ClusterConnection>,
+    route: Route,
     name: String,
     owner: String,
     lease_ms: u64,
@@ -144,14 +146,7 @@ struct Claimant {
 
 impl Claimant {
     fn send<T: redis::FromRedisValue>(&mut self, command: &str, more: &[&str]) -> RedisResult<T> {
-        let mut connection = match self.connection.take() {
-            Some(connection) => connection,
-            None => self.cluster.get_connection()?,
-        };
-        let result = redis::cmd(command).arg(&self.name).arg(&self.owner).arg(more).query(&mut connection);
-        // Reconnect after an error, to discover the current leader.
-        self.connection = result.is_ok().then_some(connection);
-        result
+        self.route.query(redis::cmd(command).arg(&self.name).arg(&self.owner).arg(more))
     }
 
     /// Sends `LOCK.TAKE`. Returns the token, and the queue position: 0 for the holder, -1 if not queued.
