@@ -50,7 +50,7 @@ fn a_config_is_refused_by_the_name_of_a_missing_feature() {
             cfg!(feature = "metrics"),
             Config { metrics: Some(MetricsConfig::default()), ..config() }.validate(),
         ),
-        ("uring", cfg!(feature = "uring"), IoDriver::Uring.resolve(1).map(drop)),
+        ("uring", cfg!(feature = "io-uring"), IoDriver::Uring.resolve(1).map(drop)),
     ] {
         assert_eq!(
             result.is_err_and(|error| error.to_string().contains(&format!("feature `{name}`"))),

@@ -37,7 +37,7 @@ use crate::node::dialers::DialerEvent;
 use crate::node::mailbox::{MailSender, Mailbox};
 use crate::node::registration::Registrar;
 use crate::node::thread_start::Startup;
-use crate::platform::uring::Executor;
+use crate::platform::executor::{self, Executor};
 use crate::random::random_u128;
 use crate::shard::Shard;
 use crate::shard::apply::delivery::ApplyScheduler;
@@ -91,7 +91,7 @@ pub(crate) struct Setup {
 
 /// Runs a shard until it is stopped. An error is fatal.
 pub(crate) fn run(io: IoDriver, with_glommio: bool, setup: Startup<Setup>) -> Result<(), String> {
-    if io == IoDriver::Portable || !with_glommio {
+    if io == IoDriver::Portable || !with_glommio || !executor::IS_BUILT {
         let install_reactor = if io == IoDriver::Portable { Reactor::install_portable } else { Reactor::install };
         return serve(setup, install_reactor, None).now_or_never().expect("the loop yields only to embedder tasks");
     }

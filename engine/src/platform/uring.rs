@@ -1,8 +1,5 @@
-//! io_uring and glommio.
+//! The io_uring driver.
 
-use std::time::Duration;
-
-use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use rustix::process::{Resource, getrlimit};
 use synod_wal::disk::{Disk, DiskConfig, UringDisk};
 use synod_wal::ops::DiskError;
@@ -37,33 +34,4 @@ pub(crate) fn probe_memory(shards: usize) -> Result<(), String> {
 
 pub(crate) fn open_disk(config: DiskConfig, blocks_alone: Option<bool>) -> Result<Box<dyn Disk>, DiskError> {
     Ok(Box::new(UringDisk::new(config)?.blocking_alone(blocks_alone)))
-}
-
-/// The executor that hosts a shard's loop, and the tasks that embedders start there.
-pub(crate) struct Executor(LocalExecutor);
-
-impl Executor {
-    pub(crate) fn new() -> Result<Self, String> {
-        LocalExecutorBuilder::new(Placement::Unbound)
-            // The WAL has its own ring, so glommio needs little I/O memory.
-            .io_memory(64 << 10)
-            .ring_depth(128)
-            .preempt_timer(Duration::from_millis(10))
-            .make()
-            .map(Self)
-            .map_err(|error| format!("the shard's executor cannot start: {error}"))
-    }
-
-    pub(crate) fn run<T>(&self, task: impl Future<Output = T>) -> T {
-        self.0.run(task)
-    }
-
-    /// Yields to the other tasks of this thread's executor, and returns whether any have run.
-    pub(crate) async fn run_other_tasks() -> bool {
-        let executor = glommio::executor();
-        // glommio updates its task count only when it leaves a queue: after a plain yield, this task's own runs would
-        // accumulate.
-        executor.yield_task_queue_now().await;
-        executor.executor_stats().tasks_executed() > 1
-    }
 }

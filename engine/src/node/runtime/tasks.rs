@@ -18,7 +18,7 @@ use synod_transport::net::reactor::{Event, Reactor};
 
 use crate::clock::now_ns;
 use crate::node::mailbox::{MailSender, Mailbox};
-use crate::platform::uring::Executor;
+use crate::platform::executor::Executor;
 use crate::shard::driver::ProposalsWake;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
