@@ -205,10 +205,12 @@ impl Applier {
 
     /// Whether an outcome must wait for the state machine to apply `index`.
     pub(crate) fn awaits_machine(&self, group: &Group, index: u64) -> bool {
+        // A replay that awaits a repair goes on with a good copy or a checkpoint.
+        let awaits_repair = || group.retention.replay_awaits_repair;
         if self.scheduler.has_threads() && !is(Bug::AnswersOutrunApplyThreads) {
-            group.applied_next() <= index && group.has_machine() && !group.checkpoints.needs_fetch
+            group.applied_next() <= index && group.has_machine() && (!group.checkpoints.needs_fetch || awaits_repair())
         } else {
-            group.delivery.replaying && group.delivery.machine_next <= index
+            group.delivery.machine_next <= index && (group.delivery.replaying || group.has_machine() && awaits_repair())
         }
     }
 
