@@ -11,6 +11,7 @@ pub(crate) mod async_client;
 pub(crate) mod background;
 pub(crate) mod budget;
 mod connector;
+mod contacts;
 mod error;
 pub(crate) mod flow;
 mod incarnation;
@@ -311,6 +312,7 @@ mod tests {
                 wal_sequence_seen: 0,
                 text: String::new(),
                 registrations: Vec::new(),
+                facts: None,
             };
             reply(&socket, &welcome).unwrap();
             if let Socket::Tcp(stream) = &mut socket {

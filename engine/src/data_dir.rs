@@ -5,6 +5,7 @@ pub(crate) mod cursors;
 pub(crate) mod disks;
 pub(crate) mod error;
 mod file_lock;
+pub(crate) mod founders;
 pub(crate) mod introductions;
 pub(crate) mod meta;
 pub(crate) mod peers;

@@ -268,7 +268,7 @@ impl Metrics {
         self.stuck_shards.iter().map(stuck).collect()
     }
 
-    /// The reasons why the node fails its readiness check; empty if clients can read and write all of its groups.
+    /// The reasons why `/readyz?write` fails; empty if clients can read and write all of its groups.
     pub fn unready(&self) -> Vec<String> {
         [self.unready_for_reads(), self.write_obstacles()].concat()
     }
@@ -276,10 +276,12 @@ impl Metrics {
     /// Like [`Metrics::unready`], for a client that only reads.
     pub fn unready_for_reads(&self) -> Vec<String> {
         let witness = self.witness.then(|| "the node is a witness, which keeps no entries".into());
-        witness.into_iter().chain(self.read_obstacles()).collect()
+        witness.into_iter().chain(self.service_obstacles()).collect()
     }
 
-    fn read_obstacles(&self) -> Vec<String> {
+    /// The reasons why `/readyz` fails. The rule is the same for every kind of node. A full node passes, since its clients
+    /// must still read, and free space.
+    fn service_obstacles(&self) -> Vec<String> {
         let mut why = self.stuck();
         match self.stage {
             Stage::Starting => why.push("the node is starting".into()),
@@ -353,7 +355,7 @@ impl Metrics {
     /// All problems that need an operator's attention.
     pub fn problems(&self) -> Vec<String> {
         let mut all = [
-            self.read_obstacles(),
+            self.service_obstacles(),
             self.write_obstacles(),
             self.space_advice(),
             self.slow_disks(),

@@ -5,11 +5,11 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use synod_transport::hello::{Extension, Hello, HelloReply, HelloStatus, Identity, Refusal, ReplicaRule, Role, judge};
+use synod_transport::hello::{Extension, Hello, HelloReply, HelloStatus, Role};
 use synod_transport::net::listen::{Listener, ServingListener, reply};
 use synod_transport::net::socket::Socket;
 use synod_transport::net::transport::Transport;
@@ -17,16 +17,17 @@ use synod_transport::tls::Tls;
 
 use crate::api::machine::MachineFactory;
 use crate::api::outcome::NodeId;
-use crate::api::shard_map::ReplicaIds;
 use crate::api::shard_table::ShardTable;
 use crate::clock::{PauseDetector, now_ns, time_text};
 use crate::config::hosts;
 use crate::config::{Config, ConfigError, DiskBackend, Member};
-use crate::data_dir::bootstrap::{Origin, attach_registrations};
+use crate::data_dir::bootstrap::Origin;
+use crate::data_dir::disks;
 use crate::data_dir::error::DataDirError;
+use crate::data_dir::founders::LearnedFounders;
 use crate::data_dir::introductions::IntroductionsFile;
 use crate::data_dir::meta::{self, DataDir, DataDirLock, MetaV8};
-use crate::data_dir::peers::{Contact, LocalIdentity, Owner, Peers};
+use crate::data_dir::peers::{Owner, Peers};
 use crate::data_dir::pins::Pins;
 use crate::data_dir::seen::PeerWatermarks;
 use crate::data_dir::volume;
@@ -43,12 +44,12 @@ use crate::platform::threads;
 use crate::random::random_u128;
 use crate::shard::context::events::OnEvent;
 use crate::shard::leadership::transfer::shutdown::LEAVE_TIME_MAX;
-use crate::shard::peers::peer::PeerHello;
 use crate::start::open_log::Opening;
 use crate::start::repair;
 use crate::start::reshard::{self, ReshardError};
 use crate::state::large::LargeBudget;
 
+mod admission;
 mod apply_threads;
 mod balancer;
 pub(crate) mod bootstrap;
@@ -69,6 +70,7 @@ pub(crate) mod mailbox;
 mod memory_limit;
 mod monitor;
 mod peer_watch;
+mod presence;
 pub(crate) mod registration;
 pub(crate) mod runtime;
 mod shard_pairs;
@@ -79,12 +81,10 @@ pub(crate) mod thread_start;
 mod yielding;
 
 use apply_threads::{APPLY_THREADS_MAX, ApplyThreads};
-use calls::Calls;
 use event_log::{EventLogger, LogDedup};
 use fatal::Fatal;
 use handle::Pending;
 use registration::members;
-use shard_pairs::Pair;
 
 /// How often the watchdog checks the shard threads and the host's clock.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
@@ -193,6 +193,8 @@ struct Shared {
     cluster: u128,
     directory: DataDir,
     peers: Peers,
+    founders: LearnedFounders,
+    presence: presence::Presence,
     introduced: IntroductionsFile,
     /// The configured and registered nodes, including this one. Only these are accepted and dialed.
     members: RwLock<Vec<Member>>,
@@ -333,6 +335,7 @@ impl Node {
         )?;
         lock.claim_disks(&config, &directory)?;
         repair::warn_of_repairs(directory.path());
+        disks::warn_if_in_memory(&config);
         let first = directory.first();
         if let Some(said) = config.first_shards.filter(|said| *said != first.len()) {
             return Err(ConfigError::Invalid(format!(
@@ -368,6 +371,8 @@ impl Node {
             cluster,
             directory,
             peers,
+            founders: LearnedFounders::open(&config.dir),
+            presence: presence::Presence::default(),
             introduced,
             members: RwLock::new(members),
             seen: (0..config.shards).map(|_| Arc::default()).collect(),
@@ -453,7 +458,7 @@ impl Node {
         });
         let reserve = Arc::clone(&node.handle.descriptors);
         reserve.set_aside(shared.config.shards, shared.members().len() - 1);
-        let welcome = move |hello: Hello, Extension { address: from, target }: Extension<'_>, stream: Socket| {
+        let welcome = move |hello: Hello, extension: Extension<'_>, stream: Socket| {
             if hello.role == Role::Client
                 && let Some(Err(error)) = stream.tcp().map(|socket| reserve.check(socket))
             {
@@ -463,8 +468,8 @@ impl Node {
                     &HelloReply::bare(HelloStatus::Busy, shared.config.node, &error.to_string()),
                 ));
             }
-            if shared.welcome(&hello, target, stream, &senders, &calls) && !from.is_empty() {
-                dialers.notify(hello.node, DialerEvent::Advertised(from.to_owned()));
+            if shared.welcome(&hello, extension, stream, &senders, &calls) && !extension.address.is_empty() {
+                dialers.notify(hello.node, DialerEvent::Advertised(extension.address.to_owned()));
             }
         };
         let serving = threads::with_signals_blocked(|| listener.serve_with(descriptors::handshake_limits(), welcome))
@@ -689,166 +694,6 @@ impl Drop for Node {
     }
 }
 
-impl Shared {
-    fn identity<'a>(&self, members: &'a [NodeId]) -> Identity<'a> {
-        Identity {
-            cluster: self.cluster,
-            node: self.config.node,
-            incarnation: self.directory.incarnation(),
-            replacement: self.directory.is_replacement(),
-            founding: self.peers.founding(),
-            shard_count: self.config.shards as u32,
-            first_shards: self.config.first_shards() as u32,
-            groups: self.config.groups as u32,
-            phase_2: self.config.phase_2,
-            members,
-        }
-    }
-
-    /// This node's identity in a handshake for `shard`.
-    fn me(&self, shard: usize) -> LocalIdentity {
-        let founder = self.directory.is_founder(shard) && self.peers.is_initial_member();
-        LocalIdentity { shard, replica: self.directory.log_id(shard), founder }
-    }
-
-    /// Converts a peer's handshake for the shard, including the highest sequence number it saw of this node's WAL.
-    fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerHandshake<'_>) -> PeerHello {
-        let PeerHandshake { boot, log, rules, seen_log, seen } = said;
-        let names = ReplicaIds::of_shard((peer.shard, peer.shards), log, rules);
-        let copied = self.directory.past_end(seen_log).filter(|_| !self.directory.is_renewed(shard));
-        let lost = copied.filter(|end| seen > *end).map(|end| (end, seen));
-        let seen = if seen_log == self.directory.log_id(shard) { seen } else { 0 };
-        PeerHello { shard: peer, boot, log, replica_ids: names, seen, lost }
-    }
-
-    fn members(&self) -> Vec<Member> {
-        // The list is valid even if a writer panicked.
-        self.members.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Responds to a handshake (hello) and passes the connection to its shard. Returns whether a peer was accepted.
-    fn welcome(
-        &self,
-        hello: &Hello,
-        target: Option<(u32, u32)>,
-        stream: Socket,
-        senders: &[MailSender],
-        calls: &Arc<Calls>,
-    ) -> bool {
-        let pair = Pair::requested(hello, target, senders.len());
-        let shard = pair.own;
-        let met = match self.judge(hello, target, pair) {
-            Ok(met) => met,
-            Err(refusal) => {
-                // Not worth logging: this is how a dialer discovers the shard count.
-                let is_question = refusal.status == HelloStatus::ShardCountDiffers && target.is_some();
-                if !is_question && !hello.is_inquiry() && self.count_rejection(&refusal.text) {
-                    tracing::warn!(node = hello.node, reason = refusal.text, "a connection is refused");
-                }
-                let mut answer = self.answer(pair, hello.node, 0, refusal);
-                if hello.is_inquiry() && hello.cluster == self.cluster {
-                    attach_registrations(&mut answer, &self.introduced.now(), &self.config);
-                }
-                // Best effort: the connection is closed in any case.
-                let _ = reply(&stream, &answer);
-                return false;
-            }
-        };
-        let greet = met.as_ref().is_some_and(|met| met.greet);
-        let status = if greet { HelloStatus::Greeted } else { HelloStatus::Ok };
-        let text = if greet { "dial again and include this node's replica id".into() } else { String::new() };
-        let founder = met.as_ref().map_or(0, |met| met.founder);
-        let answer = self.answer(pair, hello.node, founder, Refusal { status, text });
-        let answered = reply(&stream, &answer);
-        match met {
-            Some(met) => {
-                // The peer's identity is already persisted, even if the reply failed.
-                self.found(shard, met, senders);
-                if answered.is_ok() && !greet {
-                    let said = PeerHandshake {
-                        boot: hello.boot,
-                        log: hello.replica,
-                        rules: &hello.rules,
-                        seen_log: hello.seen_replica,
-                        seen: hello.wal_sequence_seen,
-                    };
-                    let peer = self.peer_hello(pair, said);
-                    return senders[shard].send(Mail::Peer { node: hello.node, stream, peer: Box::new(peer) }).is_ok();
-                }
-            }
-            None if answered.is_err() => {}
-            None if hello.role == Role::Caller => calls.accept(hello.node, stream),
-            None => drop(senders[shard].send(Mail::Client { stream })),
-        }
-        false
-    }
-
-    /// Counts a rejected connection, and returns whether to log it.
-    fn count_rejection(&self, reason: &str) -> bool {
-        self.refused.fetch_add(1, Ordering::Relaxed);
-        self.refusals.should_log(reason, now_ns())
-    }
-
-    /// Validates a handshake. Persists the identity of an accepted peer, but not of a client or an RPC caller.
-    fn judge(&self, hello: &Hello, target: Option<(u32, u32)>, pair: Pair) -> Result<Option<Contact>, Refusal> {
-        if self.stopping.load(Ordering::Relaxed) {
-            return Err(Refusal { status: HelloStatus::Busy, text: "the node is stopping".into() });
-        }
-        let members: Vec<NodeId> = self.members().iter().map(|member| member.node).collect();
-        let identity = self.identity(&members);
-        if hello.role != Role::Peer {
-            return judge(hello, &identity, None).map(|()| None);
-        }
-        if !members.contains(&hello.node) && self.introduced.now().is_forgotten(hello.node) {
-            let text = format!("the cluster has forgotten node {}: stop it, and delete its directory", hello.node);
-            return Err(Refusal { status: HelloStatus::UnknownNode, text });
-        }
-        self.reject_clone(hello)?;
-        // `Pair::check` validates the shard counts.
-        let identity = Identity { shard_count: hello.shard_count, ..identity };
-        let judge =
-            |known: Option<&_>| judge(hello, &identity, known).and_then(|()| pair.check(target, self.config.shards));
-        self.peers.meet(&self.me(pair.own), &hello.into(), judge).map(Some)
-    }
-
-    fn answer(
-        &self,
-        Pair { own: shard, peer }: Pair,
-        node: NodeId,
-        target_replica: u128,
-        verdict: Refusal,
-    ) -> HelloReply {
-        let me = self.me(shard);
-        let (seen_replica, wal_sequence_seen) = self.seen[shard].of((node, peer)).unwrap_or_default();
-        HelloReply {
-            status: verdict.status,
-            node: self.config.node,
-            incarnation: self.directory.incarnation(),
-            boot: self.directory.boot(),
-            shard_count: self.config.shards as u32,
-            first_shards: self.config.first_shards() as u32,
-            replacement: self.directory.is_replacement(),
-            founder: me.founder,
-            founding: self.peers.founding(),
-            replica: me.replica,
-            rules: self.directory.rules(shard),
-            target_replica,
-            seen_replica,
-            wal_sequence_seen,
-            text: verdict.text,
-            registrations: Vec::new(),
-        }
-    }
-
-    /// Sends a shard the cluster's initial members, if this handshake was with the last one not yet contacted.
-    fn found(&self, shard: usize, met: Contact, senders: &[MailSender]) {
-        if let Some(genesis) = met.genesis {
-            tracing::info!(shard, "all members have met: the shard's groups begin");
-            senders[shard].send_wait(Mail::Genesis(shard, genesis));
-        }
-    }
-}
-
 /// Binds this node's listen address. If a host name resolves to several addresses, uses the first that is local.
 fn listen(config: &Config, transport: Option<&dyn Transport>, dns_timeout: Duration) -> io::Result<Listener> {
     let take = |at| match transport {
@@ -887,16 +732,6 @@ fn listen(config: &Config, transport: Option<&dyn Transport>, dns_timeout: Durat
             format!("{error}. If peers dial an address that is not local to this host, set `listen = \"{any}\"`"),
         )
     })
-}
-
-/// The fields of a peer's handshake message that describe its shard.
-struct PeerHandshake<'a> {
-    boot: u64,
-    log: u128,
-    rules: &'a [ReplicaRule],
-    /// The id of this node's WAL that `seen` refers to, or 0.
-    seen_log: u128,
-    seen: u64,
 }
 
 /// Runs a shard on this thread until it stops.

@@ -66,6 +66,8 @@ synod_core::bugs! {
     ChunksAreNotChecked,
     /// WAL segments are deleted although log readers have pinned them.
     PinsAreIgnored,
+    /// A learner of an idle group never asks who leads.
+    LearnersMeetNoLeader,
     /// A reader's cursor is not sent to the group's other replicas.
     CursorsStayOnTheirNode,
     /// The lost start of a log is forgotten with its segment, as if it had been trimmed.

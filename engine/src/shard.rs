@@ -581,6 +581,7 @@ impl Shard {
         let Some(idx) = idx else {
             if header.uid == wire::placement::GREETING {
                 on_greeting(peer, &header, &self.cx, &mut self.peers);
+                self.catalog.send_initial_members(peer, &self.cx, &mut self.peers);
             }
             pass_on_for_repair(
                 self.peers[peer].node,

@@ -3,7 +3,8 @@
 FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked -p synod-tools
+# Backtraces keep their function names.
+RUN CARGO_PROFILE_RELEASE_DEBUG=0 CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo build --release --locked -p synod-tools
 
 FROM debian:bookworm-slim
 # curl for health checks; the certificates for `synod kv copy` from a hosted Redis.

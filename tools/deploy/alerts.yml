@@ -8,6 +8,13 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is not responding. Start it, or check its log."
+      # With service discovery, a target that vanishes has no `up` series.
+      - alert: SynodNodeMissing
+        expr: absent(up{job="synod"}) or count(up{job="synod"}) < max_over_time(count(up{job="synod"})[1h:1m])
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus finds no nodes, or fewer than within the last hour. Look for pods that are pending or gone."
       - alert: SynodNoLeader
         expr: synod_groups_without_leader > 0
         for: 1m

@@ -169,7 +169,12 @@ fn with_flags(layout: &Layout, args: &Args) -> Result<Layout, ToolError> {
     let mut layout = layout.clone();
     for (node, drained) in args.flags() {
         let known = list(&layout.nodes.iter().map(|entry| entry.node).collect::<Vec<_>>());
-        let unknown = || ToolError::Failed(format!("there is no node {node}: the cluster's nodes are {known}"));
+        let unknown = || {
+            ToolError::Failed(format!(
+                "there is no node {node}: the cluster's nodes are {known}. If it still votes, list it among their \
+                 `members` (SYNOD_MEMBERS) again, or use `synod member replace`"
+            ))
+        };
         layout.nodes.iter_mut().find(|entry| entry.node == node).ok_or_else(unknown)?.drained = drained;
     }
     Ok(layout)

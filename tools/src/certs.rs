@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use synod::Cluster;
 use synod::tls::{Access, DevAuthority, Principal, TlsError};
+use synod::{Cluster, ClusterConfig};
 
 use crate::error::ToolError;
+use crate::target::has_variables;
 use crate::terminal::say;
 
 const EXAMPLES: &str = "\
@@ -38,9 +39,9 @@ enum Action {
     /// Create a development CA and certificates
     #[command(after_help = EXAMPLES)]
     Dev {
-        /// The cluster file, which lists the nodes
-        #[arg(long, value_name = "FILE")]
-        cluster: PathBuf,
+        /// The cluster file, which lists the nodes [default: the SYNOD_* variables of `synod start`]
+        #[arg(long, value_name = "FILE", required = !has_variables())]
+        cluster: Option<PathBuf>,
         /// The output directory; an existing CA in it is reused
         #[arg(long)]
         dir: PathBuf,
@@ -52,7 +53,10 @@ enum Action {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let Action::Dev { cluster: file, dir, renew } = &args.action;
-    let cluster = Cluster::read(file).map_err(|error| ToolError::in_file(file, error))?;
+    let cluster = match file {
+        Some(file) => Cluster::read(file).map_err(|error| ToolError::in_file(file, error))?,
+        None => ClusterConfig::from_env().map_err(ToolError::Config)?.cluster,
+    };
     let issued = issue(dir, &cluster, *renew)?;
     issued
         .iter()

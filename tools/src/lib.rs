@@ -35,6 +35,7 @@ mod reader;
 mod repair;
 mod retry;
 mod serve;
+mod signals;
 mod start;
 mod status;
 mod survey;
@@ -110,6 +111,9 @@ enum Command {
 pub fn main() -> ExitCode {
     let mut parser = help::grouped(Cli::command());
     let cli = Cli::from_arg_matches(&parser.get_matches_mut()).unwrap_or_else(|error| error.format(&mut parser).exit());
+    if let Err(error) = signals::exit_by_default() {
+        terminal::complain(format_args!("cannot handle signals: {error}"));
+    }
     let result = match cli.command {
         Command::Init(args) => init::run(&args),
         Command::Serve(args) => serve::run(&args),

@@ -12,8 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use signal_hook::consts::{SIGCHLD, SIGINT, SIGTERM};
-use signal_hook::iterator::Signals;
+use signal_hook::consts::SIGCHLD;
 use synod::client::Connector;
 use synod::{Cluster, NodeId};
 
@@ -102,7 +101,7 @@ pub(crate) fn run_with(
     let wanted = ClusterFlags { nodes: args.nodes, groups: args.groups, shards: args.shards, tls: args.tls };
     let layout = Layout::open(&args.dir, &wanted)?;
     // Install the handlers before starting the nodes, so that no SIGCHLD is missed.
-    let mut signals = Signals::new([SIGINT, SIGTERM, SIGCHLD])
+    let mut signals = crate::signals::watch(&[SIGCHLD])
         .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;
     let mut nodes = Nodes { running: Vec::new(), command: command(&layout.cluster) };
     for member in &layout.cluster.members {

@@ -6,13 +6,14 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group};
-use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM, SIGUSR1};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use synod_kv::{HeldLock, LockClient};
 
 use crate::error::ToolError;
 use crate::kv::access::{self, Access};
 use crate::platform::signal_on_parent_exit;
+use crate::signals;
 use crate::terminal::complain;
 
 /// The environment variable that passes the lock holder's process id to the `--only-run` supervisor.
@@ -66,7 +67,7 @@ fn code(status: ExitStatus) -> i32 {
 
 /// Supervises the command, and kills it if the parent, which holds the lock, exits for any reason.
 fn only_run(command: &[String]) -> std::io::Result<i32> {
-    let mut signals = Signals::new([SIGCHLD, SIGUSR1, SIGTERM, SIGINT, SIGHUP])?;
+    let mut signals = signals::watch(&[SIGCHLD, SIGUSR1, SIGHUP])?;
     signal_on_parent_exit(Signal::USR1)?;
     // The parent may have exited before the parent-death signal was set up.
     if std::env::var(HOLDER_PID_VARIABLE).ok() != getppid().map(|holder| holder.to_string()) {
@@ -96,7 +97,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
     let failed = |error: &dyn std::fmt::Display| ToolError::Failed(error.to_string());
     let lease = Duration::from_secs(args.lease);
-    let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).map_err(io("cannot wait for signals".into()))?;
+    let mut signals = signals::watch(&[SIGHUP]).map_err(io("cannot wait for signals".into()))?;
     let timeout = args.wait.map_or(Duration::MAX, Duration::from_secs);
     let nodes = args.store.iter().map(|address| args.access.to(address)).collect::<Result<Vec<_>, _>>()?;
     let client = LockClient::with_endpoints(&nodes).map_err(|error| failed(&error))?;

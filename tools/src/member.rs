@@ -6,7 +6,7 @@ use synod::{Membership, MembershipChange, NodeId};
 
 use crate::error::ToolError;
 use crate::introduce;
-use crate::placement::list;
+use crate::placement::{list, placed};
 use crate::target::VotersOf;
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -28,11 +28,12 @@ To add a node to a running cluster:
     --address 127.0.0.1:7004
   synod member add --cluster demo/cluster.toml --group 1 --node 4
 
-To remove a node permanently, once it has no votes and no replicas:
+To remove a node permanently, and keep each group's number of copies:
+  synod balance --cluster demo/cluster.toml --drain 4
   synod member forget --cluster demo/cluster.toml --node 4
 
-In a group with an explicit placement (`synod help group`), `add` creates a replica on the node and `remove` deletes \
-it. `synod balance` then skips that group.
+In a group with an explicit placement (`synod help group`), `add` creates a replica on the node, and `remove \
+--fewer-copies` deletes one. `synod balance` then skips that group.
 
 Other groups have a replica on every node: either a voter, or a learner, which only receives entries. `add` waits \
 until the node has caught up. Do not shut a node down before its `remove` has completed. A version mismatch means that \
@@ -82,7 +83,7 @@ enum Action {
     /// Make a node a voter
     Add(Add),
     /// Remove a node from the voters
-    Remove(Change),
+    Remove(Remove),
     /// Replace one voter with another node
     Replace(Replace),
     /// Change the commit (phase 2) quorum size
@@ -105,6 +106,15 @@ struct Add {
     /// The node is a witness; required if it is one
     #[arg(long)]
     witness: bool,
+}
+
+#[derive(clap::Args)]
+struct Remove {
+    #[command(flatten)]
+    change: Change,
+    /// Accept that a placed group is left with fewer copies
+    #[arg(long)]
+    fewer_copies: bool,
 }
 
 #[derive(clap::Args)]
@@ -148,7 +158,12 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Forget(args) => forget::run(args)?,
         Action::Add(Add { change, witness: false }) => change.execute(MembershipChange::Add(change.node))?,
         Action::Add(Add { change, witness: true }) => change.execute(MembershipChange::AddWitness(change.node))?,
-        Action::Remove(change) => change.execute(MembershipChange::Remove(change.node))?,
+        Action::Remove(Remove { change, fewer_copies }) => {
+            if !fewer_copies {
+                change.check_copies()?;
+            }
+            change.execute(MembershipChange::Remove(change.node))?;
+        }
         Action::Replace(Replace { change, with }) => {
             introduce::check_member(&change.at.target.cluster()?, *with)?;
             change.execute(MembershipChange::Replace(change.node, *with))?;
@@ -160,8 +175,30 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 
 impl Change {
     fn execute(&self, change: MembershipChange) -> Result<(), ToolError> {
-        introduce::check_member(&self.at.target.cluster()?, self.node)?;
+        let target = &self.at.target;
+        if let Err(unknown) = introduce::check_member(&target.cluster()?, self.node) {
+            // A voter that no config lists any more must still be removable.
+            let membership = target.client()?.membership(target.group());
+            if !membership.is_ok_and(|membership| membership.voters.contains(&self.node)) {
+                return Err(unknown);
+            }
+        }
         self.at.execute(change)
+    }
+
+    /// A placed group's replica goes with its vote, and no other node gets one instead.
+    fn check_copies(&self) -> Result<(), ToolError> {
+        let (node, group) = (self.node, self.at.target.group());
+        let Some(layout) = placed(&mut self.at.target.client()?, group) else { return Ok(()) };
+        if !layout.nodes.contains(&node) {
+            return Ok(());
+        }
+        let copies = layout.nodes.len();
+        Err(ToolError::Failed(format!(
+            "group {group} is placed on {copies} nodes, and would be left with {}: move its replica to another node with \
+             `synod balance --drain {node}` or `synod member replace`, or add --fewer-copies",
+            copies - 1
+        )))
     }
 }
 

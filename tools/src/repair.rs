@@ -8,6 +8,7 @@ use synod::repair::{GroupFinding, Repair, RepairError, RepairNote, RepairOptions
 use synod::{Config, GroupId, NodeId, new_cluster_id};
 
 use crate::error::ToolError;
+use crate::target::has_variables;
 use crate::terminal::{complain, say};
 
 const EXAMPLES: &str = "\
@@ -35,6 +36,9 @@ every catalog (`synod help member` explains catalogs).
      synod member add --cluster new-cluster.toml --directory 0 --node 1
 
 4. Give all clients the new cluster file.
+
+A node that has only SYNOD_* variables needs no --config, and takes --new-cluster and --new-dir instead of --into. \
+docs/deployment.md has the steps for containers.
 
 If the lost nodes turn up again, never start them. They could form a quorum of the old cluster and diverge from the \
 new one. The two clusters never mix, but clients with the old cluster file would not notice the split.
@@ -66,9 +70,9 @@ Then start the nodes with this release. Do not restore a WAL that the node set a
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The config file of the surviving node, which must be stopped
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    /// The config file of the surviving node, which must be stopped [default: its SYNOD_* variables]
+    #[arg(long, value_name = "FILE", required = !has_variables())]
+    config: Option<PathBuf>,
     /// The data directory of another surviving node, or a copy; may be repeated
     #[arg(long, value_name = "DIR")]
     with: Vec<PathBuf>,
@@ -76,10 +80,16 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "accept_data_loss")]
     group: Option<GroupId>,
     /// The config file of the repaired node: the same as --config, except for `cluster` and `dir`
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", group = "target")]
     into: Option<PathBuf>,
+    /// Instead of --into: the repaired node's `cluster`; all else but `dir` stays
+    #[arg(long, value_name = "ID", group = "target", requires = "new_dir")]
+    new_cluster: Option<String>,
+    /// With --new-cluster: the repaired node's `dir`
+    #[arg(long, value_name = "DIR", requires = "new_cluster")]
+    new_dir: Option<PathBuf>,
     /// Perform the repair; without this flag, nothing is changed
-    #[arg(long, requires = "into")]
+    #[arg(long, requires = "target")]
     accept_data_loss: bool,
     /// Do not ask for confirmation, for scripts
     #[arg(long, requires = "accept_data_loss")]
@@ -94,16 +104,51 @@ pub(crate) struct Args {
     #[arg(long, requires = "damaged_too")]
     end_at_damage: bool,
     /// Restore intact WALs that an older release set aside as "cut short"; creates no new cluster
-    #[arg(long, conflicts_with_all = ["with", "group", "into", "damaged_too", "without_vote_too"])]
+    #[arg(long, conflicts_with_all = ["with", "group", "target", "damaged_too", "without_vote_too"])]
     bring_back: bool,
 }
 
+impl Args {
+    fn config(&self) -> Result<Config, ToolError> {
+        let from_variables = |file| Config::from_env(file).map_err(ToolError::Config);
+        match self.config.as_deref() {
+            // The file of `synod start --config` has only some of the keys.
+            Some(file) if has_variables() => read(file).or_else(|_| from_variables(Some(file))),
+            Some(file) => read(file),
+            None => from_variables(None),
+        }
+    }
+
+    /// The config of the repaired node, if the flags give one.
+    fn target(&self, old: &Config) -> Result<Option<Config>, ToolError> {
+        match self.new_cluster.clone().zip(self.new_dir.clone()) {
+            Some((cluster, dir)) => Ok(Some(Config { cluster, dir, ..old.clone() })),
+            None => self.into.as_deref().map(read).transpose(),
+        }
+    }
+
+    /// How to go on after a look at the survivor.
+    fn next_step(&self) -> String {
+        let cluster = new_cluster_id();
+        match &self.config {
+            Some(file) => format!(
+                "write the repaired node's config: a copy of {} with a new `dir` and\n  cluster = \"{cluster:032x}\"\n\
+                 and pass it with --into and --accept-data-loss",
+                file.display()
+            ),
+            None => format!(
+                "mount an empty volume, and add\n  --new-cluster {cluster:032x} --new-dir DIR --accept-data-loss"
+            ),
+        }
+    }
+}
+
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    let config = read(&args.config)?;
+    let config = args.config()?;
     if args.bring_back {
         return bring_back(&config);
     }
-    let into = args.into.as_deref().map(read).transpose()?;
+    let into = args.target(&config)?;
     // Repairing from the empty replacement WALs would lose all data in the WALs that were set aside.
     let set_aside = match SetAsideLogs::examine(&config) {
         // An unreadable log that was set aside must not prevent a repair.
@@ -112,10 +157,10 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     };
     if !args.damaged_too && set_aside.iter().any(|finding| finding.entries.is_ok()) {
         set_aside.iter().for_each(|finding| say(describe_set_aside(finding, "can be brought back")));
+        let flag = args.config.as_ref().map_or_else(String::new, |file| format!(" --config {}", file.display()));
         let advice = format!(
-            "If the node set them aside because \"the file was cut short\", run `synod repair --config {} --bring-back`. \
-             If it gave another reason, run this command again with --damaged-too",
-            args.config.display()
+            "If the node set them aside because \"the file was cut short\", run `synod repair{flag} --bring-back`. If it \
+             gave another reason, run this command again with --damaged-too"
         );
         if into.is_some() {
             return Err(ToolError::Failed(format!("nothing was changed: intact logs are set aside. {advice}")));
@@ -169,13 +214,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             say(DataLossWarning);
             say("Nothing was changed.");
             if into.is_none() {
-                say(format_args!(
-                    " To continue, write the repaired node's config: a copy of {} with a new `dir` and\n  cluster = \
-                     \"{:032x}\"\n\
-                     and pass it with --into and --accept-data-loss",
-                    args.config.display(),
-                    new_cluster_id()
-                ));
+                say(format_args!(" To continue, {}", args.next_step()));
             }
             say("\n");
         }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, setrlimit};
-use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
+use signal_hook::consts::SIGXFSZ;
 use signal_hook::iterator::Signals;
 use synod::hosts::show;
 use synod::{Config, MetricsConfig, Node, Options};
@@ -75,7 +75,7 @@ pub(crate) fn with_default_metrics(mut config: Config) -> Config {
 
 /// Call before starting the node, so that a signal during recovery is not lost, but stops the node once it is up.
 pub(crate) fn stop_signals() -> Result<Signals, ToolError> {
-    Signals::new([SIGINT, SIGTERM]).map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })
+    crate::signals::watch(&[]).map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })
 }
 
 /// Runs a node, and any server that `start_server` starts next to it, until a signal arrives.

@@ -29,6 +29,7 @@ other members:
   all respond, and none knows this node      bootstrap the cluster with them
   one knows this node, and a majority is up  replace the lost data directory
   the cluster was bootstrapped without it    join as a non-voter
+  one is connected to a node with this id    wait until that node is gone
   otherwise                                  wait, and log the missing members
 
 docs/deployment.md has files for Docker Compose and Kubernetes.";

@@ -113,7 +113,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             if args.placement {
                 placement::table(&cluster, &report.survey)
             } else if args.nodes {
-                report.nodes_table()
+                report.nodes_table(&cluster)
             } else {
                 table(&cluster, &report.survey, &report.logs)
             }

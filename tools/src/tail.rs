@@ -14,8 +14,6 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::io::ioctl_fionread;
-use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::flag;
 use synod::client::log_requests::check_reader_name;
 use synod::client::{Client, ClientError, ErrorKind};
 use synod::{CommittedEntries, GroupId, NodeId, time_text};
@@ -25,6 +23,7 @@ use crate::archive::block_on;
 use crate::error::ToolError;
 use crate::placement::{holders, list, placed};
 use crate::reader::{self, CursorUpdater};
+use crate::signals;
 use crate::target::Source;
 use crate::waiting::{REPORT_AFTER, report_wait};
 
@@ -321,6 +320,9 @@ impl<'a> Copier<'a> {
 
     /// Sleeps after a transient error. Returns the error if it is permanent.
     fn back_off(&mut self, error: ClientError, next: u64) -> Result<(), ToolError> {
+        if error.kind() == ErrorKind::Denied {
+            return Err(error.into());
+        }
         if self.follows
             && matches!(error, ClientError::Connection { .. } | ClientError::Failed(_))
             && let Ok((leader, _)) = self.client.leader(self.group)
@@ -451,12 +453,8 @@ impl Output {
     /// Makes the first SIGINT or SIGTERM stop the output. A second signal terminates the process.
     fn end_with_signals(&mut self) -> Result<(), ToolError> {
         self.may_block = false;
-        for signal in [SIGINT, SIGTERM] {
-            flag::register_conditional_default(signal, Arc::clone(&self.interrupted))
-                .and_then(|_| flag::register(signal, Arc::clone(&self.interrupted)))
-                .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;
-        }
-        Ok(())
+        signals::interrupt_once(&self.interrupted)
+            .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })
     }
 
     /// Whether a signal has arrived or the pipe is closed.

@@ -12,11 +12,16 @@ use crate::error::ToolError;
 use crate::terminal::complain;
 use crate::waiting::{WaitFor, Waiting};
 
+/// Whether the environment describes a cluster, as for `synod start`.
+pub(crate) fn has_variables() -> bool {
+    std::env::var_os("SYNOD_MEMBERS").is_some()
+}
+
 /// The flags shared by all client commands.
 #[derive(clap::Args)]
 pub(crate) struct ClusterFile {
     /// The cluster file, such as `synod local` writes [default: the SYNOD_* variables of `synod start`]
-    #[arg(long, value_name = "FILE", required = std::env::var_os("SYNOD_MEMBERS").is_none())]
+    #[arg(long, value_name = "FILE", required = !has_variables())]
     cluster: Option<PathBuf>,
     /// The client certificate, overriding the cluster file
     #[arg(long, value_name = "FILE", requires = "tls_key", help_heading = "TLS")]
@@ -170,9 +175,7 @@ pub(crate) struct Source {
 impl Source {
     /// The cluster, if a file or the environment names one.
     pub(crate) fn optional_cluster(&self) -> Result<Option<Connector>, ToolError> {
-        (self.cluster.cluster.is_some() || std::env::var_os("SYNOD_MEMBERS").is_some())
-            .then(|| self.cluster.read())
-            .transpose()
+        (self.cluster.cluster.is_some() || has_variables()).then(|| self.cluster.read()).transpose()
     }
 
     /// Creates a client, and chooses the node to read from.

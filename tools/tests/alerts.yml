@@ -59,3 +59,11 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{instance="ill"}', value: 19 }
+  - interval: 1m
+    input_series:
+      - { series: 'up{instance="stays",job="synod"}', values: 1x40 stale }
+      - { series: 'up{instance="vanishes",job="synod"}', values: 1x20 stale }
+    promql_expr_test:
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 15m, exp_samples: [] }
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 30m, exp_samples: [{ labels: '{}', value: 1 }] }
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 3h, exp_samples: [{ labels: '{}', value: 1 }] }

@@ -6,8 +6,12 @@
 //!   says whether they are optional.
 //! - The dialer sends nothing after its hello until the reply has arrived.
 
+mod facts;
+mod founders;
 mod judge;
 
+pub use facts::ClusterFacts;
+pub use founders::Founders;
 pub use judge::{Identity, KnownPeer, Refusal, judge, judge_reply};
 
 use crate::bytes::{get_u16, get_u32, get_u64, get_u128, put_u16, put_u32, put_u64, put_u128};
@@ -33,7 +37,8 @@ pub const ADDRESS_BYTES_MAX: usize = 259;
 const _: () = assert!(PROTOCOL_VERSION_MIN <= PROTOCOL_VERSION_MAX);
 const RULES_BYTES_MAX: usize = REPLICA_RULES_MAX * RULE_BYTES;
 const _: () = assert!(HELLO_BYTES + RULES_BYTES_MAX + ADDRESS_BYTES_MAX <= HELLO_BYTES_MAX);
-const _: () = assert!(REPLY_AT_TEXT + REPLY_TEXT_BYTES_MAX + RULES_BYTES_MAX <= HELLO_BYTES_MAX);
+const _: () = assert!(REPLY_AT_TEXT + REPLY_TEXT_BYTES_MAX + RULES_BYTES_MAX + facts::FACTS_BYTES <= HELLO_BYTES_MAX);
+const _: () = assert!(AT_FOUNDERS + founders::FOUNDERS_BYTES <= AT_SOUGHT_NODE);
 
 const AT_ROLE: usize = 0;
 const AT_VERSION_MIN: usize = 2;
@@ -59,6 +64,8 @@ const AT_GROUPS: usize = 156;
 const AT_ADDRESS_LEN: usize = 160;
 const AT_TARGET_SHARD: usize = 164;
 const AT_TARGET_SHARD_COUNT: usize = 168;
+const AT_FOUNDERS: usize = 172;
+const AT_SOUGHT_NODE: usize = 240;
 
 const REPLY_AT_STATUS: usize = 0;
 const REPLY_AT_TEXT_LEN: usize = 2;
@@ -189,13 +196,17 @@ pub struct Hello {
     pub wal_sequence_seen: u64,
 }
 
-/// Optional fields of a peer's [`Hello`], which the first release does not send.
+/// Optional fields of a [`Hello`], which the first release does not send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Extension<'a> {
     /// The dialer's own address, or empty.
     pub address: &'a str,
     /// The target shard, and the shard count that the dialer expects the listener to have.
     pub target: Option<(u32, u32)>,
+    /// The founders of a peer's cluster; empty if it knows none.
+    pub founders: Founders,
+    /// The node whose current address a client asks for; 0 for none.
+    pub sought_node: u64,
 }
 
 impl Hello {
@@ -272,11 +283,13 @@ impl Hello {
     /// # Panics
     /// Like [`encode`](Self::encode).
     #[must_use]
-    pub fn encode_with(&self, Extension { address, target }: Extension<'_>) -> Vec<u8> {
+    pub fn encode_with(&self, Extension { address, target, founders, sought_node }: Extension<'_>) -> Vec<u8> {
         let mut bytes = self.encode();
         let (shard, shard_count) = target.unwrap_or_default();
         put_u32(&mut bytes, AT_TARGET_SHARD, shard);
         put_u32(&mut bytes, AT_TARGET_SHARD_COUNT, shard_count);
+        founders.put(&mut bytes, AT_FOUNDERS);
+        put_u64(&mut bytes, AT_SOUGHT_NODE, sought_node);
         if address.len() <= ADDRESS_BYTES_MAX {
             put_u16(&mut bytes, AT_ADDRESS_LEN, address.len() as u16);
             bytes.extend_from_slice(address.as_bytes());
@@ -294,6 +307,8 @@ impl Hello {
         Extension {
             address: address.and_then(|address| std::str::from_utf8(address).ok()).unwrap_or(""),
             target: (shard < shard_count).then_some((shard, shard_count)),
+            founders: Founders::get(bytes, AT_FOUNDERS),
+            sought_node: get_u64(bytes, AT_SOUGHT_NODE),
         }
     }
 
@@ -449,6 +464,8 @@ pub struct HelloReply {
     pub wal_sequence_seen: u64,
     /// In a reply to an [inquiry](Hello::is_inquiry): the registered and forgotten nodes, in the engine's encoding.
     pub registrations: Vec<u8>,
+    /// `None` from releases up to 0.1.2.
+    pub facts: Option<ClusterFacts>,
     /// The human-readable reason and remedy. Truncated to [`REPLY_TEXT_BYTES_MAX`] bytes.
     pub text: String,
 }
@@ -473,6 +490,7 @@ impl HelloReply {
             seen_replica: 0,
             wal_sequence_seen: 0,
             registrations: Vec::new(),
+            facts: None,
             text: text.into(),
         }
     }
@@ -503,6 +521,9 @@ impl HelloReply {
         bytes.extend_from_slice(text.as_bytes());
         put_rules(&mut bytes, &self.rules);
         bytes.extend_from_slice(&self.registrations);
+        if let Some(facts) = &self.facts {
+            bytes.extend_from_slice(&facts.encode());
+        }
         bytes
     }
 
@@ -540,6 +561,7 @@ impl HelloReply {
             first_shards: get_u32(bytes, REPLY_AT_FIRST_SHARDS),
             rules,
             registrations: registrations.ok_or(HelloError::Length(bytes.len()))?.to_vec(),
+            facts: bytes[REPLY_AT_TEXT + text.len()..].get(end..).and_then(ClusterFacts::decode),
             text: String::from_utf8_lossy(text).into_owned(),
         })
     }

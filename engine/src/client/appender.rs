@@ -232,7 +232,11 @@ impl Appender {
                 last: self.search.last.clone(),
             });
         } else if self.due_ns().is_some_and(|due_ns| due_ns <= self.now_ns()) {
-            self.send().unwrap_or_else(|error| self.on_failure(&error));
+            match self.send() {
+                Err(error) if error.is_of_other_cluster() => return Err(error),
+                Err(error) => self.on_failure(&error),
+                Ok(()) => {}
+            }
         }
         self.take_responses()
     }

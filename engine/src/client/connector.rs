@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use synod_transport::Socket;
-use synod_transport::hello::{Extension, HelloReply, HelloStatus};
+use synod_transport::hello::HelloStatus;
 use synod_transport::net::encrypted::TlsStream;
-use synod_transport::net::listen::{DialError, dial_from, dial_tls};
-use synod_transport::tls::Tls;
+use synod_transport::net::listen::DialError;
 
+use super::contacts::{Contacts, Handshake};
 use super::error::lost;
 use super::listing::Shape;
 use super::retry::Deadline;
@@ -26,6 +26,10 @@ const TLS_WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// A [`Cluster`], plus the client's certificate if the cluster uses TLS.
 ///
+/// A connector, its clones and their clients belong to the first cluster that one of them reaches. If all nodes lose their
+/// data and start anew, even with the same id, calls fail with [`ErrorKind::Denied`](crate::ErrorKind::Denied): create a
+/// new connector then.
+///
 /// ```no_run
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let mut client = synod::client::Connector::read("cluster.toml".as_ref())?.client();
@@ -36,13 +40,13 @@ const TLS_WRITE_BYTES_MAX: usize = 64 << 10;
 #[derive(Clone, Debug)]
 pub struct Connector {
     cluster: Cluster,
-    tls: Option<Arc<Tls>>,
+    contacts: Arc<Contacts>,
 }
 
 impl From<Cluster> for Connector {
     /// Without TLS.
     fn from(cluster: Cluster) -> Self {
-        Self { cluster, tls: None }
+        Self { cluster, contacts: Arc::default() }
     }
 }
 
@@ -61,7 +65,7 @@ impl Connector {
     /// If a TLS file is unreadable or invalid.
     pub fn new(ClusterConfig { cluster, tls }: ClusterConfig) -> Result<Self, ConfigError> {
         let tls = tls.map(|tls| tls.load(cluster.id().unwrap_or(0), None)).transpose()?;
-        Ok(Self { cluster, tls: tls.map(Arc::new) })
+        Ok(Self { cluster, contacts: Arc::new(Contacts::new(tls)) })
     }
 
     /// Reads a cluster file, and the certificates that it names.
@@ -103,7 +107,7 @@ impl Connector {
 
     /// A warning to display if the client's certificate expires soon.
     pub fn warning(&self) -> Option<String> {
-        self.tls.as_ref()?.warning()
+        self.contacts.tls()?.warning()
     }
 
     /// Connects to the shard of `group` on a node.
@@ -130,22 +134,10 @@ impl Connector {
         Ok(self.shake_hands(member, group, timeout)?.map(|(_, socket)| socket))
     }
 
-    fn shake_hands(
-        &self,
-        member: Member,
-        group: GroupId,
-        timeout: Duration,
-    ) -> Result<Result<(HelloReply, Socket), DialError>, ClientError> {
+    fn shake_hands(&self, member: Member, group: GroupId, timeout: Duration) -> Result<Handshake, ClientError> {
         let id = self.id().ok_or_else(|| ClientError::Unknown("valid id".into()))?;
         let hello = client_hello(id, member.node, group, self.shards);
-        let dial = |at, timeout| match &self.tls {
-            Some(tls) => {
-                tls.reload();
-                dial_tls(tls, at, &hello, Extension::default(), timeout)
-            }
-            None => dial_from(None, at, &hello, Extension::default(), timeout),
-        };
-        hosts::dial_each(member.address, timeout, |_| true, dial).map_err(|error| lost(member, error))
+        self.contacts.shake_hands(member, &self.members, &hello, timeout)
     }
 }
 

@@ -22,12 +22,13 @@ impl ErrorKind {
 
     /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.
     pub(super) fn of_text(text: &str) -> Self {
-        const KINDS: [(&str, ErrorKind); 18] = [
+        const KINDS: [(&str, ErrorKind); 19] = [
             (texts::OUTCOME_UNKNOWN, ErrorKind::OutcomeUnknown),
             (texts::OLDER_RELEASE, ErrorKind::NeedsUpgrade),
             (texts::MALFORMED, ErrorKind::NeedsUpgrade),
             (texts::NO_LEADER, ErrorKind::Unavailable),
             (texts::DENIED, ErrorKind::Denied),
+            (texts::OTHER_BOOTSTRAP, ErrorKind::Denied),
             (texts::GROUP_BUSY, ErrorKind::Busy),
             (texts::VOTERS_BUSY, ErrorKind::Busy),
             (texts::ALREADY_MOVING, ErrorKind::AlreadyMoving),
@@ -128,12 +129,17 @@ impl ClientError {
             Self::SessionExpired { perhaps_committed, .. } => *perhaps_committed,
             Self::Connection { .. } | Self::NoLeader { .. } => true,
             Self::Unknown(_) | Self::Trimmed { .. } => false,
-            Self::Failed(text) if text.contains(texts::RESPONSE_LOST) => true,
+            Self::Failed(text) if text.contains(texts::RESPONSE_LOST) || self.is_of_other_cluster() => true,
             Self::Failed(text) => refusal_like(text).map_or_else(
                 || [OutcomeUnknown, Unavailable, NeedsUpgrade, Other].contains(&self.kind()),
                 |error| error.may_have_taken_effect(),
             ),
         }
+    }
+
+    /// Whether the node belongs to another cluster than the client. No retry helps then.
+    pub(super) fn is_of_other_cluster(&self) -> bool {
+        matches!(self, Self::Failed(text) if text.contains(texts::OTHER_BOOTSTRAP))
     }
 
     /// Whether the node has rejected the request because its replica is between two shards.

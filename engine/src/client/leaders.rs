@@ -46,6 +46,7 @@ impl Client {
                             _ => return Err(ClientError::Unknown(name_of(group)).into()),
                         }
                     }
+                    Err(error) if error.is_of_other_cluster() => return Err(error.into()),
                     Err(error) => last = error.to_string(),
                 }
             }

@@ -5,7 +5,9 @@
 //! node that never becomes a voter, or retire a data directory that is still needed. `peers/tests/bootstrap.rs`
 //! model-checks three nodes.
 
-use synod_transport::hello::{Hello, HelloReply, HelloStatus, Identity, REPLY_REGISTRATIONS_BYTES_MAX, Role, judge};
+use synod_transport::hello::{
+    ClusterFacts, Hello, HelloReply, HelloStatus, Identity, REPLY_REGISTRATIONS_BYTES_MAX, Role, judge,
+};
 
 use super::peers::digest;
 use crate::api::outcome::NodeId;
@@ -125,8 +127,23 @@ impl Inquirer {
             Err(refusal) if refusal.status != HelloStatus::GroupsDiffer => {
                 HelloReply { text: refusal.text, ..reply(refusal.status) }
             }
-            _ => reply(HelloStatus::Empty),
+            _ => {
+                let Identity { groups, phase_2, .. } = self.identity;
+                let facts = ClusterFacts { groups, phase_2, ..ClusterFacts::default() };
+                HelloReply { facts: Some(facts), ..reply(HelloStatus::Empty) }
+            }
         }
+    }
+
+    /// A setting that a data directory keeps for ever, and in which this node differs from the peer that has replied.
+    pub(crate) fn conflict_with(&self, reply: &HelloReply) -> Option<String> {
+        let facts = reply.facts.filter(|_| reply.status != HelloStatus::ForeignCluster)?;
+        let (key, own, theirs) = if facts.groups != self.identity.groups {
+            ("groups", self.identity.groups, facts.groups)
+        } else {
+            ("phase_2", self.identity.phase_2.into(), facts.phase_2.into())
+        };
+        (own != theirs).then(|| format!("`{key}` is {own} here, but {theirs} on node {}: correct it", reply.node))
     }
 
     /// Interprets a peer's reply to a bootstrap inquiry; `None` if the peer is busy or the two configs conflict.

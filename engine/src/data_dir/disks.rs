@@ -203,6 +203,15 @@ fn discard(path: &Path) -> io::Result<()> {
     fs::remove_dir_all(path)
 }
 
+/// Such a node forgets its votes when its host or container restarts.
+pub(crate) fn warn_if_in_memory(config: &Config) {
+    for dir in [&config.dir].into_iter().chain(&config.wal_dirs).chain(&config.checkpoint_dir) {
+        if synod_wal::disk::is_in_memory(dir).unwrap_or(false) {
+            tracing::warn!(dir = %dir.display(), "this directory is in memory (tmpfs): a reboot loses its data");
+        }
+    }
+}
+
 /// Deletes a file or directory of the data directory, with everything that it has on other disks.
 pub(crate) fn remove_all(path: &Path) -> io::Result<()> {
     let is_own = own_target(path).is_some();

@@ -22,10 +22,11 @@ use std::sync::{Mutex, MutexGuard};
 
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
-use synod_transport::hello::{Hello, HelloStatus, KnownPeer, Refusal};
+use synod_transport::hello::{Founders, Hello, HelloStatus, KnownPeer, Refusal};
 
 use crate::api::outcome::NodeId;
 use crate::data_dir::error::{DataDirError, io_error};
+use crate::data_dir::founders::fingerprint;
 use crate::data_dir::sealed::{self, Broken};
 
 pub(super) const MAGIC: [u8; 8] = *b"SYNODPRS";
@@ -270,6 +271,19 @@ impl Peers {
     /// A shard's initial members, once all are known. Always `None` if this data directory replaces a lost one.
     pub(crate) fn genesis(&self, shard: usize) -> Option<Genesis> {
         self.table().genesis(&self.owner, shard)
+    }
+
+    /// The first shard's founders that this node has met, itself included; none unless it is an initial member.
+    pub(super) fn founders(&self) -> Founders {
+        let table = self.table();
+        let first_replica = |node: &NodeId| {
+            if *node == self.owner.node {
+                return self.owner.founders.as_ref()?.first().copied();
+            }
+            Some(table.peer(*node)?.founders.first()?.replica).filter(|replica| *replica != 0)
+        };
+        let fingerprints = table.founding.iter().filter_map(first_replica).map(fingerprint);
+        Founders::new(fingerprints, table.genesis(&self.owner, 0).is_some())
     }
 
     /// The initial members with which a shard has not yet exchanged and persisted replica ids.

@@ -166,8 +166,11 @@ impl Site {
                 text(StatusCode::METHOD_NOT_ALLOWED, "use GET")
             }
             "/healthz" => check((self.measure)(false).unhealthy()),
-            "/readyz" if request.uri().query() == Some("read") => check((self.measure)(false).unready_for_reads()),
-            "/readyz" => check((self.measure)(false).unready()),
+            "/readyz" => check(match request.uri().query() {
+                Some("read") => (self.measure)(false).unready_for_reads(),
+                Some("write") => (self.measure)(false).unready(),
+                _ => (self.measure)(false).service_obstacles(),
+            }),
             "/metrics" => expose((self.measure)(false).families().into_iter().chain(process::families()).collect()),
             "/metrics/groups" => expose((self.measure)(true).group_families()),
             "/" => {
@@ -176,7 +179,7 @@ impl Site {
             }
             _ => text(
                 StatusCode::NOT_FOUND,
-                "there are /, /metrics, /metrics/groups, /healthz, /readyz and /readyz?read",
+                "there are /, /metrics, /metrics/groups, /healthz, /readyz, /readyz?read and /readyz?write",
             ),
         }
     }

@@ -1,6 +1,7 @@
 //! Initializes a data directory on an empty volume, based on what the peers know. The rules are in
 //! `data_dir::bootstrap`.
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,8 @@ use crate::monitoring::{Metrics, Report};
 use crate::platform::threads::with_signals_blocked;
 
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest time that a node waits for the return of a process that has had its id.
+const TWIN_WAIT_MAX: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Prepares a node's data directory without an operator: call [`run`](Self::run) before each [`Node::start`].
@@ -58,7 +61,8 @@ impl Bootstrap {
     /// any point.
     ///
     /// # Errors
-    /// When the config is invalid, the port is in use, or `dir` is missing, read-only, or holds other files.
+    /// When the config is invalid or disagrees with the running cluster, the port is in use, or `dir` is missing,
+    /// read-only, or holds other files.
     pub fn run(self, config: &Config, on_wait: impl FnMut(&str)) -> Result<Option<Origin>, StartError> {
         self.run_until(config, Deadline(None), on_wait).map(|outcome| outcome.expect("there is no deadline"))
     }
@@ -89,8 +93,20 @@ impl Bootstrap {
         let survey = Survey::start(config, deadline)?;
         let reason = Arc::new(Mutex::new("asking the peers".to_owned()));
         let _health = serve_health(config, Arc::clone(&reason));
+        let mut twin = Twin::default();
         let (origin, first_shards) = loop {
             let why = match survey.round() {
+                Err(Obstacle::Conflict(why)) => return Err(ConfigError::Invalid(why).into()),
+                Err(Obstacle::Twin(why)) => {
+                    twin.seen();
+                    why
+                }
+                Err(Obstacle::Undecided(why)) => why,
+                Ok(_) if twin.may_return() => format!(
+                    "another process has just run as node {}, and may be restarting: if it is gone for good, restart \
+                     this one to replace it at once",
+                    config.node
+                ),
                 Ok((Origin::Founder, _)) if self.existing_cluster => {
                     "the cluster is declared to exist, but no member has its data: check that the volumes are mounted"
                         .into()
@@ -98,7 +114,6 @@ impl Bootstrap {
                 // An inquiry that was cut short may have missed a process that still runs as this node.
                 Ok(_) if deadline.has_passed() => "not all members have responded".into(),
                 Ok(decision) => break decision,
-                Err(why) => why,
             };
             on_wait(&why);
             *reason.lock().expect("no holder panics") = why.clone();
@@ -115,6 +130,31 @@ impl Bootstrap {
         let (meta, founding) = Node::new_identity(&config, origin)?;
         volume.init(&meta, founding)?;
         Ok(Ok(Some(origin)))
+    }
+}
+
+/// Why a round of inquiries initializes no data directory.
+enum Obstacle {
+    /// This node's config disagrees with the running cluster.
+    Conflict(String),
+    /// Another process runs as this node.
+    Twin(String),
+    Undecided(String),
+}
+
+/// When another process was first and last seen to run as this node.
+#[derive(Default)]
+struct Twin(Option<RangeInclusive<Instant>>);
+
+impl Twin {
+    fn seen(&mut self) {
+        let now = Instant::now();
+        self.0 = Some(self.0.as_ref().map_or(now, |seen| *seen.start())..=now);
+    }
+
+    /// A process counts as restarting for as long as it was seen to run. A dead one is seen only until its peers notice.
+    fn may_return(&self) -> bool {
+        self.0.as_ref().is_some_and(|seen| seen.end().elapsed() < (*seen.end() - *seen.start()).min(TWIN_WAIT_MAX))
     }
 }
 
@@ -198,14 +238,14 @@ impl<'a> Survey<'a> {
 
     /// Queries all members once. Returns the decision and a running cluster's original shard count, or the reason to
     /// wait.
-    fn round(&self) -> Result<(Origin, Option<usize>), String> {
+    fn round(&self) -> Result<(Origin, Option<usize>), Obstacle> {
         // The certificate may be renewed during a long wait.
         self.tls.as_deref().map(Tls::reload);
         let Config { node, members, .. } = self.config;
         let mut replies = self.inquire_all(members.iter().copied());
         let known = registrations_in(replies.iter().flat_map(|(_, reply)| reply));
         if known.is_forgotten(*node) {
-            return Err(format!("the cluster has forgotten node {node}: give this node a new id"));
+            return Err(Obstacle::Undecided(format!("the cluster has forgotten node {node}: give this node a new id")));
         }
         replies.retain(|(member, _)| !known.is_forgotten(member.node));
         let forgotten = members.len() - replies.len();
@@ -218,16 +258,17 @@ impl<'a> Survey<'a> {
             replies.extend(successors.filter(|(_, reply)| reply.as_ref().is_ok_and(is_running)).take(forgotten));
         }
         if forgotten > 0 && replies.len() == 1 {
-            return Err("the cluster has forgotten all other `members`: list its current nodes".into());
+            return Err(Obstacle::Undecided(
+                "the cluster has forgotten all other `members`: list its current nodes".into(),
+            ));
         }
         let (mut answers, mut silent, mut empty, mut first_shards) = (Vec::new(), Vec::new(), Vec::new(), None);
         for (member, reply) in replies {
             let name = format!("node {} at {}", member.node, hosts::show(member.address));
+            if let Ok(reply) = &reply {
+                self.check_reply(member, reply)?;
+            }
             if member.node == *node {
-                // A replacement data directory would evict the process that still runs as this node.
-                if reply.is_ok_and(|reply| reply.status == HelloStatus::Duplicate && reply.incarnation != 0) {
-                    return Err(format!("{name} is running already: stop it, or give this node another id"));
-                }
                 continue;
             }
             let answer =
@@ -239,7 +280,7 @@ impl<'a> Survey<'a> {
             }
             answers.push(answer.ok().map(|(answer, _)| answer));
         }
-        decide(&answers).map(|origin| (origin, first_shards)).map_err(|undecided| match undecided {
+        let describe = |undecided| match undecided {
             Undecided::Unanswered => {
                 format!(
                     "the volume is empty, and all members must respond to tell whether this node is new: waiting for \
@@ -255,6 +296,29 @@ impl<'a> Survey<'a> {
                      majority is left, restore a lost volume, or see `synod help repair`"
                 )
             }
-        })
+        };
+        let origin = decide(&answers).map_err(|undecided| Obstacle::Undecided(describe(undecided)))?;
+        Ok((origin, first_shards))
+    }
+
+    /// Fails if one member's reply forbids a new data directory, whatever the others reply.
+    fn check_reply(&self, member: Member, reply: &HelloReply) -> Result<(), Obstacle> {
+        let has_data = reply.incarnation != 0;
+        // A replacement would evict that process. In a container a node's own name leads to itself, so only its peers
+        // can tell.
+        if has_data && reply.status == HelloStatus::Duplicate {
+            let name = format!("node {} at {}", member.node, hosts::show(member.address));
+            return Err(Obstacle::Twin(if member.node == self.config.node {
+                format!("{name} is running already: stop it, or give this node another id")
+            } else {
+                format!("{name} reports that {}", reply.text)
+            }));
+        }
+        match self.inquirer.conflict_with(reply) {
+            Some(conflict) if has_data => Err(Obstacle::Conflict(conflict)),
+            // Either node may be the wrong one.
+            Some(conflict) => Err(Obstacle::Undecided(conflict)),
+            None => Ok(()),
+        }
     }
 }

@@ -17,7 +17,8 @@ use synod_transport::net::socket::Socket;
 use synod_transport::peer::Backoff;
 use synod_transport::tls::Proof;
 
-use super::{PeerHandshake, Shared};
+use super::Shared;
+use super::admission::PeerHandshake;
 use crate::api::calls::RpcError;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
@@ -163,6 +164,7 @@ impl Shared {
             if links.down().is_none() {
                 watch.found();
             }
+            self.presence.set_connected(node, !links.up_ns.is_empty());
             self.publish_state(node, &watch);
             if let Some(line) = watch.line(now_ns()) {
                 self.log_peer_state(node, address, line);
@@ -289,7 +291,12 @@ impl Shared {
         timeout: Duration,
     ) -> io::Result<Result<(HelloReply, Socket), DialError>> {
         let (transport, own) = (self.transport.as_deref(), self.own_address());
-        let extension = Extension { address: &own, target: target.map(|of| (of.shard as u32, of.shards as u32)) };
+        let extension = Extension {
+            address: &own,
+            target: target.map(|of| (of.shard as u32, of.shards as u32)),
+            founders: self.founders.current(&self.peers),
+            sought_node: 0,
+        };
         let dial = |at, timeout| match &self.tls {
             Some(tls) => dial_tls(tls, at, hello, extension, timeout),
             None => dial_from(transport, at, hello, extension, timeout),
@@ -340,10 +347,17 @@ impl Shared {
                 knows: answer.target_replica,
             };
             let founding = self.peers.founding();
-            let met =
-                self.peers.meet(&self.me(pair.own), &said, |known| judge_reply(&answer, node, founding, known))?;
+            let founders = answer.facts.unwrap_or_default().founders;
+            let is_of_cluster = self.check_founders(node, &founders);
+            let met = self.peers.meet(&self.me(pair.own), &said, |known| {
+                judge_reply(&answer, node, founding, known)?;
+                is_of_cluster?;
+                self.presence.reject_twin(node, answer.incarnation, known)
+            })?;
             self.found(pair.own, met, senders);
+            self.founders.learn(&founders, &self.peers);
             if let Some(stream) = stream {
+                self.presence.on_handshake(node, &stream);
                 let said = PeerHandshake {
                     boot: answer.boot,
                     log: answer.replica,
@@ -409,6 +423,11 @@ impl Network for Shared {
         let address = self.address_of(node).filter(|_| node != self.config.node);
         let address =
             address.ok_or_else(|| RpcError::Unreachable("it is this node, or not a member of the cluster".into()))?;
+        if let Some(seen_at) = self.presence.seen_at(Member { node, address })
+            && let Ok(socket) = self.dial_as_caller(node, seen_at)
+        {
+            return Ok(socket);
+        }
         let advertised = self.advertised.lock().expect("no holder panics").get(&node).copied();
         let (first, second) = match advertised {
             Some(advertised) if advertised.has_moved => (advertised.address, Some(address)),

@@ -439,7 +439,7 @@ pub struct NodeHealth {
     pub certificate_not_after: Option<u64>,
     /// The address of the metrics server, if there is one.
     pub metrics: Option<String>,
-    /// Whether `/readyz` returns 200. Earlier releases send neither this nor the next two fields.
+    /// Whether `/readyz?write` returns 200. Earlier releases send neither this nor the next two fields.
     pub ready: Option<bool>,
     /// Whether `/readyz?read` returns 200.
     pub ready_for_reads: Option<bool>,

@@ -9,6 +9,7 @@
 
 pub(crate) mod dynamic_groups;
 pub(crate) mod handle_commands;
+mod initial_members;
 pub(crate) mod lookups;
 pub(crate) mod migration;
 pub(crate) mod openings;

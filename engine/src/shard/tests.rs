@@ -109,6 +109,7 @@ fn assembled(groups: u64) -> Shard {
         split_limits: SplitLimits::default(),
         seed: 1,
         initial_members: vec![(0, vec![(1, 1), (2, 2), (3, 3)])],
+        is_initial_member: true,
         seen: Arc::default(),
         pull_bytes: 1 << 20,
     };

@@ -105,6 +105,7 @@ impl SimShard {
             memory,
             split_limits,
             seed,
+            is_initial_member: !founders.is_empty(),
             initial_members: founders,
             seen: seen_here,
             pull_bytes,

@@ -64,6 +64,8 @@ pub(crate) struct ShardSpec {
     pub(crate) seed: u64,
     /// The initial members of each of the cluster's original shards, if known and if that shard has groups here.
     pub(crate) initial_members: Vec<(usize, Genesis)>,
+    /// Whether the data directory is an initial member's, which learns the others only by its first contacts.
+    pub(crate) is_initial_member: bool,
     /// Tracks the highest WAL sequence number seen from each peer.
     pub(crate) seen: Arc<PeerWatermarks>,
     /// Bytes of a checkpoint to request from a peer at a time.
@@ -335,6 +337,9 @@ pub(crate) fn assemble(
     shard.set_checkpoint_damage(store.take_startup_damage());
     if let Some(generation) = salvager.as_ref().and_then(|salvager| salvager.segments().last()) {
         shard.begin_repairs(*generation, damage);
+    }
+    if !place.is_initial_member {
+        shard.learn_initial_members();
     }
     for (first_shard, genesis) in &place.initial_members {
         shard.set_initial_members(*first_shard, genesis);

@@ -217,6 +217,7 @@ impl Opening<'_> {
             split_limits: SplitLimits::default(),
             seed: random_u128() as u64,
             initial_members: self.founders(shard),
+            is_initial_member: self.peers.is_initial_member(),
             seen: Arc::clone(self.seen),
             pull_bytes: PULL_BYTES_MAX,
         };

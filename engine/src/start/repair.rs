@@ -45,7 +45,7 @@ use crate::checkpoint::format::{Encoder, Head};
 use crate::config::{Config, ConfigError};
 use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, MetaV8};
-use crate::data_dir::{cursors, disks, peers, sealed, volume};
+use crate::data_dir::{cursors, disks, founders, peers, sealed, volume};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::cursors::SharedCursors;
 use crate::state::payload::Payload;
@@ -476,6 +476,7 @@ impl Repair {
             meta::mark_opened(dir, shard).map_err(at(dir))?;
         }
         peers::init(dir, self.meta.incarnation, Vec::new())?;
+        founders::init_alone(dir, self.meta.incarnation).map_err(at(dir))?;
         let readers = self.groups.iter().filter_map(|Planned { subject, .. }| {
             Some(((subject.id, subject.uid(into)), self.readers.get(&subject.id)?.clone()))
         });

@@ -31,6 +31,14 @@ impl Namespaces {
     /// # Errors
     /// Without root, or without `ip`.
     pub fn make() -> Result<Self, RunError> {
+        Self::make_for(NODES)
+    }
+
+    /// Like [`Self::make`], for any number of nodes.
+    ///
+    /// # Errors
+    /// Without root, or without `ip`.
+    pub fn make_for(nodes: u64) -> Result<Self, RunError> {
         static RUNS: AtomicU32 = AtomicU32::new(0);
         let run = RUNS.fetch_add(1, Ordering::Relaxed);
         if run == 0 {
@@ -39,7 +47,7 @@ impl Namespaces {
         let home = Path::new("/proc/thread-self/ns/net");
         let home = File::open(home).map_err(|error| RunError::Io { what: home.display().to_string(), error })?;
         let mut made = Self { names: Vec::new(), home };
-        for place in 0..=NODES {
+        for place in 0..=nodes {
             let name = format!("{PREFIX}{}-{run}-{place}", std::process::id());
             call(&["ip", "netns", "add", &name], "")?;
             made.names.push(name);
@@ -60,6 +68,16 @@ impl Namespaces {
     /// The command prefix that runs a program in a node's namespace.
     pub fn command_prefix(&self, node: NodeId) -> Vec<String> {
         ["ip", "netns", "exec", &self.names[node as usize]].map(String::from).to_vec()
+    }
+
+    /// Gives a node the address that node `as_node` would have, instead of its own.
+    ///
+    /// # Errors
+    /// If `ip` fails.
+    pub fn readdress(&self, node: NodeId, as_node: NodeId) -> Result<(), RunError> {
+        let (there, address) = (&self.names[node as usize], format!("{}/24", Self::address(as_node).ip()));
+        call(&["ip", "-n", there, "address", "flush", "dev", "eth0"], "")?;
+        call(&["ip", "-n", there, "address", "add", &address, "dev", "eth0"], "").map(drop)
     }
 
     /// Replaces a node's nftables rules: it drops the incoming packets that match `rules`.
@@ -84,7 +102,7 @@ impl Namespaces {
         call(&["ip", "-n", hub, "link", "add", "hub", "type", "bridge"], "")?;
         call(&["ip", "-n", hub, "address", "add", "10.231.77.254/24", "dev", "hub"], "")?;
         call(&["ip", "-n", hub, "link", "set", "hub", "up"], "")?;
-        for node in 1..=NODES {
+        for node in 1..self.names.len() as u64 {
             let (there, port) = (&self.names[node as usize], format!("to-{node}"));
             let address = format!("{}/24", Self::address(node).ip());
             let pair = ["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", there];

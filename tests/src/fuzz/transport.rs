@@ -121,6 +121,7 @@ static REPLIES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
         wal_sequence_seen: 7,
         text: text.into(),
         registrations: Vec::new(),
+        facts: None,
     };
     vec![
         reply(HelloStatus::Ok, "").encode(),

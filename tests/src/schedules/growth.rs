@@ -38,6 +38,21 @@ fn introduction(Member { node, address }: Member, version: u64) -> NodeRegistrat
     NodeRegistration { node, address, witness: false, version }
 }
 
+/// The group's configuration never changes, so the learner finds its voters in no log.
+fn a_learner_of_an_idle_group_knows_its_leader_and_is_ready() {
+    let mut world = Shards::new(Setup::default()).led();
+    let fourth = world.join();
+    world.introduce(0, member(4));
+    for _ in 0..2 {
+        world.start(fourth);
+        world.run(5000);
+        let info = world.info(fourth);
+        assert_eq!((info.leader, info.votes, info.phase_2), (1, false, 2));
+        assert_eq!(world.shard(fourth).metrics().unready(), [""; 0]);
+        world.stop(fourth);
+    }
+}
+
 /// A fourth node joins a running cluster of three: it is registered at a follower, becomes a voter, and is needed for a
 /// quorum. This survives a restart of all nodes with their old configs, which do not list it.
 fn a_node_that_is_introduced_under_load_becomes_a_voter() {
@@ -101,6 +116,7 @@ fn introductions_reach_who_was_away_and_one_of_them_counts() {
 
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
+    a_learner_of_an_idle_group_knows_its_leader_and_is_ready shows LearnersMeetNoLeader,
     a_node_that_is_introduced_under_load_becomes_a_voter,
     introductions_reach_who_was_away_and_one_of_them_counts,
 };

@@ -6,6 +6,7 @@ mod archive;
 mod archiver;
 mod async_client;
 mod backpressure;
+mod bootstrapped_again;
 mod calls;
 mod chaos;
 mod checkpoints;

@@ -3,9 +3,9 @@
 name: synod
 
 x-node: &node
-  build:
-    context: ../../..
-    dockerfile: tools/deploy/Dockerfile
+  # The first service builds it for all.
+  image: localhost/synod
+  pull_policy: never
   command: [start]
   environment:
     # Generate a new id for each cluster: openssl rand -hex 16
@@ -16,7 +16,7 @@ x-node: &node
     SYNOD_KEEP: until_trimmed
     SYNOD_LISTEN: 0.0.0.0:7000
     SYNOD_METRICS_LISTEN: 0.0.0.0:9417
-    # Every container on this project's network can read and change all data.
+    # Every container on this project's network, and every program on the host, can read and change all data.
     SYNOD_ALLOW_PLAINTEXT: "true"
   healthcheck:
     test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:9417/readyz"]
@@ -33,21 +33,32 @@ x-node: &node
 services:
   synod-0:
     <<: *node
+    build:
+      context: ../../..
+      dockerfile: tools/deploy/Dockerfile
     hostname: synod-0
     volumes: ["data-0:/var/lib/synod"]
-    ports: ["127.0.0.1:9417:9417"]
+    ports: ["127.0.0.1:7101:7000", "127.0.0.1:9417:9417"]
   synod-1:
     <<: *node
     hostname: synod-1
     volumes: ["data-1:/var/lib/synod"]
-    ports: ["127.0.0.1:9418:9417"]
+    ports: ["127.0.0.1:7102:7000", "127.0.0.1:9418:9417"]
   synod-2:
     <<: *node
     hostname: synod-2
     volumes: ["data-2:/var/lib/synod"]
-    ports: ["127.0.0.1:9419:9417"]
+    ports: ["127.0.0.1:7103:7000", "127.0.0.1:9419:9417"]
+  # Runs only if you name it: see "Add a node".
+  synod-3:
+    <<: *node
+    profiles: [spare]
+    hostname: synod-3
+    volumes: ["data-3:/var/lib/synod"]
+    ports: ["127.0.0.1:7104:7000", "127.0.0.1:9420:9417"]
 
 volumes:
   data-0:
   data-1:
   data-2:
+  data-3:

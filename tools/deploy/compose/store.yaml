@@ -3,9 +3,9 @@
 name: synod-kv
 
 x-node: &node
-  build:
-    context: ../../..
-    dockerfile: tools/deploy/Dockerfile
+  # The first service builds it for all.
+  image: localhost/synod
+  pull_policy: never
   command: [kv, start, "--listen=0.0.0.0:6379", --forward]
   environment:
     # Generate a new id for each cluster: openssl rand -hex 16
@@ -32,6 +32,9 @@ x-node: &node
 services:
   synod-kv-0:
     <<: *node
+    build:
+      context: ../../..
+      dockerfile: tools/deploy/Dockerfile
     hostname: synod-kv-0
     volumes: ["data-0:/var/lib/synod"]
     ports: ["127.0.0.1:6379:6379", "127.0.0.1:9427:9417"]

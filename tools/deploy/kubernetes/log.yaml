@@ -48,12 +48,13 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {app: synod}
+      # Two voters on one host would fail together. Remove this only for a trial.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: synod}
       containers:
         - name: synod
           image: localhost/synod:0.1.3
@@ -82,12 +83,11 @@ spec:
             httpGet: {path: /healthz, port: 9417}
             failureThreshold: 6
           readinessProbe:
-            # A full WAL must not block the update that raises SYNOD_WAL_MIB_MAX.
-            httpGet: {path: "/readyz?read", port: 9417}
+            httpGet: {path: /readyz, port: 9417}
             periodSeconds: 2
           # One CPU for each shard, and no limit: throttling delays heartbeats.
           resources:
-            requests: {cpu: "1", memory: 512Mi}
+            requests: {cpu: "1", memory: 1536Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

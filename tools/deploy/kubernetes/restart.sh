@@ -4,8 +4,9 @@ set -eu
 
 usage() {
   cat >&2 <<END
-usage: restart.sh [--ready-only] NAMESPACE STATEFULSET [SECONDS]
+usage: restart.sh [--ready-only] NAMESPACE STATEFULSET [SECONDS] [-- FLAG...]
   SECONDS       how long to wait at each step; 600 by default
+  FLAG          for 'synod status' in the pod; with TLS: --tls-certificate FILE --tls-key FILE of a client
   --ready-only  skip 'synod status --wait', which fails while a WAL is full; all other pods must still be ready
 END
   exit 2
@@ -13,8 +14,11 @@ END
 
 ready_only=false
 if [ "${1-}" = --ready-only ]; then ready_only=true; shift; fi
-case $# in 2 | 3) ;; *) usage ;; esac
-namespace=$1 set=$2 seconds=${3-600}
+[ $# -ge 2 ] || usage
+namespace=$1 set=$2 seconds=600
+shift 2
+if [ "${1---}" != -- ]; then seconds=$1; shift; fi
+if [ $# -gt 0 ]; then [ "$1" = -- ] || usage; shift; fi
 case $seconds in '' | 0* | *[!0-9]*) usage ;; esac
 
 kube() { kubectl --namespace "$namespace" "$@"; }
@@ -30,11 +34,11 @@ retry() {
   done
 }
 
-is_healthy() { $ready_only || kube exec "$pod" -- synod status --wait "$seconds" >/dev/null; }
+is_healthy() { $ready_only || kube exec "$pod" -- synod status --wait "$seconds" "$@" >/dev/null; }
 
 # Unlike a deletion, an eviction respects the disruption budget, which also covers a concurrent drain.
 evict() {
-  is_healthy && before=$(state) &&
+  is_healthy "$@" && before=$(state) &&
     printf '{"apiVersion":"policy/v1","kind":"Eviction","metadata":{"name":"%s"}}' "$pod" |
     kube create --raw "/api/v1/namespaces/$namespace/pods/$pod/eviction" -f - >/dev/null
 }
@@ -49,8 +53,8 @@ ordinal=$(kube get statefulset "$set" -o 'jsonpath={.spec.replicas}')
 while [ "$ordinal" -gt 0 ]; do
   ordinal=$((ordinal - 1))
   pod=$set-$ordinal
-  retry evict
+  retry evict "$@"
   retry is_replaced
   echo "$pod has restarted"
 done
-retry is_healthy
+retry is_healthy "$@"

@@ -1,11 +1,12 @@
 //! Polls a cluster, and collects its state and its problems.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use synod::client::log_requests::{LinkHealth, NodeHealth, PeerInfo};
 use synod::client::{Connector, ErrorKind};
-use synod::{GroupId, NodeId};
+use synod::{GroupId, NodeId, hosts};
 
 use super::snapshot::Snapshot;
 use super::verdict::{Obstacle, Verdict, find_divergence, judge, name};
@@ -153,7 +154,7 @@ impl Report {
         })
     }
 
-    pub(super) fn nodes_table(&self) -> String {
+    pub(super) fn nodes_table(&self, cluster: &Connector) -> String {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let row = |[node, release, certificate, page, write, io, links]: [&str; 7]| {
             format!("{node:>5} {release:>8} {certificate:>12}  {page:<28} {write:<20} {io:<8} {links}")
@@ -168,7 +169,7 @@ impl Report {
             let left = health
                 .certificate_not_after
                 .map_or("-".into(), |end| format!("{} days", end.saturating_sub(now) / 86_400));
-            let page = health.metrics.as_ref().map_or("-".into(), |address| format!("http://{address}/"));
+            let page = health.metrics.as_ref().map_or("-".into(), |address| page_url(address, *node, cluster));
             let link = |link: &LinkHealth| format!("{}:{:.1}", link.node, link.round_trip.as_secs_f64() * 1e3);
             let links = Vec::from_iter(health.links.iter().map(link)).join(" ");
             row([&node.to_string(), &health.version, &left, &page, &health.lone_write, &health.io.to_string(), &links])
@@ -190,4 +191,16 @@ fn disconnected_pairs(peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> Vec<String> {
             Some(format!("node {from} has no connection to node {to}: {}", away(to, from).and(away(from, to))?))
         })
         .collect()
+}
+
+/// A node that listens on all its interfaces serves the page at the host that clients dial.
+fn page_url(listen: &str, node: NodeId, cluster: &Connector) -> String {
+    if let Ok(listen) = listen.parse::<SocketAddr>()
+        && listen.ip().is_unspecified()
+        && let Ok(mut member) = cluster.clone().find(node)
+    {
+        member.address.set_port(listen.port());
+        return format!("http://{}/", hosts::show(member.address));
+    }
+    format!("http://{listen}/")
 }

@@ -20,8 +20,8 @@ pub(super) enum Obstacle {
     #[error("node {0} does not answer")]
     Down(NodeId),
     #[error(
-        "node {0} votes in {group}, but is not in the cluster file and does not answer: start it, or give its votes to \
-         another node (`synod member replace`)", group = name(*.1)
+        "node {0} votes in {group}, but is not in the cluster file and does not answer: start it, or take its votes \
+         (`synod member replace`, or `remove`)", group = name(*.1)
     )]
     LostVoter(NodeId, GroupId),
     #[error("{} has no leader", name(*.0))]

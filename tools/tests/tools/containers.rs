@@ -16,28 +16,30 @@ use synod_sim::chaos::Namespaces;
 use synod_sim::http_get;
 use synod_sim::small_disk::SmallDisk;
 
+use crate::operations::run_page;
 use crate::process::{Running, SYNOD, arg, temporary, wait_for};
 use crate::seccomp::without_uring;
 use manifests::{Container, Probe};
 
-/// Runs as root in the new namespaces. Arguments: the deployment's directory, host name, mount path, user, program; then
-/// the variables and the command.
+/// Runs as root in the new namespaces. Arguments: the deployment's directory, host name, volume, a volume for
+/// `/var/lib/old` or nothing, mount path, user, program; then the variables and the command.
 const ENTER: &str = r#"
     echo "$2" >/proc/sys/kernel/hostname
     mount --bind "$1/hosts" /etc/hosts
     mount --bind "$1/nsswitch.conf" /etc/nsswitch.conf
     mount -t tmpfs bin /usr/local/bin
     touch /usr/local/bin/synod
-    mount --bind "$5" /usr/local/bin/synod
+    mount --bind "$7" /usr/local/bin/synod
     cd "$1"
-    mkdir -p "$2"
-    chown "$4" "$2"
-    mount -t tmpfs state "${3%/*}"
-    mkdir "$3"
-    mount --no-canonicalize --bind "$2" "$3"
+    mkdir -p "$3"
+    chown "$6" "$3"
+    mount -t tmpfs state "${5%/*}"
+    mkdir "$5" /var/lib/old
+    mount --no-canonicalize --bind "$3" "$5"
+    [ -z "$4" ] || mount --no-canonicalize --bind "$4" /var/lib/old
     mount -o remount,bind,ro /
-    user=$4
-    shift 5
+    user=$6
+    shift 7
     cd /
     exec setpriv --reuid "$user" --regid "$user" --clear-groups --bounding-set -all env -i PATH=/usr/local/bin:/usr/bin "$@"
 "#;
@@ -51,7 +53,7 @@ struct Deployment {
 
 impl Deployment {
     fn new(containers: Vec<Container>) -> Self {
-        let network = Namespaces::make().unwrap();
+        let network = Namespaces::make_for(containers.len() as u64).unwrap();
         let dir = temporary();
         let volumes = SmallDisk::tmpfs(dir.path().join("volumes"), 2048);
         fs::write(volumes.path().join("nsswitch.conf"), "hosts: files\n").unwrap();
@@ -75,7 +77,10 @@ impl Deployment {
         let enter = self.network.command_prefix(index as NodeId + 1);
         let mut command = Command::new(&enter[0]);
         command.args(&enter[1..]).args(["unshare", "--mount", "--uts", "sh", "-ec", ENTER, "enter"]);
-        command.args([arg(self.volumes.path()), hostname, mount_path, user, SYNOD]).args(variables).args(words);
+        command
+            .args([arg(self.volumes.path()), hostname, hostname, "", mount_path, user, SYNOD])
+            .args(variables)
+            .args(words);
         without_uring(|| Running::spawn(command, |_| {}))
     }
 
@@ -180,4 +185,46 @@ fn the_store_under_kubernetes() {
     survives_a_rolling_restart_and_a_lost_volume(manifests::kubernetes(include_str!(
         "../../deploy/kubernetes/store.yaml"
     )));
+}
+
+#[test]
+#[ignore = "needs root, iproute2 and curl"]
+fn the_recipes_for_compose_do_what_they_say() {
+    let file = include_str!("../../deploy/compose/log.yaml");
+    let deployment = Deployment::new(manifests::compose(file));
+    deployment.publish_names();
+    let state = deployment.volumes.path();
+    fs::create_dir_all(state.join("tools/deploy/compose")).unwrap();
+    fs::write(state.join("tools/deploy/compose/log.yaml"), file).unwrap();
+    let namespace = deployment.network.command_prefix(1).pop().unwrap();
+    let prelude = format!(
+        "STATE='{}' NAMESPACES={} PROGRAM='{SYNOD}' ENTER='{ENTER}'\n{}",
+        state.display(),
+        namespace.strip_suffix("-1").unwrap(),
+        include_str!("containers/docker.sh")
+    );
+    let page = include_str!("../../../docs/deployment.md");
+    without_uring(|| run_page(page.split_once("\n## Kubernetes").unwrap().0, &prelude, state));
+}
+
+#[test]
+#[ignore = "needs root, iproute2 and curl"]
+fn clients_reach_a_leader_whose_name_is_stale() {
+    let mut containers = manifests::compose(include_str!("../../deploy/compose/log.yaml"));
+    for container in &mut containers {
+        container.variables.push("SYNOD_PREFERRED_LEADER=3".into());
+    }
+    let deployment = Deployment::new(containers);
+    deployment.publish_names();
+    let mut nodes = [0, 1, 2].map(|index| Some(deployment.start(index)));
+    let synod = |line: &str| deployment.exec(0, &Vec::from_iter(line.split(' '))).finish().success();
+    synod("synod status --wait 60");
+
+    nodes[2] = None;
+    deployment.network.readdress(3, 33).unwrap();
+    nodes[2] = Some(deployment.start(2));
+    synod("synod status --wait 60");
+    synod("synod transfer --group 1 --to 3 --timeout-ms 30000");
+    assert_eq!(deployment.append(0, "at the new address\n"), "at the new address\n");
+    assert!(String::from_utf8(synod("synod status --nodes")).unwrap().contains("http://synod-1:9417/"));
 }

@@ -233,3 +233,29 @@ fn a_node_joins_while_the_others_run() {
     cluster.serve(4);
     cluster.wait_log(4, "holds none of its votes");
 }
+
+#[test]
+fn a_placed_group_loses_a_copy_only_on_request() {
+    let cluster = TestCluster::start(3, 1, 1);
+    cluster.wait_whole();
+    cluster.run("balance --copies 3").success();
+    cluster.run("member remove --group 1 --node 3").check_failure(&["left with 2", "balance --drain 3"]);
+    cluster.run("member remove --group 1 --node 3 --fewer-copies").success();
+}
+
+#[test]
+fn a_voter_that_no_config_lists_can_be_removed() {
+    let mut cluster = TestCluster::start(3, 1, 1);
+    cluster.wait_whole();
+    (1..=3).for_each(|node| cluster.stop(node));
+    for node in [1, 2] {
+        cluster.configure(node, |config| config.members.truncate(2));
+        cluster.serve(node);
+    }
+    let file = cluster.write_false_file(|file| file.members.truncate(2));
+    let remove = |voters: &str, node| run(&["member", "remove", "--cluster", arg(&file), voters, "--node", node]);
+    remove("--group=1", "4").check_failure(&["no node 4"]);
+    remove("--group=1", "3").success();
+    remove("--directory=0", "3").success();
+    run(&["status", "--cluster", arg(&file), "--wait", "60"]).success();
+}

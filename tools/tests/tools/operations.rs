@@ -72,17 +72,20 @@ fn the_page_for_operators_does_what_it_says() {
             page = page.replace(&shown, &free_addresses(1)[0].to_string());
         }
     }
-    let blocks = blocks(&page);
-    assert!(blocks.len() > 15, "the page has its commands in blocks of `sh`");
+    assert!(blocks(&page).len() > 15, "the page has its commands in blocks of `sh`");
+    run_page(&page, "", temporary().path());
+}
 
+/// Runs the commands of a page in a directory, after those of `prelude`, and checks the output that the page shows.
+pub(crate) fn run_page(page: &str, prelude: &str, dir: &Path) {
+    let blocks = blocks(page);
     let mark = |number: usize| format!("=== end of block {number}\n");
     let commands = |(number, block): (usize, &Block)| format!("{}echo '{}'\n", block.commands, mark(number).trim());
     let script: String = blocks.iter().enumerate().map(commands).collect();
-    let dir = temporary();
     let mut shell = Command::new("sh");
     // In a file, so that a failure shows the output and not the whole script.
-    std::fs::write(dir.path().join("page.sh"), format!("set -e\nexec 2>&1\n{script}")).unwrap();
-    shell.arg("page.sh").current_dir(dir.path()).process_group(0);
+    std::fs::write(dir.join("page.sh"), format!("set -e\nexec 2>&1\n{prelude}{script}")).unwrap();
+    shell.arg("page.sh").current_dir(dir).process_group(0);
     let tools = Path::new(SYNOD).parent().unwrap().display();
     shell.env("PATH", format!("{tools}:{}", std::env::var("PATH").unwrap()));
     let mut shell = Running::spawn(shell, |_| ());
@@ -90,7 +93,7 @@ fn the_page_for_operators_does_what_it_says() {
     (0..blocks.len()).for_each(|number| shell.wait_stdout(&mark(number)));
     let said = String::from_utf8(shell.finish().success()).unwrap();
     panics::check_output("a command", said.as_bytes());
-    panics::check_logs(dir.path());
+    panics::check_logs(dir);
 
     let mut rest = said.as_str();
     for (number, block) in blocks.iter().enumerate() {

@@ -14,7 +14,7 @@ kubectl() {
     "get statefulset") echo 3 ;;
     "get pod") if [ -e "$3.replaced" ]; then echo new True; else echo old True; fi ;;
     "create --raw") pod=${3%/eviction}; cat >"${pod##*/}.evicted" ;;
-    exec*) shift 4; "$PROGRAM" "$@" --cluster "$CLUSTER" ;;
+    exec*) shift 4; "$PROGRAM" "$@" ;;
     *) return 1 ;;
   esac
 }
@@ -26,7 +26,8 @@ fn no_pod_is_stopped_while_another_is_down() {
     let restart = |cluster: &TestCluster, seconds: &str| {
         let (mut shell, script) = (Command::new("sh"), include_str!("../../deploy/kubernetes/restart.sh"));
         shell.args(["-c", &format!("{KUBECTL}{script}"), "restart.sh", "default", "synod", seconds]);
-        shell.current_dir(dir.path()).env("PROGRAM", SYNOD).env("CLUSTER", cluster.cluster_file());
+        shell.args(["--", "--cluster"]).arg(cluster.cluster_file());
+        shell.current_dir(dir.path()).env("PROGRAM", SYNOD);
         Running::spawn(shell, |_| {})
     };
     let file = |node: u64, event: &str| dir.path().join(format!("synod-{}.{event}", node - 1));

@@ -4,14 +4,14 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use synod::tls::{DevAuthority, Principal};
 use synod::{Config, Member, NodeId, TlsConfig};
 use synod_sim::free_addresses;
 use synod_sim::small_disk::SmallDisk;
 
 use crate::cluster::TestCluster;
-use crate::process::{Running, arg, temporary};
+use crate::process::{Running, SYNOD, arg, run, temporary};
 use crate::shards::set_shards;
 
 /// Sets a node's directory aside, as `*.lost`.
@@ -157,4 +157,52 @@ fn an_empty_volume_does_not_wait_for_forgotten_members() {
     replacement.wait_stdout("replaces its lost data directory");
     cluster.wait_whole();
     cluster.check_tails_at(&[1], 1, b"kept\n");
+}
+
+#[test]
+fn peers_keep_a_twin_from_replacing_a_running_node() {
+    let cluster = TestCluster::start(3, 1, 1);
+    cluster.wait_whole();
+    // In a container, a node's own name leads to itself.
+    let mut twin = Config { dir: cluster.node_dir(4), ..Config::read(&cluster.config_file(3)).unwrap() };
+    twin.members[2].address = free_addresses(1)[0];
+    fs::create_dir(&twin.dir).unwrap();
+    fs::write(cluster.config_file(4), toml::to_string(&twin).unwrap()).unwrap();
+    start(&cluster, 4, &[]).wait_stderr("reports that node 3 is running already");
+    assert_eq!(fs::read_dir(&twin.dir).unwrap().count(), 0);
+
+    run(&["init", "--replace", "--config", arg(&cluster.config_file(4))]).success();
+    start(&cluster, 4, &[]).wait_stderr("node 3 is running already");
+    cluster.wait_whole();
+    assert!(cluster.log_lines(1, &["was replaced"]).is_empty());
+}
+
+#[test]
+fn an_empty_volume_stays_empty_if_its_settings_differ_from_the_clusters() {
+    let mut cluster = TestCluster::start(3, 2, 1);
+    cluster.wait_whole();
+    cluster.kill(3);
+    empty_volume(&cluster, 3);
+    for (groups, phase_2, words) in [(3, 0, "`groups` is 3 here, but 2"), (2, 3, "`phase_2` is 3 here, but 0")] {
+        cluster.configure(3, |config| (config.groups, config.phase_2) = (groups, phase_2));
+        start(&cluster, 3, &[]).finish().check_failure(&[words]);
+        assert_eq!(fs::read_dir(cluster.node_dir(3)).unwrap().count(), 0);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn commands_end_on_sigterm_as_process_1() {
+    let cluster = TestCluster::start(1, 1, 1);
+    cluster.append_all(1, b"line\n").success();
+    let file = cluster.cluster_file();
+    for (flags, status) in [(&[][..], 143), (&["--reader", "billing"], 0)] {
+        let words =
+            [&["--pid", "--kill-child", SYNOD, "tail", "--group", "1", "--cluster", arg(&file)], flags].concat();
+        let mut outer = Running::start_as("unshare".as_ref(), &words);
+        outer.wait_stdout("line");
+        let child = fs::read_to_string(format!("/proc/{0}/task/{0}/children", outer.pid())).unwrap();
+        kill_process(Pid::from_raw(child.trim().parse().unwrap()).unwrap(), Signal::TERM).unwrap();
+        assert_eq!(outer.finish().status.code(), Some(status));
+    }
 }

@@ -172,7 +172,8 @@ fn a_witness_counts_as_a_voter_and_takes_no_clients() {
         config.witnesses = vec![3];
     });
     check_can_stop(&cluster);
-    for path in ["/readyz", "/readyz?read"] {
+    wait_page(&cluster, 3, "/readyz", 200, "ok");
+    for path in ["/readyz?write", "/readyz?read"] {
         wait_page(&cluster, 1, path, 200, "ok");
         wait_page(&cluster, 3, path, 503, "witness");
     }
@@ -229,22 +230,22 @@ fn a_full_log_serves_only_readers_and_no_node_can_be_stopped() {
     lead(2);
     fill(&cluster, 1);
     check_cannot_stop(&cluster, "node 1 has no room for proposals of group 1");
-    wait_page(&cluster, 1, "/readyz", 503, "wal_mib_max");
-    wait_page(&cluster, 1, "/readyz?read", 200, "ok");
+    wait_page(&cluster, 1, "/readyz?write", 503, "wal_mib_max");
+    wait_page(&cluster, 1, "/readyz", 200, "ok");
     wait_page(&cluster, 1, "/metrics", 200, "synod_groups_refusing_writes 1");
     wait_page(&cluster, 1, "/", 200, "refuses proposals");
-    wait_page(&cluster, 2, "/readyz", 200, "ok");
+    wait_page(&cluster, 2, "/readyz?write", 200, "ok");
     let told = json(&cluster);
     assert!(told["nodes"][0]["ready"] == false && told["nodes"][0]["ready_for_reads"] == true, "{told}");
 
     // Node 2 has room, but its clients would be sent on to a leader that has none.
     lead(1);
-    wait_page(&cluster, 2, "/readyz", 503, "their leader is out of space");
+    wait_page(&cluster, 2, "/readyz?write", 503, "their leader is out of space");
     wait_page(&cluster, 2, "/readyz?read", 200, "ok");
 
     cluster.run(&format!("trim --node 1 --group 1 --before {}", cluster.leader(1).1 - 1)).success();
     check_can_stop(&cluster);
-    (1..=3).for_each(|node| wait_page(&cluster, node, "/readyz", 200, "ok"));
+    (1..=3).for_each(|node| wait_page(&cluster, node, "/readyz?write", 200, "ok"));
 }
 
 #[test]
@@ -259,8 +260,8 @@ fn a_full_disk_serves_only_readers_and_takes_no_import() {
     disk.fill(0).unwrap();
     fill(&cluster, 1);
     check_cannot_stop(&cluster, "node 1 has no room for proposals of group 1");
-    wait_page(&cluster, 1, "/readyz", 503, "the disk is full");
-    wait_page(&cluster, 1, "/readyz?read", 200, "ok");
+    wait_page(&cluster, 1, "/readyz?write", 503, "the disk is full");
+    wait_page(&cluster, 1, "/readyz", 200, "ok");
     disk.free().unwrap();
     cluster.wait_whole();
     wait_page(&cluster, 1, "/readyz", 200, "ok");

@@ -69,16 +69,17 @@ fn golden_bytes_of_a_hello() {
 fn a_hello_bears_an_address_that_earlier_releases_pass_over() {
     let longest = "x".repeat(ADDRESS_BYTES_MAX);
     for address in ["", "db-1.internal:7000", &longest] {
-        let extension = Extension { address, target: Some((2, 3)) };
+        let extension = Extension { address, target: Some((2, 3)), founders: Founders::new([7], true), sought_node: 9 };
         let bytes = hello().encode_with(extension);
         assert_eq!(bytes[164..172], [2, 0, 0, 0, 3, 0, 0, 0]);
+        assert_eq!((&bytes[172..180], bytes[240]), (&[1, 0, 0, 0, 7, 0, 0, 0][..], 9));
         assert_eq!((Hello::decode(&bytes), Hello::extension_in(&bytes)), (Ok(hello()), extension));
         assert_eq!(Hello::extension_in(&bytes[..bytes.len() - address.len().min(1)]).address, "", "it is cut off");
     }
     assert_eq!(Hello::extension_in(&hello().encode()), Extension::default());
-    let beyond = hello().encode_with(Extension { address: "", target: Some((3, 3)) });
+    let beyond = hello().encode_with(Extension { target: Some((3, 3)), ..Extension::default() });
     assert_eq!(Hello::extension_in(&beyond).target, None);
-    let long = Extension { address: &"x".repeat(ADDRESS_BYTES_MAX + 1), target: None };
+    let long = Extension { address: &"x".repeat(ADDRESS_BYTES_MAX + 1), ..Extension::default() };
     assert_eq!(hello().encode_with(long), hello().encode());
 }
 
@@ -101,6 +102,7 @@ fn golden_bytes_of_a_reply() {
         wal_sequence_seen: 77,
         text: "no".into(),
         registrations: Vec::new(),
+        facts: None,
     };
     let mut golden = [0; 138];
     for (at, value) in [
@@ -201,6 +203,7 @@ fn reply_of(status: HelloStatus, text: String) -> HelloReply {
         wal_sequence_seen: 8,
         text,
         registrations: Vec::new(),
+        facts: None,
     }
 }
 
@@ -286,6 +289,7 @@ proptest! {
             wal_sequence_seen: ids.4,
             text,
             registrations: Vec::new(),
+            facts: None,
         };
         prop_assert_eq!(HelloReply::decode(&reply.encode()), Ok(reply));
     }

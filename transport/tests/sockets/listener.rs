@@ -51,6 +51,7 @@ fn answer(status: HelloStatus, text: &str) -> HelloReply {
         wal_sequence_seen: 9,
         text: text.into(),
         registrations: Vec::new(),
+        facts: None,
     }
 }
 

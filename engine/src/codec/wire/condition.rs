@@ -61,6 +61,8 @@ impl Release {
     pub(crate) const SHARDING_KEYS: Self = Self::SharedRequests;
     /// The first release whose replicas exchange their readers' cursors.
     pub(crate) const SHARED_CURSORS: Self = Self::SharedRequests;
+    /// The first release that tells later nodes the cluster's initial members.
+    pub(crate) const INITIAL_MEMBERS: Self = Self::SharedRequests;
 
     /// A later release counts as the current one.
     pub(crate) fn of_number(number: u8) -> Self {

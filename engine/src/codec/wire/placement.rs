@@ -16,13 +16,18 @@ pub(crate) const PLACEMENT: u8 = 51;
 pub(crate) const GREETING: u128 = 0;
 
 /// Appends a greeting. The first release ignores it as a record of an unknown group.
-pub(crate) fn append_greeting(out: &mut Vec<u8>) {
-    append_record(out, &plain_header(kind::RESIGN, GREETING, [1, 0, 0, 0, 0, 0, 0]), &[]);
+pub(crate) fn append_greeting(out: &mut Vec<u8>, lacks_initial_members: bool) {
+    append_record(out, &plain_header(kind::RESIGN, GREETING, [1, lacks_initial_members.into(), 0, 0, 0, 0, 0]), &[]);
 }
 
 /// Whether a greeting's sender keeps a [roster](crate::api::roster). Earlier releases send 0, and ignore the number.
 pub(crate) fn announces_roster(greeting: &RecordHeader) -> bool {
     greeting.numbers[0] > 0
+}
+
+/// Whether a greeting's sender asks for [`PlacementMessage::InitialMembers`]. Earlier releases do not know that message.
+pub(crate) fn lacks_initial_members(greeting: &RecordHeader) -> bool {
+    greeting.numbers[1] > 0
 }
 
 /// The placement settings in a node's config.
@@ -54,6 +59,8 @@ pub(crate) enum PlacementMessage {
     Needs(bool),
     /// Updates of a group's shared cursors.
     Cursors { uid: u128, updates: Vec<NamedVersion> },
+    /// The initial voters of one of the cluster's original shards, as (node, replica id).
+    InitialMembers { first_shard: u64, members: Vec<(u64, u128)> },
 }
 
 impl PlacementMessage {

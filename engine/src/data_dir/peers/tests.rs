@@ -283,6 +283,7 @@ impl Directory {
             wal_sequence_seen: 0,
             text: String::new(),
             registrations: Vec::new(),
+            facts: None,
         };
         Ok((table, answer))
     }

@@ -135,6 +135,8 @@ pub(crate) struct DynamicGroups {
     pub(super) vacated: BTreeMap<(u64, Slot), (GroupId, u64)>,
     /// The initial members of each of the cluster's original shards, once known.
     initial_members: BTreeMap<u64, Configuration>,
+    /// Whether [peers may supply](super::initial_members) them.
+    pub(super) learns_initial_members: bool,
     /// Catalogs to reconcile in this turn.
     pub(super) changed: BTreeSet<u64>,
     /// Catalogs whose reconciliation is incomplete and must be retried.
@@ -170,6 +172,7 @@ impl DynamicGroups {
             // Startup skips groups that are on other shards.
             unfinished: shard_map.catalogs(shard).collect(),
             initial_members: BTreeMap::new(),
+            learns_initial_members: false,
             changed: BTreeSet::new(),
             deleting: None,
             dropping: BTreeMap::new(),

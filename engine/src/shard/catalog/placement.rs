@@ -20,7 +20,9 @@ use synod_wal::record::RecordHeader;
 
 use super::Catalog;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::codec::wire::placement::{PlacementMessage, Profile, announces_roster, append_greeting};
+use crate::codec::wire::placement::{
+    PlacementMessage, Profile, announces_roster, append_greeting, lacks_initial_members,
+};
 use crate::shard::context::Context;
 use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
@@ -93,7 +95,9 @@ impl Catalog {
         (peers[peer].profile, peers[peer].profile_requested_ns) = (None, cx.now_ns);
         peers[peer].has_roster = None;
         peers.identity_mut(peer).incarnations.clear();
-        peers[peer].push_control(append_greeting);
+        peers[peer].lacks_initial_members = false;
+        let lacks_initial_members = self.lacks_initial_members(cx, groups, peers);
+        peers[peer].push_control(|out| append_greeting(out, lacks_initial_members));
         let moved = groups.iter().filter(|group| group.incarnation > 0);
         let incarnations: Vec<_> = moved.map(|group| (group.ids.uid, group.incarnation)).collect();
         // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
@@ -145,5 +149,6 @@ fn profile(cx: &Context) -> Profile {
 /// Responds to a peer's first placement message with this node's placement profile.
 pub(crate) fn on_greeting(peer: usize, greeting: &RecordHeader, cx: &Context, peers: &mut Peers) {
     peers[peer].has_roster = Some(announces_roster(greeting));
+    peers[peer].lacks_initial_members = lacks_initial_members(greeting);
     peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)));
 }

@@ -46,7 +46,20 @@ impl Shard {
             return;
         }
         let genesis = Configuration::genesis(members.into_iter().map(|(node, replica)| (node, ReplicaId(replica))));
-        self.catalog.dynamic.set_initial_members(first_shard, &genesis);
+        self.begin_groups_with(first_shard, &genesis);
+    }
+
+    /// Lets this shard take initial members from its peers. Its data directory must not be an initial member's.
+    pub(crate) fn learn_initial_members(&mut self) {
+        self.catalog.dynamic.learns_initial_members = true;
+    }
+
+    /// Gives the groups of one of the cluster's original shards their initial voters.
+    pub(super) fn begin_groups_with(&mut self, first_shard: usize, genesis: &Configuration) {
+        self.catalog.dynamic.set_initial_members(first_shard, genesis);
+        for peer in 0..self.peers.len() {
+            self.catalog.send_initial_members(peer, &self.cx, &mut self.peers);
+        }
         let first_shards = self.cx.shard_map.first_shards;
         for idx in self.groups.indexes() {
             let group = &self.groups[idx];

@@ -10,10 +10,12 @@ use synod_core::replica::VOTERS_MAX;
 use synod_core::{MemberId, Message, Slot};
 
 use super::CatchUp;
+use crate::codec::wire::forwarding::ForwardMessage;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
+use crate::shard::writes::forwarding::send_forwarding;
 
 /// A redirected learner asks another replica after this long without progress.
 const STALLED_NS: u64 = 1_000_000_000;
@@ -50,6 +52,17 @@ pub(crate) fn notify_learners(group: &Group, peers: &mut Peers) {
     }
 }
 
+/// Asks the replicas who leads, if a learner does not know. In an idle group, no notification tells it.
+pub(crate) fn ask_for_leader(group: &Group, peers: &mut Peers) {
+    let knows_voters = !group.replica.configuration().voters.is_empty();
+    if group.replica.votes() || !knows_voters || group.replica.leader().is_some() || is(Bug::LearnersMeetNoLeader) {
+        return;
+    }
+    for peer in sources(group, peers) {
+        send_forwarding(peer, group.ids.id, &ForwardMessage::Locate, peers);
+    }
+}
+
 impl CatchUp {
     /// Sends a learner's request to another replica too, if `source` has not helped: its checkpoints may fail or hang.
     pub(super) fn ask_elsewhere_if_stalled(
@@ -74,7 +87,7 @@ impl CatchUp {
         }
     }
 
-    /// Whether a learner should poll rarely: no peer had newer slots, and nobody is waiting for it.
+    /// Whether a learner should poll rarely: it knows the leader, no peer had newer slots, and nobody waits for it.
     pub(crate) fn polls_rarely(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         let configuration = group.replica.configuration();
         // A learner on a voter's node has lost its WAL, and regains the vote once it has caught up.
@@ -82,6 +95,7 @@ impl CatchUp {
         let is_configured = !configuration.voters.is_empty() && !configuration.is_end();
         !group.replica.votes()
             && is_configured
+            && group.replica.leader().is_some()
             && !is_awaited
             && usize::from(self.learning[group.idx].timeouts) >= peers.nodes().len().min(VOTERS_MAX)
     }

@@ -22,6 +22,7 @@ use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::catalog::placement::layout::node_layouts;
 use crate::shard::catalog::placement::replicas::is_on_roster;
+use crate::shard::catch_up::learners;
 use crate::shard::catch_up::learners::notify_learners;
 use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
@@ -169,6 +170,7 @@ impl Shard {
             } else {
                 if self.leadership.timer(idx) == Timer::Learn {
                     self.catch_up.count_timeout(idx);
+                    learners::ask_for_leader(&self.groups[idx], &mut self.peers);
                 }
                 self.step_replica(idx, &[], |r, out| r.timeout(out));
                 if self.leadership.timers[idx].timer.1.is_none() {

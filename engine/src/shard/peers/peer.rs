@@ -109,6 +109,8 @@ pub(crate) struct Peer {
     pub(super) identity: Identity,
     /// Whether the peer runs placed groups apart from their catalogs; `None` until its greeting.
     pub(crate) has_roster: Option<bool>,
+    /// The peer's greeting has asked for the cluster's initial members.
+    pub(crate) lacks_initial_members: bool,
     /// The placement profile from the peer's last connection, if its release supports placement.
     pub(crate) profile: Option<Profile>,
     /// When the peer's placement profile was requested.
@@ -196,6 +198,7 @@ impl Peer {
             log: 0,
             identity: Identity { replica_ids: ReplicaIds::all(0), incarnations: FxHashMap::default() },
             has_roster: None,
+            lacks_initial_members: false,
             profile: None,
             profile_requested_ns: 0,
             needed: true,

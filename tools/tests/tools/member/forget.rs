@@ -42,7 +42,7 @@ fn a_forgotten_node_is_missed_by_nobody() {
         text(&cluster, &format!("member remove {voters} --node 4"));
     }
     forget(&cluster).check_failure(&["it votes in group 9 ("]);
-    text(&cluster, "member remove --group 9 --node 4");
+    text(&cluster, "member remove --group 9 --node 4 --fewer-copies");
     cluster.run("member forget --node 7").check_failure(&["no node 7"]);
     assert_eq!((peers(&cluster, 1), dialers(&cluster, 1, 4)), (vec![2, 3, 4], 1));
 

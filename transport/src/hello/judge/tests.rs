@@ -141,6 +141,7 @@ fn an_answer_is_judged_like_a_hello() {
         wal_sequence_seen: 0,
         text: String::new(),
         registrations: Vec::new(),
+        facts: None,
     };
     let status = |change: fn(&mut HelloReply), known: Option<&KnownPeer>| {
         let mut answer = answer.clone();

@@ -77,6 +77,11 @@ impl Shard {
             }
             PlacementMessage::Needs(needs) => self.peers[peer].needed_by_peer = needs,
             PlacementMessage::Awaited { uid, readers } => self.on_awaited(peer, uid, readers),
+            PlacementMessage::InitialMembers { first_shard, members } => {
+                if let Some(initial) = self.catalog.accept_initial_members(first_shard, members, &self.cx) {
+                    self.begin_groups_with(first_shard as usize, &initial);
+                }
+            }
             PlacementMessage::Cursors { uid, updates } => {
                 if updates.iter().any(|(name, _)| check_reader_name(name).is_err()) {
                     return Err(Malformed("the name of a reader"));

@@ -1,6 +1,8 @@
 //! Forwarding's steps that span components: sending the submitters' attempts, handling peers' messages, and proposing
 //! an attempt on the leader.
 
+use synod_core::{Ballot, Message, Slot};
+
 use super::relay::{CallRequest, Caller};
 use super::requests::RequestAttempt;
 use super::serving::ForwardedAttempt;
@@ -217,6 +219,11 @@ impl Shard {
             }
             ForwardMessage::Leads { epoch } => {
                 self.writes.forwarding.locator.on_leads(group, node, epoch);
+                if let Some(idx) = idx.filter(|idx| !self.groups[*idx].replica.votes()) {
+                    let member = self.peers.member_id_of(&self.groups[idx], peer);
+                    let notice = Message::Behind { chosen: Slot::ZERO, ballot: Ballot::unpack(epoch) };
+                    self.step_replica(idx, &[], |r, out| r.receive(member, notice, out));
+                }
                 // A replica that was migrating has dropped the watch.
                 self.writes.forwarding.notify_sessions((group, None), |submitter| {
                     submitter.watching.clear();

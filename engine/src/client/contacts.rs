@@ -1,0 +1,165 @@
+//! A connector's handshakes, and the facts that all its clients learn from them.
+//!
+//! Sessions, epochs and log indexes mean nothing in another cluster, even if that has the same id. So a connector belongs
+//! to the first cluster whose [`Founders`] it learns.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use synod_transport::Socket;
+use synod_transport::hello::{Extension, Founders, Hello, HelloReply, HelloStatus};
+use synod_transport::net::listen::{DialError, dial_from, dial_tls};
+use synod_transport::tls::Tls;
+
+use super::error::lost;
+use super::{CONNECT_TIMEOUT, ClientError, lock};
+use crate::api::outcome::NodeId;
+use crate::config::{Member, hosts};
+use crate::platform::threads;
+use crate::protocol::texts::OTHER_BOOTSTRAP;
+
+/// The first and the longest pause between the handshakes that wait for a new cluster's founders.
+const SETTLE_PAUSE_MIN: Duration = Duration::from_millis(50);
+const SETTLE_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long another node has to say where a node is, and that node to respond there.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+
+pub(super) type Handshake = Result<(HelloReply, Socket), DialError>;
+
+#[derive(Debug, Default)]
+pub(super) struct Contacts {
+    tls: Option<Arc<Tls>>,
+    founders: Mutex<Founders>,
+    /// A thread waits for the founders.
+    is_settling: AtomicBool,
+    /// Where other nodes have seen the nodes whose names lead elsewhere.
+    seen_at: Mutex<BTreeMap<NodeId, SocketAddr>>,
+    /// Selects the node to ask for such an address, round-robin.
+    lookups: AtomicUsize,
+}
+
+impl Contacts {
+    pub(super) fn new(tls: Option<Tls>) -> Self {
+        Self { tls: tls.map(Arc::new), ..Self::default() }
+    }
+
+    pub(super) fn tls(&self) -> Option<&Tls> {
+        self.tls.as_deref()
+    }
+
+    /// Connects to one of `members`. The outer error means that the member has no address, or is of another cluster.
+    pub(super) fn shake_hands(
+        self: &Arc<Self>,
+        member: Member,
+        members: &[Member],
+        hello: &Hello,
+        timeout: Duration,
+    ) -> Result<Handshake, ClientError> {
+        let seen_at = lock(&self.seen_at).get(&member.node).copied();
+        let mut dialled = self.dial(seen_at.unwrap_or(member.address), hello, Extension::default(), timeout);
+        if !has_reached(&dialled) && hosts::is_name(member.address) {
+            lock(&self.seen_at).remove(&member.node);
+            let timeout = LOOKUP_TIMEOUT.min(timeout / 2);
+            if let Some(address) = self.look_up(member.node, members, hello, timeout) {
+                let again = self.dial(address, hello, Extension::default(), timeout);
+                if has_reached(&again) {
+                    lock(&self.seen_at).insert(member.node, address);
+                    dialled = again;
+                }
+            }
+        }
+        if let Ok(Ok((reply, _))) = &dialled {
+            self.check_founders(member, hello, reply)?;
+        }
+        dialled.map_err(|error| lost(member, error))
+    }
+
+    fn dial(
+        &self,
+        address: SocketAddr,
+        hello: &Hello,
+        extension: Extension<'_>,
+        timeout: Duration,
+    ) -> std::io::Result<Handshake> {
+        let dial = |at, timeout| match &self.tls {
+            Some(tls) => {
+                tls.reload();
+                dial_tls(tls, at, hello, extension, timeout)
+            }
+            None => dial_from(None, at, hello, extension, timeout),
+        };
+        hosts::dial_each(address, timeout, |_| true, dial)
+    }
+
+    /// Asks another node where a node is. A restarted container has a new address long before every resolver knows it.
+    fn look_up(&self, node: NodeId, members: &[Member], hello: &Hello, timeout: Duration) -> Option<SocketAddr> {
+        let others = Vec::from_iter(members.iter().filter(|other| other.node != node));
+        let other = others[self.lookups.fetch_add(1, Ordering::Relaxed).checked_rem(others.len())?];
+        let hello = Hello { target_node: other.node, ..hello.clone() };
+        let question = Extension { sought_node: node, ..Extension::default() };
+        let (reply, _) = self.dial(other.address, &hello, question, timeout).ok()?.ok()?;
+        reply.facts?.sought_at
+    }
+
+    fn check_founders(self: &Arc<Self>, member: Member, hello: &Hello, reply: &HelloReply) -> Result<(), ClientError> {
+        // An earlier release names no founders.
+        let Some(presented) = reply.facts.as_ref().map(|facts| &facts.founders) else { return Ok(()) };
+        let mut known = lock(&self.founders);
+        if known.excludes(presented) && presented.is_settled() {
+            let node = member.node;
+            return Err(ClientError::Failed(format!(
+                "node {node} {OTHER_BOOTSTRAP}: its log is not the one that this client has used. Check the addresses \
+                 and the nodes' volumes, then restart the client"
+            )));
+        }
+        if known.excludes(presented) {
+            // That may be one stray node, and the others may still serve.
+            return Err(lost(member, "its data directory is new, and has not met its cluster"));
+        }
+        if presented.is_settled() {
+            *known = known.union(presented);
+        } else if !known.is_settled() {
+            self.settle_later(member, hello);
+        }
+        Ok(())
+    }
+
+    /// A connection to a cluster that is still starting may last for the client's whole life. So a thread repeats the
+    /// handshake until the founders are known.
+    fn settle_later(self: &Arc<Self>, member: Member, hello: &Hello) {
+        if self.is_settling.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (contacts, hello) = (Arc::downgrade(self), hello.clone());
+        if threads::spawn("synod-founders", move || settle(&contacts, member, &hello)).is_err() {
+            self.is_settling.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Whether the dialed node has responded, and no other one.
+fn has_reached(dialled: &std::io::Result<Handshake>) -> bool {
+    match dialled {
+        Ok(Ok(_)) => true,
+        Ok(Err(DialError::Refused { reply, .. })) => reply.status == HelloStatus::Busy,
+        Ok(Err(_)) | Err(_) => false,
+    }
+}
+
+fn settle(contacts: &Weak<Contacts>, member: Member, hello: &Hello) {
+    let mut pause = SETTLE_PAUSE_MIN;
+    loop {
+        std::thread::sleep(pause);
+        let Some(contacts) = contacts.upgrade() else { return };
+        // Only the side effect matters.
+        let _ = contacts.shake_hands(member, &[], hello, CONNECT_TIMEOUT);
+        if lock(&contacts.founders).is_settled() {
+            return;
+        }
+        // The pause stays at a tenth of the time waited.
+        pause = (pause + pause / 10).min(SETTLE_PAUSE_MAX);
+    }
+}
