@@ -279,8 +279,8 @@ impl Metrics {
         witness.into_iter().chain(self.service_obstacles()).collect()
     }
 
-    /// The reasons why `/readyz` fails. The rule is the same for every kind of node. A full node passes, since its clients
-    /// must still read, and free space.
+    /// The reasons why `/readyz` fails. The rule is the same for every kind of node. A full node passes, since its
+    /// clients must still read, and free space.
     fn service_obstacles(&self) -> Vec<String> {
         let mut why = self.stuck();
         match self.stage {

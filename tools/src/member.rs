@@ -195,8 +195,8 @@ impl Change {
         }
         let copies = layout.nodes.len();
         Err(ToolError::Failed(format!(
-            "group {group} is placed on {copies} nodes, and would be left with {}: move its replica to another node with \
-             `synod balance --drain {node}` or `synod member replace`, or add --fewer-copies",
+            "group {group} is placed on {copies} nodes, and would be left with {}: move its replica to another node \
+             with `synod balance --drain {node}` or `synod member replace`, or add --fewer-copies",
             copies - 1
         )))
     }

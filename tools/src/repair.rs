@@ -159,8 +159,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         set_aside.iter().for_each(|finding| say(describe_set_aside(finding, "can be brought back")));
         let flag = args.config.as_ref().map_or_else(String::new, |file| format!(" --config {}", file.display()));
         let advice = format!(
-            "If the node set them aside because \"the file was cut short\", run `synod repair{flag} --bring-back`. If it \
-             gave another reason, run this command again with --damaged-too"
+            "If the node set them aside because \"the file was cut short\", run `synod repair{flag} --bring-back`. If \
+             it gave another reason, run this command again with --damaged-too"
         );
         if into.is_some() {
             return Err(ToolError::Failed(format!("nothing was changed: intact logs are set aside. {advice}")));

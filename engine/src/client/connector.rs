@@ -26,9 +26,9 @@ const TLS_WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// A [`Cluster`], plus the client's certificate if the cluster uses TLS.
 ///
-/// A connector, its clones and their clients belong to the first cluster that one of them reaches. If all nodes lose their
-/// data and start anew, even with the same id, calls fail with [`ErrorKind::Denied`](crate::ErrorKind::Denied): create a
-/// new connector then.
+/// A connector, its clones and their clients belong to the first cluster that one of them reaches. If all nodes lose
+/// their data and start anew, even with the same id, calls fail with [`ErrorKind::Denied`](crate::ErrorKind::Denied):
+/// create a new connector then.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,7 +1,7 @@
 //! A connector's handshakes, and the facts that all its clients learn from them.
 //!
-//! Sessions, epochs and log indexes mean nothing in another cluster, even if that has the same id. So a connector belongs
-//! to the first cluster whose [`Founders`] it learns.
+//! Sessions, epochs and log indexes mean nothing in another cluster, even if that has the same id. So a connector
+//! belongs to the first cluster whose [`Founders`] it learns.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

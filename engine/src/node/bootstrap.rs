@@ -152,7 +152,8 @@ impl Twin {
         self.0 = Some(self.0.as_ref().map_or(now, |seen| *seen.start())..=now);
     }
 
-    /// A process counts as restarting for as long as it was seen to run. A dead one is seen only until its peers notice.
+    /// A process counts as restarting for as long as it was seen to run. A dead one is seen only until its peers
+    /// notice.
     fn may_return(&self) -> bool {
         self.0.as_ref().is_some_and(|seen| seen.end().elapsed() < (*seen.end() - *seen.start()).min(TWIN_WAIT_MAX))
     }

@@ -25,8 +25,8 @@ pub fn create_overwritable(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Gives a file blocks of its own for all of its bytes, and keeps its content. Returns false if only a new file can have
-/// them, or the disk is full. Does nothing on a file system that reserves no blocks.
+/// Gives a file blocks of its own for all of its bytes, and keeps its content. Returns false if only a new file can
+/// have them, or the disk is full. Does nothing on a file system that reserves no blocks.
 ///
 /// # Errors
 /// If the file cannot be opened for writing.

@@ -25,7 +25,7 @@ pub(crate) fn announces_roster(greeting: &RecordHeader) -> bool {
     greeting.numbers[0] > 0
 }
 
-/// Whether a greeting's sender asks for [`PlacementMessage::InitialMembers`]. Earlier releases do not know that message.
+/// Whether a greeting's sender asks for [`PlacementMessage::InitialMembers`]. Earlier releases never do.
 pub(crate) fn lacks_initial_members(greeting: &RecordHeader) -> bool {
     greeting.numbers[1] > 0
 }

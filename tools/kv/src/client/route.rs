@@ -1,7 +1,7 @@
 //! How a lock client reaches the leader of its lock.
 //!
-//! It prefers the addresses that the nodes announce. Those are out of reach from behind a published port, but a store with
-//! `--forward` serves every key at the addresses that the client was given.
+//! It prefers the addresses that the nodes announce. Those are out of reach from behind a published port, but a store
+//! with `--forward` serves every key at the addresses that the client was given.
 
 use std::time::Duration;
 

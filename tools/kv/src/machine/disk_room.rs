@@ -42,7 +42,8 @@ impl DiskRoom {
     }
 }
 
-/// A checkpoint must fit with a quarter to spare. Until the next measurement, each new byte also takes a byte of the log.
+/// A checkpoint must fit with a quarter to spare. Until the next measurement, each new byte also takes a byte of the
+/// log.
 fn limit(used: usize, free: usize) -> usize {
     free.saturating_add(used) / 9 * 4
 }
