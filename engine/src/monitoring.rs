@@ -220,6 +220,8 @@ pub struct ReplicaHealth {
     pub catching_up: bool,
     /// Whether the node is shutting down.
     pub stopping: bool,
+    /// Whether the replica's log has damaged records.
+    pub damaged: bool,
     /// How many voters the group has.
     pub voters: usize,
     /// The voters, including this replica, that respond to heartbeats, have disk space and are not shutting down.

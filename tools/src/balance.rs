@@ -15,6 +15,7 @@ use synod::{GroupId, NodeId};
 use crate::error::ToolError;
 use crate::placement::{PAUSE, list, moved, still_moving};
 use crate::retry::{may_have_taken_effect, retry_unknown};
+use crate::sole_copies::SoleCopies;
 use crate::target::ClusterFile;
 use crate::terminal::{Progress, say};
 use crate::waiting::{WaitFor, Waiting};
@@ -89,6 +90,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     waiting.update(true, false);
     let loads = measure(&mut client, &layout);
     let moves = planned(&layout, &loads, args)?;
+    check_sole_copies(&mut client, &moves)?;
     // A drain is often urgent, and must not fail for a migration.
     let spread =
         |client: &mut Client| if args.drain.is_empty() { shards::spread(client, &loads, args) } else { Ok(Vec::new()) };
@@ -143,6 +145,7 @@ fn balance(
         }
         let layout = with_voters(client, layout)?;
         let moves = planned(&layout, &loads, args)?;
+        check_sole_copies(client, &moves)?;
         let is_done = moves.is_empty() && moves_in_progress(&layout).next().is_none();
         catalogs::move_votes(client, &layout, if is_done { Groups::Settled } else { Groups::Moving })?;
         if is_done {
@@ -218,6 +221,14 @@ fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Res
             Err(ToolError::Failed(format!("group {group} and {} more cannot move: {why}", more.len())))
         }
     }
+}
+
+fn check_sole_copies(client: &mut Client, moves: &[Move]) -> Result<(), ToolError> {
+    if moves.is_empty() {
+        return Ok(());
+    }
+    let copies = SoleCopies::find(client)?;
+    moves.iter().try_for_each(|step| copies.check(step.group, |node| step.nodes.contains(&node)))
 }
 
 /// The moving groups, with their placement versions. A move to a node that is down counts only if it blocks a drain.

@@ -8,6 +8,7 @@ use synod::placement::{GroupLayout, PlacementCommand, Policy, Replicas};
 use crate::error::ToolError;
 use crate::placement::{self, Where};
 use crate::retry::retry_unknown;
+use crate::sole_copies::SoleCopies;
 use crate::target::{ClusterFile, Target, dynamic_groups};
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -155,6 +156,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
             let replicas = on.replicas().expect("one of the flags must be given");
+            let stays = |node| matches!(&replicas, Replicas::Nodes(nodes) if nodes.contains(&node));
+            SoleCopies::find(&mut client)?.check(target.group, stays)?;
             let order = PlacementCommand::Place { group: target.group, replicas: replicas.clone(), force: *force };
             let version = loop {
                 match retry_unknown(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place_replicas(&order))?

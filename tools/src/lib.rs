@@ -36,6 +36,7 @@ mod repair;
 mod retry;
 mod serve;
 mod signals;
+mod sole_copies;
 mod start;
 mod status;
 mod survey;

@@ -150,8 +150,9 @@ fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(),
     let _waiting = Waiting::new(&cluster, WaitFor::All, format!("to drop reader {name:?}"));
     let mut client = cluster.client();
     let (mut dropped, mut failures) = (Vec::new(), Vec::new());
-    for node in nodes {
-        let known = client.cursors(node, Some(group), TIMEOUT);
+    // All are listed first, since the first drop spreads to the other nodes.
+    let listed = Vec::from_iter(nodes.into_iter().map(|node| (node, client.cursors(node, Some(group), TIMEOUT))));
+    for (node, known) in listed {
         match known.map(|readers| readers.iter().any(|reader| reader.name == name)) {
             Ok(false) => {}
             Ok(true) => match client.drop_cursor(node, group, name, TIMEOUT) {
@@ -206,7 +207,8 @@ pub(crate) fn find_cursor(
     }
     let known = known.into_iter();
     // Compare the groups' unique ids: a node that was down may still have a dropped group with the same number.
-    let cursor = known.filter(|reader| reader.name == name && reader.uid == log.uid).map(|reader| reader.index).max();
+    let known = known.filter(|reader| reader.name == name && reader.uid == log.uid);
+    let cursor = known.max_by_key(|reader| (reader.generation, reader.index)).map(|reader| reader.index);
     if let Some(cursor) = cursor {
         client.set_cursor_by_uid(node, (group, log.uid), name, cursor, TIMEOUT)?;
         return Ok((log.uid, cursor));

@@ -50,7 +50,8 @@ The new cluster keeps all entries that the node knows to be chosen, followed by 
 or not. If a leader's disk was lost, a state machine with its own storage may be ahead of the log: check that it has \
 applied nothing beyond the index shown in step 1, or restore it.
 
-With --damaged-too, a log without checkpoints keeps all intact entries. Readers get an error at a lost entry, until \
+With --damaged-too, a log without checkpoints keeps the entries on both sides of the damage. \
+Readers get an error at a lost entry, until \
 `synod trim` gives it up. Named readers keep their places.
 
 The repair copies logs and checkpoints, but not a state machine's own storage. Step 1 names each group whose data you \

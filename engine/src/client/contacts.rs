@@ -111,8 +111,8 @@ impl Contacts {
         if known.excludes(presented) && presented.is_settled() {
             let node = member.node;
             return Err(ClientError::Failed(format!(
-                "node {node} {OTHER_BOOTSTRAP}: its log is not the one that this client has used. Check the addresses \
-                 and the nodes' volumes, then restart the client"
+                "node {node} {OTHER_BOOTSTRAP}, although the id is the same: one of the two began with empty volumes. \
+                 Check the nodes' addresses and volumes, then restart the client"
             )));
         }
         if known.excludes(presented) {

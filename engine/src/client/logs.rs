@@ -238,7 +238,7 @@ impl Client {
         self.set_cursor(node, group, name, index, timeout)
     }
 
-    /// Deletes a reader's cursor on a node, if it exists.
+    /// Deletes a reader's cursor on a node, if it exists. The node passes the drop on to the group's other replicas.
     ///
     /// # Errors
     /// As for [`Client::set_cursor`].

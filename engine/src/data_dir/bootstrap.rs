@@ -90,6 +90,7 @@ pub(crate) fn registrations_in<'a>(replies: impl Iterator<Item = &'a HelloReply>
 pub(crate) struct Inquirer {
     identity: Identity<'static>,
     members: Vec<NodeId>,
+    is_witness: bool,
 }
 
 impl Inquirer {
@@ -107,7 +108,7 @@ impl Inquirer {
             phase_2: config.phase_2,
             members: &[],
         };
-        Self { identity, members }
+        Self { identity, members, is_witness: config.is_witness(config.node) }
     }
 
     /// The hello that asks a peer what it knows of this node: see [`Hello::is_inquiry`].
@@ -138,6 +139,10 @@ impl Inquirer {
     /// A setting that a data directory keeps for ever, and in which this node differs from the peer that has replied.
     pub(crate) fn conflict_with(&self, reply: &HelloReply) -> Option<String> {
         let facts = reply.facts.filter(|_| reply.status != HelloStatus::ForeignCluster)?;
+        if self.interpret(reply) == Some(Answer::KnowsNode) && facts.dialer_is_witness != self.is_witness {
+            let is = if facts.dialer_is_witness { "is" } else { "is not" };
+            return Some(format!("node {} says that this node {is} a witness: correct `witnesses`", reply.node));
+        }
         let (key, own, theirs) = if facts.groups != self.identity.groups {
             ("groups", self.identity.groups, facts.groups)
         } else {

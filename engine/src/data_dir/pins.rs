@@ -73,6 +73,8 @@ pub(crate) struct CursorUpdate {
     pub(crate) name: String,
     /// The first unread index; `None` deletes the cursor.
     pub(crate) index: Option<u64>,
+    /// A client's drop deletes the reader on all replicas.
+    pub(crate) is_from_client: bool,
     /// Called once the change is durable, or has failed.
     pub(crate) reply: Box<dyn FnOnce(Result<(), Error>) + Send>,
 }
@@ -367,6 +369,7 @@ mod tests {
             let tell = tell.clone();
             let reply = Box::new(move |done| tell.send(done).unwrap());
             pins.queue_update(CursorUpdate {
+                is_from_client: false,
                 group: 1,
                 binding: Binding::default(),
                 name: "reader".into(),

@@ -210,6 +210,8 @@ impl Shared {
             facts: Some(ClusterFacts {
                 groups: self.config.groups as u32,
                 phase_2: self.config.phase_2,
+                dialer_is_witness: self.config.is_witness(node)
+                    || self.introduced.now().list().iter().any(|entry| entry.node == node && entry.witness),
                 founders: self.founders.current(&self.peers),
                 sought_at,
             }),

@@ -293,8 +293,9 @@ impl<'a> Survey<'a> {
                 let missing: String =
                     silent.iter().chain(&empty).map(|member| format!("; waiting for {member}")).collect();
                 format!(
-                    "this node's volume is lost, and replacing it takes a majority of running members{missing}. If no \
-                     majority is left, restore a lost volume, or see `synod help repair`"
+                    "this node's volume is lost, and replacing it takes a majority of running members{missing}. Remove a \
+                     member that is gone for good with `synod member forget`. If no majority is left, \
+                     restore a lost volume, or see `synod help repair`"
                 )
             }
         };

@@ -324,7 +324,9 @@ impl LogInfo {
         // The position of the `Overload` variant plus 1; 0 means none.
         let (why, seconds) = self.refuses.map_or((0, 0), |(why, seconds)| (why as u64 + 1, seconds));
         let (machine, reservation) = (optional(self.has_machine.map(u64::from)), optional(self.room_bytes));
-        let flags = optional(self.health.map(|health| u64::from(health.catching_up) | u64::from(health.stopping) << 1));
+        let flags = optional(self.health.map(|health| {
+            u64::from(health.catching_up) | u64::from(health.stopping) << 1 | u64::from(health.damaged) << 2
+        }));
         let ReplicaHealth { voters, voters_available, .. } = self.health.unwrap_or_default();
         let (Self { group, first_index, next_index, bytes, .. }, voters, available) =
             (*self, voters as u64, voters_available as u64);
@@ -359,6 +361,7 @@ impl LogInfo {
         let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
             catching_up: flags & 1 != 0,
             stopping: flags & 2 != 0,
+            damaged: flags & 4 != 0,
             voters: voters as usize,
             voters_available: available as usize,
         });
@@ -403,11 +406,13 @@ pub struct Cursor {
     pub index: u64,
     /// The index that the group's next committed entry gets on this node.
     pub next_index: u64,
+    /// How often clients have dropped a reader with this name. A node that was down may list a lower generation's cursor.
+    pub generation: u64,
 }
 
 impl Cursor {
-    pub(crate) fn new(log: &LogInfo, name: &str, index: u64) -> Self {
-        Self { group: log.group, uid: log.uid, name: name.to_owned(), index, next_index: log.next_index }
+    pub(crate) fn new(log: &LogInfo, name: &str, index: u64, generation: u64) -> Self {
+        Self { group: log.group, uid: log.uid, name: name.to_owned(), index, next_index: log.next_index, generation }
     }
 }
 
@@ -537,9 +542,9 @@ impl LogReply {
             }
             Self::Readers { readers } => {
                 put(&mut out, &[readers.len() as u64]);
-                for Cursor { group, uid, name, index, next_index } in readers {
+                for Cursor { group, uid, name, index, next_index, generation } in readers {
                     let [low, high] = split_u128(*uid);
-                    put_list(&mut out, &[*group, *index, *next_index, low, high]);
+                    put_list(&mut out, &[*group, *index, *next_index, low, high, *generation]);
                     put_text(&mut out, name);
                 }
             }
@@ -585,8 +590,15 @@ impl LogReply {
             REPLY_LOGS => Self::Logs { logs: take_all(&mut rest, |rest| Some(LogInfo::of_numbers(take_list(rest)?)))? },
             REPLY_READERS => Self::Readers {
                 readers: take_all(&mut rest, |rest| {
-                    let [group, index, next_index, low, high] = take_list(rest)?;
-                    Some(Cursor { group, uid: join_u128(low, high), name: take_counted(rest)?, index, next_index })
+                    let [group, index, next_index, low, high, generation] = take_list(rest)?;
+                    Some(Cursor {
+                        group,
+                        uid: join_u128(low, high),
+                        name: take_counted(rest)?,
+                        index,
+                        next_index,
+                        generation,
+                    })
                 })?,
             },
             REPLY_HEALTH => {
@@ -727,7 +739,8 @@ mod tests {
 
     fn log() -> LogInfo {
         let (keep, refuses) = (Some(Retention::Window), Some((Overload::Disk, 31)));
-        let health = Some(ReplicaHealth { catching_up: true, stopping: false, voters: 3, voters_available: 2 });
+        let health =
+            Some(ReplicaHealth { catching_up: true, stopping: false, damaged: false, voters: 3, voters_available: 2 });
         let (has_machine, room_bytes) = (Some(false), Some(0));
         LogInfo {
             writer_epoch: 3,
@@ -753,7 +766,7 @@ mod tests {
 
     fn replies() -> Vec<LogReply> {
         let unknown = LogInfo { keep: None, ..log() };
-        let readers = ["one", "größer"].map(|name| Cursor::new(&log(), name, 5)).to_vec();
+        let readers = ["one", "größer"].map(|name| Cursor::new(&log(), name, 5, 2)).to_vec();
         let away = [None, Some((7, "refused".to_owned()))].into_iter().zip(2..);
         let address = "db-2.internal:7000";
         let peer = |(away, node)| PeerInfo { node, address: address.into(), waited_for: node == 3, away };

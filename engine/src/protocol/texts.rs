@@ -28,7 +28,7 @@ pub(crate) const OUT_OF_SEQUENCE: &str = "retry the earlier entries first";
 /// The client adds this to a refusal that is not conclusive.
 pub(crate) const RESPONSE_LOST: &str = "(the response to an earlier attempt was lost: it may have been carried out)";
 /// The client has met a cluster that has its cluster's id, but other founders.
-pub(crate) const OTHER_BOOTSTRAP: &str = "belongs to another cluster with the same id, which began with empty volumes";
+pub(crate) const OTHER_BOOTSTRAP: &str = "belongs to another cluster than the one that this client reached first";
 /// Prefix of the error for a connection that was never established.
 pub(crate) const CANNOT_CONNECT: &str = "cannot connect";
 

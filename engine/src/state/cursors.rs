@@ -3,7 +3,7 @@
 //! Replicas exchange them outside the log, so they need no quorum and no WAL space, and earlier releases can still read
 //! the WAL. For each name the highest version wins, so all replicas agree once they have heard from each other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,8 @@ pub(crate) const READERS_MAX: usize = 64;
 /// One update of a reader's cursor. A later update compares greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CursorVersion {
+    /// How often the reader has been dropped on all replicas. The cursors of earlier generations are void.
+    pub(crate) generation: u64,
     pub(crate) version: u64,
     /// `None` once the reader is dropped. The name stays, so that a replica that was down does not bring it back.
     pub(crate) index: Option<u64>,
@@ -23,6 +25,8 @@ pub(crate) type NamedVersion = (String, CursorVersion);
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SharedCursors {
     by_name: BTreeMap<String, CursorVersion>,
+    /// The readers whose own cursors, as this replica has persisted them, are of an earlier generation.
+    void: BTreeSet<String>,
 }
 
 impl SharedCursors {
@@ -47,8 +51,23 @@ impl SharedCursors {
     /// Records a change on this replica, and returns the update for the others, unless it changes nothing.
     pub(crate) fn set(&mut self, name: &str, index: Option<u64>) -> Option<NamedVersion> {
         let known = self.get(name);
-        let update = CursorVersion { version: known.version.saturating_add(1), index };
+        let update = CursorVersion { version: known.version.saturating_add(1), index, ..known };
         (known.index != index && self.merge(name, update)).then(|| (name.to_owned(), update))
+    }
+
+    /// The update that drops a reader on all replicas, unless it is dropped already.
+    pub(crate) fn ending(&self, name: &str) -> Option<CursorVersion> {
+        let known = self.get(name);
+        known.index.map(|_| CursorVersion { generation: known.generation.saturating_add(1), version: 0, index: None })
+    }
+
+    pub(crate) fn is_void(&self, name: &str) -> bool {
+        self.void.contains(name)
+    }
+
+    /// Notes whether the persisted own cursor of a reader is void, and returns whether that is a change.
+    pub(crate) fn set_void(&mut self, name: &str, is_void: bool) -> bool {
+        if is_void { self.void.insert(name.to_owned()) } else { self.void.remove(name) }
     }
 
     /// Takes an update, unless a later one is known or the group has too many readers. Returns whether it did.

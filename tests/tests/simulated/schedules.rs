@@ -270,6 +270,7 @@ tests! {
     a_lost_start_stays_lost_until_a_peer_responds,
     a_cursor_on_one_node_holds_the_log_on_all,
     a_cursor_outlives_the_node_that_stored_it,
+    a_node_that_missed_a_drop_forgets_its_own_cursor,
     a_learner_of_an_idle_group_knows_its_leader_and_is_ready,
     a_node_that_missed_a_drop_does_not_bring_the_reader_back,
     a_large_entry_that_fills_the_disk_does_not_keep_it_full,

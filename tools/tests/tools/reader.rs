@@ -388,3 +388,18 @@ fn a_reader_keeps_its_place_while_all_nodes_are_replaced() {
     (1..=3).for_each(|node| cluster.serve(node));
     check_lines(&cluster.tail(2, 1, &["--reader", "billing"]), 11..=20);
 }
+
+#[test]
+fn a_new_reader_does_not_skip_to_the_cursor_of_a_node_that_missed_the_drop() {
+    let mut cluster = TestCluster::start(3, 1, 1);
+    cluster.append_all(1, &lines(1..=10)).success();
+    cluster.check_tails(1, &lines(1..=10));
+    check_lines(&cluster.tail(1, 1, &["--reader", "billing"]), 1..=10);
+    cluster.stop(3);
+    cluster.run("reader drop --group 1 billing").check_failure(&["node 3"]);
+    for node in [1, 2] {
+        cluster.client().set_cursor(node, 1, "billing", 3, PATIENCE).unwrap();
+    }
+    cluster.serve(3);
+    check_lines(&cluster.tail(3, 1, &["--reader", "billing"]), 3..=10);
+}

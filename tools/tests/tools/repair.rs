@@ -184,6 +184,8 @@ fn a_repair_keeps_the_entries_on_both_sides_of_damage_and_the_readers() {
         let reader = tail_of_node_2(&file, &["--reader", "billing"]);
         assert!(!reader.status.success() && reader.stdout == b"line number 3\n", "{reader:?}");
         assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
+        let place = ["group", "place", "--cluster", arg(&file), "--group", "1", "--nodes", "1"];
+        check(&place, &["cannot leave node 2", "synod trim"]);
     }
 }
 

@@ -188,6 +188,8 @@ fn an_empty_volume_stays_empty_if_its_settings_differ_from_the_clusters() {
         start(&cluster, 3, &[]).finish().check_failure(&[words]);
         assert_eq!(fs::read_dir(cluster.node_dir(3)).unwrap().count(), 0);
     }
+    cluster.configure(3, |config| (config.phase_2, config.witnesses) = (0, vec![3]));
+    start(&cluster, 3, &[]).finish().check_failure(&["is not a witness"]);
 }
 
 #[test]

@@ -144,7 +144,14 @@ impl Handle {
     ) -> Pending<Result<(), E>> {
         let (completer, pending) = pending(Err(E::of(interrupted())));
         let reply = Box::new(|stored: Result<_, _>| completer.complete(stored.map_err(E::of)));
-        self.pins.queue_update(CursorUpdate { group, binding: self.bind(group), name: name.to_owned(), index, reply });
+        self.pins.queue_update(CursorUpdate {
+            group,
+            binding: self.bind(group),
+            name: name.to_owned(),
+            index,
+            is_from_client: false,
+            reply,
+        });
         pending
     }
 
@@ -154,7 +161,12 @@ impl Handle {
         while let Some(placings) = self.pins.next_updates() {
             let mut held = Vec::new();
             for placing in placings {
-                match self.step_cursor(&placing, placing.index.map_or(CursorStep::Drop, CursorStep::Hold)) {
+                let step = match placing.index {
+                    Some(index) => CursorStep::Hold(index),
+                    None if placing.is_from_client => CursorStep::End,
+                    None => CursorStep::Drop,
+                };
+                match self.step_cursor(&placing, step) {
                     Ok(uid) => held.push((uid, placing)),
                     Err(reason) => (placing.reply)(Err(reason)),
                 }

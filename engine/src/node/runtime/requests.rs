@@ -104,6 +104,6 @@ impl Driver {
         let reply = Box::new(|stored: Result<(), Error>| {
             reply(Ok(stored.map_or_else(|error| LogReply::Failed { text: error.to_string() }, |()| LogReply::Done)));
         });
-        self.pins.queue_update(CursorUpdate { group, binding, name, index, reply });
+        self.pins.queue_update(CursorUpdate { group, binding, name, index, is_from_client: true, reply });
     }
 }

@@ -156,7 +156,14 @@ impl Driver {
             Output::Store(op) => self.checkpoint_thread.submit(op),
             Output::Cursor { group, uid, name, index } => {
                 let binding = Binding::to(uid);
-                self.pins.queue_update(CursorUpdate { group, binding, name, index, reply: Box::new(drop) });
+                self.pins.queue_update(CursorUpdate {
+                    group,
+                    binding,
+                    name,
+                    index,
+                    is_from_client: false,
+                    reply: Box::new(drop),
+                });
             }
             Output::Needs(node, needed) => (self.peers)(node, DialerEvent::Needed(number, needed)),
             Output::Migration(to, message) => self.migration_messages.borrow_mut().push_back((to, message)),

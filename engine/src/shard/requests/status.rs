@@ -69,7 +69,10 @@ impl Shard {
                         break;
                     }
                     let log = self.log_info(idx, None);
-                    readers.extend(self.groups[idx].cursors().map(|(name, index)| Cursor::new(&log, name, index)));
+                    let group = &self.groups[idx];
+                    for (name, index) in group.cursors() {
+                        readers.push(Cursor::new(&log, name, index, group.retention.pins.shared.get(name).generation));
+                    }
                 }
                 LogReply::Readers { readers }
             }
@@ -145,6 +148,7 @@ impl Shard {
         ReplicaHealth {
             catching_up: self.is_catching_up(idx),
             stopping: self.cx.stopping || self.leadership.is_leaving(),
+            damaged: self.storage.has_damaged_records(idx),
             voters: voters.len(),
             voters_available: voters.iter().filter(is_available).count(),
         }

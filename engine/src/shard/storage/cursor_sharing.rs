@@ -12,7 +12,7 @@ use crate::shard::context::{Context, Notice};
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::state::cursors::NamedVersion;
+use crate::state::cursors::{CursorVersion, NamedVersion};
 
 const EXCHANGE_INTERVAL_NS: u64 = 5_000_000_000;
 
@@ -41,10 +41,36 @@ impl CursorExchange {
 
 /// Shares a change of this replica's own cursor; `None` drops the reader.
 pub(super) fn publish(group: &mut Group, name: &str, index: Option<u64>, cx: &mut Context, peers: &mut Peers) {
-    if let Some(update) = group.retention.pins.shared.set(name, index) {
+    let shared = &mut group.retention.pins.shared;
+    let was_void = shared.set_void(name, false);
+    let update = shared.set(name, index);
+    if was_void || update.is_some() {
         persist(group, cx);
-        broadcast(group, &[update], peers);
     }
+    broadcast(group, update.as_slice(), peers);
+}
+
+/// Drops a reader on all replicas, also on those that are down now.
+pub(super) fn end_reader(group: &mut Group, name: &str, cx: &mut Context, peers: &mut Peers) {
+    if let Some(update) = group.retention.pins.shared.ending(name) {
+        merge(group, name, update);
+        persist(group, cx);
+        broadcast(group, &[(name.to_owned(), update)], peers);
+    }
+}
+
+/// Takes an update, and returns whether it was new. A later generation voids this replica's own cursor, which a new reader
+/// of that name would otherwise skip to.
+fn merge(group: &mut Group, name: &str, update: CursorVersion) -> bool {
+    let has_own = group.own_cursors().any(|(own, _)| own == name);
+    let pins = &mut group.retention.pins;
+    let is_of_later_reader = update.generation > pins.shared.get(name).generation;
+    let is_new = pins.shared.merge(name, update);
+    if is_new && is_of_later_reader && has_own {
+        pins.by_name.remove(name);
+        pins.shared.set_void(name, true);
+    }
+    is_new
 }
 
 /// Sends all readers to a replica that catches up, and so may be new.
@@ -60,12 +86,11 @@ pub(crate) fn on_updates(
     cx: &mut Context,
     peers: &mut Peers,
 ) {
-    let shared = &mut group.retention.pins.shared;
     let mut has_changed = false;
     let mut later = Vec::new();
     for (name, update) in updates {
-        has_changed |= shared.merge(&name, update);
-        let known = shared.get(&name);
+        has_changed |= merge(group, &name, update);
+        let known = group.retention.pins.shared.get(&name);
         if known > update {
             later.push((name, known));
         }

@@ -34,8 +34,10 @@ pub(crate) enum CursorStep {
     Hold(u64),
     /// The cursor's new position is durable: earlier entries may be trimmed.
     Advance(u64),
-    /// Delete the cursor.
+    /// Delete this replica's own cursor.
     Drop,
+    /// Delete the reader's cursors on all replicas.
+    End,
 }
 
 impl Group {
@@ -88,7 +90,7 @@ impl Group {
                     format!("the log of group {id} was truncated: it begins at index {truncated}"),
                 ));
             }
-            (CursorStep::Drop, _) => drop(pins.remove(&name)),
+            (CursorStep::Drop | CursorStep::End, _) => drop(pins.remove(&name)),
             (CursorStep::Advance(index), Some(pin)) => (pin.index, pin.is_durable) = (index, true),
             // The cursor was deleted between the `Hold` and `Advance` steps.
             (CursorStep::Advance(_), None) => {}

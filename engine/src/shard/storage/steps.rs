@@ -62,7 +62,8 @@ impl Shard {
     ) -> Result<u128, Error> {
         let Self { cx, groups, peers, catalog, .. } = self;
         // The reader cursors of a group that has moved to other nodes must remain deletable.
-        if step == CursorStep::Drop && groups.find(id).is_none() && redirect(id, cx, groups, peers).is_some() {
+        let deletes = matches!(step, CursorStep::Drop | CursorStep::End);
+        if deletes && groups.find(id).is_none() && redirect(id, cx, groups, peers).is_some() {
             return Ok(0);
         }
         let idx = groups.find(id).ok_or_else(|| catalog.absent_read_error(id, cx, groups, peers))?;
@@ -79,9 +80,13 @@ impl Shard {
         group.step_cursor(name.clone(), step)?;
         match step {
             CursorStep::Hold(_) => {}
-            CursorStep::Advance(_) | CursorStep::Drop => {
-                let index = group.own_cursors().find(|(own, _)| *own == name).map(|(_, index)| index);
-                cursor_sharing::publish(group, &name, index, cx, peers);
+            CursorStep::End => cursor_sharing::end_reader(group, &name, cx, peers),
+            CursorStep::Drop => cursor_sharing::publish(group, &name, None, cx, peers),
+            CursorStep::Advance(index) => {
+                // A drop may have deleted the cursor since its `Hold` step.
+                if group.own_cursors().any(|(own, _)| own == name) {
+                    cursor_sharing::publish(group, &name, Some(index), cx, peers);
+                }
             }
         }
         Ok(group.ids.uid)
@@ -91,7 +96,9 @@ impl Shard {
     pub(crate) fn restore_shared_cursors(&mut self, stored: CursorsByGroup) {
         for ((_, uid), cursors) in stored {
             if let Some(idx) = self.groups.find_uid(uid) {
-                self.groups[idx].retention.pins.shared = cursors;
+                let pins = &mut self.groups[idx].retention.pins;
+                pins.by_name.retain(|name, pin| pin.until_ns.is_some() || !cursors.is_void(name));
+                pins.shared = cursors;
             }
         }
     }

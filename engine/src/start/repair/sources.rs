@@ -140,9 +140,16 @@ impl Sources {
 
         let (name, first) = (name_of(subject.id), base.first_index());
         let has_entries = catalog_number(subject.id).is_none() && !subject.ending;
-        if let Some(slot) = merged.skipped.filter(|_| has_entries && !self.damaged.is_empty() && first > 1) {
-            self.warnings
-                .push(format!("no WAL has an intact copy of slot {slot} of {name}: its log begins at index {first}"));
+        if has_entries && !self.damaged.is_empty() && first > 1 {
+            self.warnings.push(match merged.skipped {
+                Some(slot) => {
+                    format!("no WAL has an intact copy of slot {slot} of {name}: its log begins at index {first}")
+                }
+                None => format!(
+                    "the log of {name} begins at index {first}. Unless it was trimmed up to there, earlier entries are \
+                     lost with the damaged or missing files"
+                ),
+            });
         }
         if survivor.is_none() && !merged.lost.is_empty() {
             self.warnings.push(lost_entries(&name, &merged.lost));
@@ -168,10 +175,10 @@ fn lost_entries(name: &str, lost: &[Range<u64>]) -> String {
     let count: u64 = lost.iter().map(|range| range.end - range.start).sum();
     let (first, end) = (lost[0].start, lost[lost.len() - 1].end);
     format!(
-        "{count} entries of {name}, from index {first} to {}, are in no intact record. The repaired log keeps all \
-         other entries. Reads of the lost ones fail, and `synod status` reports damage until the log is trimmed before \
-         index {end}. New replicas begin there too. A state machine cannot apply such a log: for one, use \
-         `end_at_damage`",
+        "{count} entries of {name}, from index {first} to {}, are lost: their records are damaged, or follow a gap \
+         that hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed \
+         before index {end}. New replicas begin there too, so only this node has the earlier entries. A state machine \
+         cannot apply such a log: for one, use `end_at_damage`",
         end - 1
     )
 }

@@ -119,7 +119,8 @@ impl LockClient {
                         || !(keep_waiting(synod::uptime() - begin) || claimant.route.has_alternative()) =>
                 {
                     claimant.leave();
-                    return Err(error.into());
+                    let nodes = Vec::from_iter(self.nodes.iter().map(Endpoint::to_string)).join(", ");
+                    return Err(LockError(format!("{error} (store at {nodes})")));
                 }
                 Err(_) => {
                     // The cluster client does not report why it cannot connect, so check the credentials.

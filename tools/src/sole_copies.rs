@@ -1,0 +1,59 @@
+//! Keeps a replica move from deleting entries that only one node has.
+//!
+//! A new replica cannot copy a log across damage that no replica can repair, so it begins after the damage.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use synod::client::Client;
+use synod::{GroupId, NodeId};
+
+use crate::error::ToolError;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+struct SoleCopy {
+    node: NodeId,
+    /// Where the group's other logs begin; `None` if there are none.
+    others_begin: Option<u64>,
+}
+
+/// The groups in which a damaged replica has earlier entries than all others.
+pub(crate) struct SoleCopies(BTreeMap<GroupId, SoleCopy>);
+
+impl SoleCopies {
+    /// Asks the nodes that are up.
+    pub(crate) fn find(client: &mut Client) -> Result<Self, ToolError> {
+        let mut starts = BTreeMap::<GroupId, Vec<_>>::new();
+        for node in client.current_layout()?.nodes.iter().filter(|node| node.up && !node.witness) {
+            for log in client.logs(node.node, TIMEOUT).unwrap_or_default() {
+                // A state machine's checkpoint has the effect of the earlier entries.
+                let is_damaged = log.health.is_some_and(|health| health.damaged) && log.has_machine != Some(true);
+                starts.entry(log.group).or_default().push((log.first_index, is_damaged, node.node));
+            }
+        }
+        let mut found = BTreeMap::new();
+        for (group, mut starts) in starts {
+            starts.sort_unstable();
+            let (first_index, is_damaged, node) = starts[0];
+            let others_begin = starts.get(1).map(|(index, ..)| *index);
+            if is_damaged && others_begin != Some(first_index) {
+                found.insert(group, SoleCopy { node, others_begin });
+            }
+        }
+        Ok(Self(found))
+    }
+
+    /// Fails unless a group's sole copy, if it has one, is on a node that `stays`.
+    pub(crate) fn check(&self, group: GroupId, stays: impl Fn(NodeId) -> bool) -> Result<(), ToolError> {
+        let Some(SoleCopy { node, others_begin }) = self.0.get(&group).filter(|copy| !stays(copy.node)) else {
+            return Ok(());
+        };
+        let before = others_begin.map_or("INDEX".into(), |index| index.to_string());
+        Err(ToolError::Failed(format!(
+            "group {group} cannot leave node {node}: only that node has the entries before its damaged records. Save them \
+             with `synod tail --node {node}`, then give them up with `synod trim --node {node} --group {group} --before \
+             {before}`"
+        )))
+    }
+}
