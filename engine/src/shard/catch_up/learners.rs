@@ -10,12 +10,10 @@ use synod_core::replica::VOTERS_MAX;
 use synod_core::{MemberId, Message, Slot};
 
 use super::CatchUp;
-use crate::codec::wire::forwarding::ForwardMessage;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
-use crate::shard::writes::forwarding::send_forwarding;
 
 /// A redirected learner asks another replica after this long without progress.
 const STALLED_NS: u64 = 1_000_000_000;
@@ -49,17 +47,6 @@ pub(crate) fn notify_learners(group: &Group, peers: &mut Peers) {
             let message = group.replica.behind_message();
             peers.send_message(group, to, &message);
         }
-    }
-}
-
-/// Asks the replicas who leads, if a learner does not know. In an idle group, no notification tells it.
-pub(crate) fn ask_for_leader(group: &Group, peers: &mut Peers) {
-    let knows_voters = !group.replica.configuration().voters.is_empty();
-    if group.replica.votes() || !knows_voters || group.replica.leader().is_some() || is(Bug::LearnersMeetNoLeader) {
-        return;
-    }
-    for peer in sources(group, peers) {
-        send_forwarding(peer, group.ids.id, &ForwardMessage::Locate, peers);
     }
 }
 

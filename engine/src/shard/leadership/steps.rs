@@ -22,13 +22,13 @@ use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::catalog::placement::layout::node_layouts;
 use crate::shard::catalog::placement::replicas::is_on_roster;
-use crate::shard::catch_up::learners;
 use crate::shard::catch_up::learners::notify_learners;
 use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::peers::peer::Peer;
 use crate::shard::peers::udp_heartbeats::HeartbeatPath;
 use crate::shard::writes::batches::OpenBatch;
+use crate::shard::writes::forwarding::locator;
 use crate::shard::{SHUTDOWN_TIMEOUT_NS, Shard};
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{self, Assignment};
@@ -170,7 +170,7 @@ impl Shard {
             } else {
                 if self.leadership.timer(idx) == Timer::Learn {
                     self.catch_up.count_timeout(idx);
-                    learners::ask_for_leader(&self.groups[idx], &mut self.peers);
+                    locator::ask_for_leader(&self.groups[idx], &mut self.peers);
                 }
                 self.step_replica(idx, &[], |r, out| r.timeout(out));
                 if self.leadership.timers[idx].timer.1.is_none() {

@@ -11,7 +11,7 @@
 
 pub(crate) mod fragments;
 
-mod locator;
+pub(crate) mod locator;
 pub(crate) mod relay;
 pub(crate) mod requests;
 pub(crate) mod serving;

@@ -6,6 +6,8 @@ use super::{replica_peers, send_forwarding};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::client::flow::RETRY_NS;
 use crate::codec::wire::forwarding::ForwardMessage;
+use crate::planted::{Bug, is};
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 
@@ -82,5 +84,16 @@ impl Locator {
             self.sweep_ns = now_ns + IDLE_NS / 10;
             self.lookups.retain(|_, lookup| now_ns < lookup.used_ns + IDLE_NS);
         }
+    }
+}
+
+/// Asks the replicas who leads, if a learner does not know. In an idle group, no notification tells it.
+pub(crate) fn ask_for_leader(group: &Group, peers: &mut Peers) {
+    let knows_voters = !group.replica.configuration().voters.is_empty();
+    if group.replica.votes() || !knows_voters || group.replica.leader().is_some() || is(Bug::LearnersMeetNoLeader) {
+        return;
+    }
+    for peer in peers.replica_peers(group) {
+        send_forwarding(peer, group.ids.id, &ForwardMessage::Locate, peers);
     }
 }
