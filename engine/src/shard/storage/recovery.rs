@@ -363,7 +363,10 @@ impl RecoveredGroup {
                     self.anchors.clear();
                     self.values = self.values.split_off(&self.apply.slot.next());
                 }
-                if !self.arriving && (!is_interim(header) || slot == self.reclaimed_to) {
+                // An anchor lets earlier segments go. An interim summary may be lost, so it is one only if the log
+                // begins there.
+                let begins_log = slot > Slot::ZERO && slot == self.reclaimed_to && self.anchors.last().is_none();
+                if !self.arriving && (!is_interim(header) || begins_log) {
                     self.anchors.insert(anchor);
                 }
                 self.chosen = self.chosen.max(summary.chosen);

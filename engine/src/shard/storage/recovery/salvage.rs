@@ -241,8 +241,11 @@ impl SalvagedGroup {
             kind::BASE | kind::KEPT | kind::REQUESTS => true,
             kind::SUMMARY => {
                 let is_same_replica = (migration, incarnation) == (recovered.migration, recovered.incarnation);
-                let is_known = Slot(slot) <= recovered.apply.slot && Ballot::unpack(promised) <= recovered.promised;
-                is_interim(header) || is_known && is_same_replica && !recovered.arriving
+                // No vote depends on an interim summary's commit index. But the summary may be the group's only one.
+                let has_slots = Slot(slot) <= recovered.apply.slot
+                    || is_interim(header)
+                        && (recovered.apply.slot.0 + 1..=slot).all(|slot| recovered.values.contains_key(&Slot(slot)));
+                has_slots && Ballot::unpack(promised) <= recovered.promised && is_same_replica && !recovered.arriving
             }
             _ => false,
         };
