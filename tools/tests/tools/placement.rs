@@ -114,9 +114,11 @@ fn commands_and_readers_follow_a_group() {
     assert_eq!(text(&cluster, "tail --group 9 --reader billing --until-end"), "two\n");
     assert!(run(&["export", "--cluster", arg(&only_first), "--group", "9", "--out", "-"]).stderr.contains("2 entries"));
     cluster.run("tail --group 9 --node 1").check_failure(&["it is on nodes 3, 4"]);
-    for (change, nodes) in
-        [("add --node 1", &[1, 3, 4][..]), ("replace --node 3 --with 2", &[1, 2, 4]), ("remove --node 4", &[1, 2])]
-    {
+    for (change, nodes) in [
+        ("add --node 1", &[1, 3, 4][..]),
+        ("replace --node 3 --with 2", &[1, 2, 4]),
+        ("remove --node 4 --fewer-copies", &[1, 2]),
+    ] {
         wait_for(change, || cluster.run(&format!("member {change} --group 9")).status.success().then_some(()));
         wait_on(&cluster, 9, nodes);
     }
