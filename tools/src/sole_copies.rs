@@ -44,6 +44,11 @@ impl SoleCopies {
         Ok(Self(found))
     }
 
+    /// Fails if a node has any sole copy.
+    pub(crate) fn check_node(&self, leaving: NodeId) -> Result<(), ToolError> {
+        self.0.keys().try_for_each(|group| self.check(*group, |node| node != leaving))
+    }
+
     /// Fails unless a group's sole copy, if it has one, is on a node that `stays`.
     pub(crate) fn check(&self, group: GroupId, stays: impl Fn(NodeId) -> bool) -> Result<(), ToolError> {
         let Some(SoleCopy { node, others_begin }) = self.0.get(&group).filter(|copy| !stays(copy.node)) else {
@@ -51,9 +56,10 @@ impl SoleCopies {
         };
         let before = others_begin.map_or("INDEX".into(), |index| index.to_string());
         Err(ToolError::Failed(format!(
-            "group {group} cannot leave node {node}: only that node has the entries before its damaged records. Save them \
-             with `synod tail --node {node}`, then give them up with `synod trim --node {node} --group {group} --before \
-             {before}`"
+            "group {group} cannot leave node {node}: only that node has the entries before its damaged records. Save \
+             them with `synod tail --node {node} --group {group}`, and with --from after each range that the repair \
+             has named as lost. Then drop the readers that are behind, and give the entries up with `synod trim \
+             --node {node} --group {group} --before {before}`"
         )))
     }
 }

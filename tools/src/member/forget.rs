@@ -5,6 +5,7 @@ use std::time::Duration;
 use synod::NodeId;
 
 use crate::error::ToolError;
+use crate::sole_copies::SoleCopies;
 use crate::target::ClusterFile;
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -41,6 +42,7 @@ pub(super) fn run(&Args { ref cluster, node, timeout }: &Args) -> Result<(), Too
     let mut client = cluster.client();
     client.set_timeout(Duration::from_secs(timeout.into()));
     let waiting = Waiting::new(&cluster, WaitFor::All, format!("to check whether node {node} is still needed"));
+    SoleCopies::find(&mut client)?.check_node(node)?;
     let unaware = client.forget(node)?;
     drop(waiting);
     for other in unaware {

@@ -180,12 +180,13 @@ fn a_repair_keeps_the_entries_on_both_sides_of_damage_and_the_readers() {
     for damage in damages {
         let cluster = survivor_with_damage(damage);
         let (report, _node, file) = repair_node_2(&cluster, &[]);
-        assert!(report.contains("index 4"), "{report}");
+        assert!(report.contains("indexes 4 to"), "{report}");
         let reader = tail_of_node_2(&file, &["--reader", "billing"]);
         assert!(!reader.status.success() && reader.stdout == b"line number 3\n", "{reader:?}");
         assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
         let place = ["group", "place", "--cluster", arg(&file), "--group", "1", "--nodes", "1"];
         check(&place, &["cannot leave node 2", "synod trim"]);
+        check(&["member", "forget", "--cluster", arg(&file), "--node", "2"], &["cannot leave node 2"]);
     }
 }
 

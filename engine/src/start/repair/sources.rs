@@ -173,12 +173,19 @@ impl Sources {
 
 fn lost_entries(name: &str, lost: &[Range<u64>]) -> String {
     let count: u64 = lost.iter().map(|range| range.end - range.start).sum();
-    let (first, end) = (lost[0].start, lost[lost.len() - 1].end);
+    let mut ranges: Vec<Range<u64>> = Vec::new();
+    for range in lost {
+        match ranges.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => ranges.push(range.clone()),
+        }
+    }
+    let listed = Vec::from_iter(ranges.iter().map(|range| format!("{} to {}", range.start, range.end - 1))).join(", ");
+    let end = lost[lost.len() - 1].end;
     format!(
-        "{count} entries of {name}, from index {first} to {}, are lost: their records are damaged, or follow a gap \
-         that hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed \
-         before index {end}. New replicas begin there too, so only this node has the earlier entries. A state machine \
-         cannot apply such a log: for one, use `end_at_damage`",
-        end - 1
+        "{count} entries of {name} are lost, with the indexes {listed}: their records are damaged, or follow a gap that \
+         hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed before \
+         index {end}. New replicas begin there too, so save the earlier entries before this node leaves. A state \
+         machine cannot apply such a log: for one, use `end_at_damage`"
     )
 }
