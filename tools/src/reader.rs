@@ -205,9 +205,8 @@ pub(crate) fn find_cursor(
             Err(error) => failures.push(error),
         }
     }
-    let known = known.into_iter();
     // Compare the groups' unique ids: a node that was down may still have a dropped group with the same number.
-    let known = known.filter(|reader| reader.name == name && reader.uid == log.uid);
+    let known = known.into_iter().filter(|reader| reader.name == name && reader.uid == log.uid);
     let cursor = known.max_by_key(|reader| (reader.generation, reader.index)).map(|reader| reader.index);
     if let Some(cursor) = cursor {
         client.set_cursor_by_uid(node, (group, log.uid), name, cursor, TIMEOUT)?;

@@ -48,10 +48,11 @@ impl Presence {
         incarnation: u128,
         known: Option<&KnownPeer>,
     ) -> Result<(), Refusal> {
-        if known.is_none_or(|known| known.incarnation == incarnation) || !self.of(node).is_connected {
+        let peer = self.of(node);
+        if known.is_none_or(|known| known.incarnation == incarnation) || !peer.is_connected {
             return Ok(());
         }
-        let place = self.of(node).ip.map_or_else(String::new, |ip| format!(" at {ip}"));
+        let place = peer.ip.map_or_else(String::new, |ip| format!(" at {ip}"));
         let text = format!("node {node} is running already{place}: stop it, or give this node another id or cluster");
         Err(Refusal { status: HelloStatus::Duplicate, text })
     }

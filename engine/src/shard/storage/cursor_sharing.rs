@@ -62,7 +62,7 @@ pub(super) fn end_reader(group: &mut Group, name: &str, cx: &mut Context, peers:
 /// Takes an update, and returns whether it was new. A later generation voids this replica's own cursor, which a new reader
 /// of that name would otherwise skip to.
 fn merge(group: &mut Group, name: &str, update: CursorVersion) -> bool {
-    let has_own = group.own_cursors().any(|(own, _)| own == name);
+    let has_own = group.has_own_cursor(name);
     let pins = &mut group.retention.pins;
     let is_of_later_reader = update.generation > pins.shared.get(name).generation;
     let is_new = pins.shared.merge(name, update);

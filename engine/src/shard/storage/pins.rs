@@ -151,8 +151,11 @@ impl Group {
 
     /// The shared cursors of the readers for which this replica has no cursor of its own.
     fn inherited_cursors(&self) -> impl Iterator<Item = (&str, u64)> {
-        let pins = &self.retention.pins;
-        pins.shared.readers().filter(|(name, _)| pins.by_name.get(*name).is_none_or(|pin| pin.until_ns.is_some()))
+        self.retention.pins.shared.readers().filter(|(name, _)| !self.has_own_cursor(name))
+    }
+
+    pub(super) fn has_own_cursor(&self, name: &str) -> bool {
+        self.retention.pins.by_name.get(name).is_some_and(|pin| pin.until_ns.is_none())
     }
 
     /// Has the files forget the readers of a replica that is being deleted.

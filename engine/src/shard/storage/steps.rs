@@ -84,7 +84,7 @@ impl Shard {
             CursorStep::Drop => cursor_sharing::publish(group, &name, None, cx, peers),
             CursorStep::Advance(index) => {
                 // A drop may have deleted the cursor since its `Hold` step.
-                if group.own_cursors().any(|(own, _)| own == name) {
+                if group.has_own_cursor(&name) {
                     cursor_sharing::publish(group, &name, Some(index), cx, peers);
                 }
             }
