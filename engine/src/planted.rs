@@ -70,6 +70,8 @@ synod_core::bugs! {
     LearnersMeetNoLeader,
     /// A reader's cursor is not sent to the group's other replicas.
     CursorsStayOnTheirNode,
+    /// A move deletes the only replica with the entries before a damaged record.
+    MovesDeleteSoleCopies,
     /// The lost start of a log is forgotten with its segment, as if it had been trimmed.
     LostStartsAreReclaimed,
     /// The first parts of a large entry keep a full disk's oldest segment, while the others wait for room.

@@ -19,5 +19,6 @@ pub(crate) mod placements;
 pub(crate) mod ranges;
 pub(crate) mod requests;
 pub(crate) mod sessions;
+pub(crate) mod sole_copies;
 pub(crate) mod span;
 pub(crate) mod varint;

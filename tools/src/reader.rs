@@ -176,7 +176,8 @@ fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(),
     let (nodes, reasons): (Vec<_>, Vec<_>) =
         failures.iter().map(|(node, error)| (node.to_string(), error.to_string())).unzip();
     Err(ToolError::Failed(format!(
-        "node {} may still have the cursor of reader {name:?}: run this again when it answers ({})",
+        "node {} may still have the cursor of reader {name:?}: run this again when it answers, and give new readers \
+         other names until then ({})",
         nodes.join(", "),
         reasons.join("; ")
     )))
@@ -208,14 +209,19 @@ pub(crate) fn find_cursor(
     // Compare the groups' unique ids: a node that was down may still have a dropped group with the same number.
     let known = known.into_iter().filter(|reader| reader.name == name && reader.uid == log.uid);
     let cursor = known.max_by_key(|reader| (reader.generation, reader.index)).map(|reader| reader.index);
+    failures.retain(|error| matches!(error, ClientError::Connection { .. }));
+    let is_minority = 2 * failures.len() > nodes.len();
     if let Some(cursor) = cursor {
+        if is_minority {
+            complain(format_args!(
+                "most nodes do not respond, so reader {name:?} continues at index {cursor}, where the others last saw it"
+            ));
+        }
         client.set_cursor_by_uid(node, (group, log.uid), name, cursor, TIMEOUT)?;
         return Ok((log.uid, cursor));
     }
     // A reader that only the silent nodes know would begin anew, and skip the entries that are trimmed here.
-    let is_silent = |error: &ClientError| matches!(error, ClientError::Connection { .. });
-    failures.retain(is_silent);
-    if from.is_none() && 2 * failures.len() > nodes.len() {
+    if from.is_none() && is_minority {
         return Err(ClientError::Unknown(format!(
             "reader {name:?} on the nodes that respond, but most do not: start them, or create it with `--from {first}`"
         )));

@@ -1,11 +1,12 @@
-//! Keeps a replica move from deleting entries that only one node has.
+//! Refuses the commands that would delete entries that only one node has.
 //!
-//! A new replica cannot copy a log across damage that no replica can repair, so it begins after the damage.
+//! A new replica cannot copy a log across damage that no replica can repair, so it begins after the damage. The group's
+//! leader never completes a move that deletes the damaged replica; this check says so before the move begins.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use synod::client::Client;
+use synod::client::{Client, ClientError};
 use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
@@ -22,17 +23,26 @@ struct SoleCopy {
 pub(crate) struct SoleCopies(BTreeMap<GroupId, SoleCopy>);
 
 impl SoleCopies {
-    /// Asks the nodes that are up.
+    /// Asks the nodes that are up. They know of a stopped node's sole copy too.
     pub(crate) fn find(client: &mut Client) -> Result<Self, ToolError> {
         let mut starts = BTreeMap::<GroupId, Vec<_>>::new();
+        let mut found = BTreeMap::new();
         for node in client.current_layout()?.nodes.iter().filter(|node| node.up && !node.witness) {
-            for log in client.logs(node.node, TIMEOUT).unwrap_or_default() {
+            let logs = match client.logs(node.node, TIMEOUT) {
+                Ok(logs) => logs,
+                Err(ClientError::Connection { .. }) => continue,
+                Err(error) => return Err(error.into()),
+            };
+            for log in logs {
+                if let Some((node, before)) = log.sole_copy {
+                    found.insert(log.group, SoleCopy { node, others_begin: Some(before) });
+                }
                 // A state machine's checkpoint has the effect of the earlier entries.
                 let is_damaged = log.health.is_some_and(|health| health.damaged) && log.has_machine != Some(true);
                 starts.entry(log.group).or_default().push((log.first_index, is_damaged, node.node));
             }
         }
-        let mut found = BTreeMap::new();
+        // The group may have no other replica yet, or the nodes may run an earlier release.
         for (group, mut starts) in starts {
             starts.sort_unstable();
             let (first_index, is_damaged, node) = starts[0];
@@ -59,7 +69,7 @@ impl SoleCopies {
             "group {group} cannot leave node {node}: only that node has the entries before its damaged records. Save \
              them with `synod tail --node {node} --group {group}`, and with --from after each range that the repair \
              has named as lost. Then drop the readers that are behind, and give the entries up with `synod trim \
-             --node {node} --group {group} --before {before}`"
+             --node {node} --group {group} --before {before}`. If node {node} is lost, trim another node instead"
         )))
     }
 }

@@ -19,7 +19,8 @@ use crate::{
     codec::{is_zero, put, round_up, u16_at, u32_at, u64_at},
     planted::{Bug, is},
     record::{
-        RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, record_bytes,
+        RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, body_crc,
+        record_bytes,
     },
     segment::NUMBER_MAX,
 };
@@ -123,13 +124,18 @@ impl Frame {
         self.buf = buf;
     }
 
-    /// Appends a record whose body is the concatenation of the `body` slices. The header's `body_crc` is not checked,
-    /// so a copy of a damaged record stays damaged.
+    /// Appends a record whose body is the concatenation of the `body` slices.
     ///
     /// # Panics
-    /// If it does not fit, or the header's `body_len` differs.
+    /// If it does not fit, or the header's `body_len` differs (in debug builds also its `body_crc`).
     #[inline(always)]
     pub fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> RecordSpan {
+        debug_assert_eq!(body_crc(body), header.body_crc, "the header states another body CRC");
+        self.push_unchecked(header, body)
+    }
+
+    #[inline(always)]
+    fn push_unchecked(&mut self, header: &RecordHeader, body: &[&[u8]]) -> RecordSpan {
         let body_len: usize = body.iter().map(|part| part.len()).sum();
         assert!(body_len == header.body_len as usize, "the header states another body length");
         let start = self.buf.len();
@@ -200,6 +206,11 @@ impl SharedFrame {
     /// As [`Frame::push`], and after the seal.
     pub fn push(&self, header: &RecordHeader, body: &[&[u8]]) -> RecordSpan {
         self.building.borrow_mut().as_mut().expect("a sealed frame takes no records").push(header, body)
+    }
+
+    /// Like [`Self::push`], for a record from another WAL. A damaged record stays damaged.
+    pub fn push_copy(&self, header: &RecordHeader, body: &[u8]) -> RecordSpan {
+        self.building.borrow_mut().as_mut().expect("a sealed frame takes no records").push_unchecked(header, &[body])
     }
 
     /// Like [`Self::push`], unless the frame would exceed its buffer or `bytes_max`.

@@ -315,10 +315,13 @@ pub struct LogInfo {
     pub is_sealed: bool,
     /// The state of the group's archive and restore.
     pub backup: BackupStatus,
+    /// A node, and an index before which only that node has the entries: the other replicas could not copy its log
+    /// across a damaged record. The group cannot leave that node until those entries are trimmed.
+    pub sole_copy: Option<(NodeId, u64)>,
 }
 
 impl LogInfo {
-    fn numbers(&self) -> [u64; 19] {
+    fn numbers(&self) -> [u64; 21] {
         let [low, high] = split_u128(self.uid);
         let keep = self.keep.map_or(0, Retention::number);
         // The position of the `Overload` variant plus 1; 0 means none.
@@ -330,6 +333,7 @@ impl LogInfo {
         let ReplicaHealth { voters, voters_available, .. } = self.health.unwrap_or_default();
         let (Self { group, first_index, next_index, bytes, .. }, voters, available) =
             (*self, voters as u64, voters_available as u64);
+        let (sole_node, sole_before) = self.sole_copy.unwrap_or_default();
         [
             group,
             first_index,
@@ -350,12 +354,15 @@ impl LogInfo {
             optional(self.backup.lag_seconds),
             optional(self.backup.lacks_before),
             u64::from(self.backup.is_restoring) | optional(self.backup.restored_end) << 1,
+            sole_node,
+            sole_before,
         ]
     }
 
-    fn of_numbers(numbers: [u64; 19]) -> Self {
+    fn of_numbers(numbers: [u64; 21]) -> Self {
         let [group, first_index, next_index, keep, low, high, bytes, why, seconds, later @ ..] = numbers;
-        let [machine, reservation, flags, voters, available, writer_epoch, sealed, lag, lacks_before, restore] = later;
+        let [machine, reservation, flags, voters, available, writer_epoch, sealed, later @ ..] = later;
+        let [lag, lacks_before, restore, sole_node, sole_before] = later;
         let why = (why as usize).checked_sub(1).and_then(|at| Overload::ALL.get(at).copied());
         let (keep, refuses) = (Retention::of_number(keep), why.map(|why| (why, seconds)));
         let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
@@ -385,6 +392,7 @@ impl LogInfo {
                 is_restoring: restore & 1 != 0,
                 restored_end: (restore >> 1).checked_sub(1),
             },
+            sole_copy: (sole_before > 0).then_some((sole_node, sole_before)),
         }
     }
 }
@@ -745,6 +753,7 @@ mod tests {
         LogInfo {
             writer_epoch: 3,
             is_sealed: true,
+            sole_copy: Some((2, 3)),
             backup: BackupStatus {
                 lag_seconds: Some(0),
                 lacks_before: Some(3),
@@ -835,6 +844,7 @@ mod tests {
             health: None,
             writer_epoch: 0,
             is_sealed: false,
+            sole_copy: None,
             backup: BackupStatus::default(),
             ..log()
         };

@@ -32,6 +32,7 @@ mod request_pages;
 pub(crate) mod retention;
 mod scattered;
 mod scrub;
+pub(crate) mod sole_copies;
 pub(crate) mod space;
 pub(crate) mod spare_segments;
 mod stalled;

@@ -101,7 +101,7 @@ impl NewLog {
         if !self.has_room(body.len()) {
             self.flush()?;
         }
-        self.frame.push(header, &[body]);
+        self.frame.push_copy(header, body);
         self.arriving = (header.kind == kind::ARRIVAL).then_some(header.uid);
         self.bytes += header.record_bytes() as u64;
         Ok(())

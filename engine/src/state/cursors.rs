@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::sole_copies::SoleCopies;
+
 /// The limit on readers. The limit on all names, with those of dropped readers, is twice as high.
 pub(crate) const READERS_MAX: usize = 64;
 
@@ -27,11 +29,13 @@ pub(crate) struct SharedCursors {
     by_name: BTreeMap<String, CursorVersion>,
     /// The readers whose own cursors, as this replica has persisted them, are of an earlier generation.
     void: BTreeSet<String>,
+    /// Like a cursor, a sole copy keeps entries from being deleted.
+    pub(crate) sole_copies: SoleCopies,
 }
 
 impl SharedCursors {
     pub(crate) fn is_empty(&self) -> bool {
-        self.by_name.is_empty()
+        self.by_name.is_empty() && self.sole_copies.is_empty()
     }
 
     pub(crate) fn get(&self, name: &str) -> CursorVersion {
@@ -86,7 +90,10 @@ impl SharedCursors {
 
     fn forget_a_dropped_reader(&mut self) {
         let dropped = self.by_name.iter().filter(|(_, cursor)| cursor.index.is_none());
-        if let Some(name) = dropped.min_by_key(|(_, cursor)| cursor.version).map(|(name, _)| name.clone()) {
+        // A name that voids a persisted cursor goes last: a restart would bring that cursor back.
+        let least_needed = dropped.min_by_key(|(name, cursor)| (self.is_void(name), **cursor));
+        if let Some(name) = least_needed.map(|(name, _)| name.clone()) {
+            self.void.remove(&name);
             self.by_name.remove(&name);
         }
     }

@@ -190,8 +190,7 @@ fn a_replica_that_has_moved_back_to_its_node_is_repaired() {
     world.change_groups(0, 9, true, 1000);
     fill(&mut world, 9, 1..=3);
     for nodes in [vec![1, 2], vec![1, 2, 3]] {
-        let order = PlacementCommand::Place { group: 9, replicas: Replicas::Nodes(nodes), force: true };
-        world.shard(0).order(&order, 2000 * MS, |outcome| assert!(outcome.is_ok(), "{outcome:?}"));
+        place(&mut world, 9, &nodes);
         world.run(3000);
     }
     assert!(world.shard(2).voters(9).is_some_and(|(voters, incarnation)| voters.len() == 3 && incarnation > 0));
@@ -326,6 +325,41 @@ fn an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment() {
     check_healed(&mut world, 1, 80);
 }
 
+fn place(world: &mut Shards, group: GroupId, nodes: &[u64]) {
+    let order = PlacementCommand::Place { group, replicas: Replicas::Nodes(nodes.to_vec()), force: true };
+    world.shard(0).order(&order, 2000 * MS, |outcome| assert!(outcome.is_ok(), "{outcome:?}"));
+}
+
+/// The other replicas begin after the damage, and the move off the damaged node is requested while that node is down.
+fn a_move_keeps_the_only_copy_of_the_entries_before_damage() {
+    let mut world = cluster(Setup::default(), |_| ());
+    world.change_groups(0, 9, true, 1000);
+    world.run(1000);
+    place(&mut world, 9, &[3]);
+    world.run(3000);
+    // A log can begin only at the summary of a later segment.
+    fill(&mut world, 9, 1..=80);
+    stop(&mut world, &[2]);
+    harm_entry(&mut world, 2, Harm::BodyBit, 5);
+    start(&mut world, &[2]);
+    world.run(3000);
+    place(&mut world, 9, &[1, 2, 3]);
+    world.run(60_000);
+    assert!(matches!(read(&mut world, 0, 9, 2), Err(ReadError::Trimmed { .. })));
+
+    stop(&mut world, &[2]);
+    world.run(3000);
+    place(&mut world, 9, &[1, 2]);
+    world.run(10_000);
+    start(&mut world, &[2]);
+    world.run(10_000);
+    assert_eq!(read(&mut world, 2, 9, 2), Ok(entry(2)));
+
+    world.shard(0).trim(9, 81, 2000 * MS);
+    world.run(10_000);
+    assert_eq!(world.shard(2).uid(9), None, "a trim gives the entries up");
+}
+
 fn a_lagging_replica_catches_up_from_peers_that_are_both_damaged() {
     let mut world = cluster(Setup { machines: Some(Kind::WithoutCheckpoints), ..Setup::default() }, |_| ());
     world.kill(2);
@@ -407,6 +441,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     the_scrub_finds_damage_that_nobody_reads shows TheWalIsNotScrubbed,
     the_scrub_covers_a_recreated_group,
     an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment,
+    a_move_keeps_the_only_copy_of_the_entries_before_damage shows MovesDeleteSoleCopies,
     a_lagging_replica_catches_up_from_peers_that_are_both_damaged,
     a_checkpoint_replaces_a_damaged_entry_that_the_peers_have_trimmed,
     a_single_node_saves_its_state_machine_when_the_scrub_finds_damage,

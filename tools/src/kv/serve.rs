@@ -211,8 +211,15 @@ fn run(
     store: StoreArgs,
 ) -> Result<(), ToolError> {
     let StoreArgs { groups, serving, threads, script_timeout_ms } = store;
-    let checkpoints = config.checkpoint_dir.as_ref().or(config.wal_dirs.first()).unwrap_or(&config.dir);
-    let limit = MemoryLimit::new(serving.memory_mib.saturating_mul(1 << 20)).within_disk(checkpoints);
+    let checkpoint_dirs = match &config.checkpoint_dir {
+        Some(dir) => vec![dir],
+        None if config.wal_dirs.is_empty() => vec![&config.dir],
+        None => config.wal_dirs.iter().collect(),
+    };
+    let mut limit = MemoryLimit::new(serving.memory_mib.saturating_mul(1 << 20));
+    for dir in checkpoint_dirs {
+        limit = limit.within_disk(dir);
+    }
     let machines = Arc::new(move |_| Ok(Some(Box::new(Machine::with_limit(&limit)) as Box<dyn synod::StateMachine>)));
     serve::run_node(config, signals, Options { machines: Some(machines), ..Options::default() }, |node| {
         let mut nodes: BTreeMap<NodeId, SocketAddr> = clients.into_iter().collect();

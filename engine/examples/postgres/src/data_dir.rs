@@ -138,7 +138,10 @@ impl DataDir {
     /// an override in [`SETTINGS`] would reach all later backups, and hide their targets in `postgresql.conf`.
     fn disable_recovery_targets(&self, name: &str) -> Result<()> {
         let path = self.path.join(name);
-        let Ok(old) = fs::read(&path) else { return Ok(()) };
+        let old = match fs::read(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            read => read.map_err(in_file(&path))?,
+        };
         let mut new = Vec::new();
         for line in old.split_inclusive(|byte| *byte == b'\n') {
             let text = String::from_utf8_lossy(line).trim().to_ascii_lowercase();

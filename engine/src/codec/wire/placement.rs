@@ -8,6 +8,7 @@ use crate::api::outcome::GroupId;
 use crate::api::placement::Move;
 use crate::api::placement::choice::check_zone;
 use crate::state::cursors::NamedVersion;
+use crate::state::sole_copies::SoleCopies;
 use crate::state::varint;
 
 /// Wire frame kind: a [`PlacementMessage`].
@@ -61,6 +62,8 @@ pub(crate) enum PlacementMessage {
     Cursors { uid: u128, updates: Vec<NamedVersion> },
     /// The initial voters of one of the cluster's original shards, as (node, replica id).
     InitialMembers { first_shard: u64, members: Vec<(u64, u128)> },
+    /// The nodes that have the only copy of a group's first entries.
+    SoleCopies { uid: u128, copies: SoleCopies },
 }
 
 impl PlacementMessage {

@@ -130,6 +130,7 @@ impl Shard {
             writer_epoch: group.apply.control().epoch(),
             is_sealed: group.apply.control().is_sealed(),
             backup: group.backup_status(&self.cx),
+            sole_copy: group.sole_copies().max_by_key(|(_, before)| *before),
         }
     }
 

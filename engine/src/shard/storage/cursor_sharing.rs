@@ -5,6 +5,7 @@
 //!
 //! An update is sent at once. Replicas that miss it get it when they catch up, or with the next periodic exchange.
 
+use super::sole_copies;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::planted::{Bug, is};
@@ -35,6 +36,7 @@ impl CursorExchange {
                 publish(group, &name, Some(index), cx, peers);
             }
             broadcast(group, &group.retention.pins.shared.current(), peers);
+            sole_copies::exchange(group, cx, peers);
         }
     }
 }
@@ -73,9 +75,10 @@ fn merge(group: &mut Group, name: &str, update: CursorVersion) -> bool {
     is_new
 }
 
-/// Sends all readers to a replica that catches up, and so may be new.
+/// Sends all readers and sole copies to a replica that catches up, and so may be new.
 pub(crate) fn send_readers(group: &Group, peer: usize, peers: &mut Peers) {
     send(group, peer, &group.retention.pins.shared.current(), peers);
+    sole_copies::send(group, peer, peers);
 }
 
 /// Takes a peer's updates, and responds to the outdated ones.
@@ -101,7 +104,7 @@ pub(crate) fn on_updates(
     send(group, peer, &later, peers);
 }
 
-fn persist(group: &Group, cx: &mut Context) {
+pub(super) fn persist(group: &Group, cx: &mut Context) {
     cx.notices.push(Notice::SharedCursors(group.ids.id, group.ids.uid, group.retention.pins.shared.clone()));
 }
 
@@ -117,7 +120,11 @@ fn send(group: &Group, peer: usize, updates: &[NamedVersion], peers: &mut Peers)
     if updates.is_empty() || is(Bug::CursorsStayOnTheirNode) {
         return;
     }
-    if peers.both_run(peer, Release::SHARED_CURSORS) && !peers.replica_of(group, peer).is_witness() {
+    if shares_with(group, peer, peers) {
         peers.send_placement(peer, &PlacementMessage::Cursors { uid: group.ids.uid, updates: updates.to_vec() });
     }
+}
+
+pub(super) fn shares_with(group: &Group, peer: usize, peers: &Peers) -> bool {
+    peers.both_run(peer, Release::SHARED_CURSORS) && !peers.replica_of(group, peer).is_witness()
 }

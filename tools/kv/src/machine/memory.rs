@@ -11,20 +11,21 @@ use super::disk_room::DiskRoom;
 pub struct MemoryLimit {
     bytes_max: usize,
     used: Arc<AtomicUsize>,
-    disk: Option<Arc<DiskRoom>>,
+    disks: Vec<Arc<DiskRoom>>,
 }
 
 impl MemoryLimit {
     /// Creates a limit. Once the keys use `bytes_max` of memory, commands that need more are rejected.
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, used: Arc::default(), disk: None }
+        Self { bytes_max, used: Arc::default(), disks: Vec::new() }
     }
 
     /// Also rejects those commands while the disk of `dir` has no room for a checkpoint of the keys. Otherwise a store
-    /// that outgrows its disk rejects deletions too.
+    /// that outgrows its disk rejects deletions too. Call it for each disk that takes checkpoints.
     #[must_use]
-    pub fn within_disk(self, dir: impl Into<PathBuf>) -> Self {
-        Self { disk: Some(Arc::new(DiskRoom::new(dir.into()))), ..self }
+    pub fn within_disk(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.disks.push(Arc::new(DiskRoom::new(dir.into())));
+        self
     }
 }
 
@@ -50,12 +51,12 @@ impl Share {
     /// Whether the limit is reached if this group uses `bytes`.
     pub(super) fn is_full(&self, bytes: usize) -> bool {
         let used = self.limit.used.load(Ordering::Relaxed) - self.bytes + bytes;
-        used >= self.limit.bytes_max || self.limit.disk.as_ref().is_some_and(|disk| used > disk.bytes_max())
+        used >= self.limit.bytes_max || self.limit.disks.iter().any(|disk| used > disk.bytes_max())
     }
 
-    /// Measures the disk again, unless that was done recently.
+    /// Measures the disks again, unless that was done recently.
     pub(super) fn measure_disk(&self) {
-        if let Some(disk) = &self.limit.disk {
+        for disk in &self.limit.disks {
             disk.measure(self.limit.used.load(Ordering::Relaxed));
         }
     }

@@ -32,8 +32,8 @@ use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::{GroupKind, ReplicaPlacement};
 use crate::shard::peers::peer::Peer;
-use crate::shard::storage::cursor_sharing;
 use crate::shard::storage::pins::PINS_MAX;
+use crate::shard::storage::{cursor_sharing, sole_copies};
 use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Command, Holder, Stage};
@@ -88,6 +88,11 @@ impl Shard {
                 }
                 if let Some(idx) = self.groups.find_uid(uid) {
                     cursor_sharing::on_updates(&mut self.groups[idx], peer, updates, &mut self.cx, &mut self.peers);
+                }
+            }
+            PlacementMessage::SoleCopies { uid, copies } => {
+                if let Some(idx) = self.groups.find_uid(uid) {
+                    sole_copies::on_update(&mut self.groups[idx], &copies, &mut self.cx);
                 }
             }
             PlacementMessage::Reached { uid, chosen } => {
@@ -552,7 +557,9 @@ impl Shard {
         if joining.is_empty() && leaving.is_empty() {
             let is_durable = group.replica.low() > group.replica.configured_at();
             // The old replicas are deleted next, and may have the only copies of what this one lacks.
-            let is_complete = !group.lacks_state() && !group.lacks_unarchived();
+            let keeps_sole_copies =
+                group.sole_copies().all(|(node, _)| assignment.wants(node)) || is(Bug::MovesDeleteSoleCopies);
+            let is_complete = !group.lacks_state() && !group.lacks_unarchived() && keeps_sole_copies;
             if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node))
                 || is(Bug::MovesSettleEarly)
             {

@@ -12,6 +12,7 @@ use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
 use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::shard::storage::retention::{TrimBlocker, retention_policy};
+use crate::shard::storage::sole_copies;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -205,7 +206,7 @@ impl Shard {
     /// Handles a lagging replica's request for a slot that awaits repair. Returns false if the slot does not, or if the
     /// peer should be served as if the slot were trimmed. A peer that gets no response asks another replica.
     pub(crate) fn withholds_damaged_slot(&mut self, idx: GroupIdx, peer: u16, slot: Slot) -> bool {
-        let Self { cx, groups, storage, .. } = self;
+        let Self { cx, groups, peers, storage, .. } = self;
         let group = &groups[idx];
         let Some(state) = storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) else { return false };
         if retention_policy(group, cx).is_none() {
@@ -215,7 +216,9 @@ impl Shard {
             && !group.has_machine()
             && let Some(anchor) = group.retention.anchors.first_from(slot, 0, storage.writer.durable_through())
         {
-            storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
+            let (location, first_index) = (anchor.location, anchor.next_index);
+            sole_copies::claim(&mut groups[idx], first_index, cx, peers);
+            storage.read_disk(vec![location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
         true
     }
