@@ -92,7 +92,6 @@ mod marks;
 mod metrics;
 pub mod monitoring;
 mod node;
-mod planted;
 mod platform;
 mod protocol;
 mod random;

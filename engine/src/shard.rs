@@ -54,7 +54,6 @@ use crate::data_dir::meta::MigratedGroup;
 use crate::data_dir::seen::PeerWatermarks;
 use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
-use crate::planted::{Bug, is};
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::SplitLimits;
 use crate::state::payload::Payload;
@@ -750,7 +749,7 @@ impl Shard {
     /// Whether a stopping shard has completed its proposals and closed its WAL. Readers may have seen the last records,
     /// and with a witness they may be the only other copy.
     pub(crate) fn is_drained(&mut self) -> bool {
-        self.writes.is_idle() && (!self.cx.started || is(Bug::StopsWriteNothing) || self.close_wal())
+        self.writes.is_idle() && (!self.cx.started || self.close_wal())
     }
 
     /// Steps down in all groups for shutdown, and fails all pending requests.

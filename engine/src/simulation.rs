@@ -71,11 +71,6 @@ mod datagrams;
 
 pub use datagrams::SimDatagram;
 
-/// The engine's deliberate bugs.
-pub mod planted {
-    pub use crate::planted::*;
-}
-
 /// Group ids from this one up denote a shard's catalog. No group can be created with them.
 pub const DIRECTORIES: GroupId = 1 << 63;
 

@@ -13,7 +13,6 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "clock",
             "random",
             "marks",
-            "planted",
             "metrics",
             "api",
             "config",
@@ -34,10 +33,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "testing",
         ],
     ),
-    (
-        "core/src",
-        &["marks", "planted", "queue", "ids", "configuration", "value", "epoch", "log", "message", "action", "replica"],
-    ),
+    ("core/src", &["marks", "queue", "ids", "configuration", "value", "epoch", "log", "message", "action", "replica"]),
     (
         "../tools/kv/src",
         &["resp", "store", "lua", "command", "machine", "script", "cluster", "server", "client", "simulation"],
@@ -47,7 +43,6 @@ const LAYERS: [(&str, &[&str]); 4] = [
         &[
             "platform",
             "marks",
-            "planted",
             "codec",
             "checksum",
             "huge_pages",

@@ -4,6 +4,7 @@
 //! - [`database`]: the same for a partitioned database, whose groups come and go; [`pairs`] measures the coverage.
 //! - [`chaos`]: real processes under real faults: kills, pauses, partitions, disk errors.
 //! - [`check`]: checkers for client histories, applied entries and Paxos votes.
+//! - [`bugs`]: deliberate bugs, which the simulators must catch.
 //! - [`fuzz`]: fuzz targets for every decoder.
 //! - [`model`]: model checking of the production Paxos core.
 //! - [`schedules`]: scripted scenarios that need exact timing, on the [`shards`] driver.
@@ -13,7 +14,6 @@
 //! - [`Cluster`]: an in-process cluster on real disks and sockets. Waits have a generous timeout; no test asserts a
 //!   duration.
 
-#[cfg(feature = "planted")]
 pub mod bugs;
 pub mod chaos;
 pub mod check;

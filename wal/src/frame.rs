@@ -17,7 +17,6 @@ use crate::{
     buf::AlignedBuf,
     checksum::{crc32c, crc32c_append, crc32c_append_array},
     codec::{is_zero, put, round_up, u16_at, u32_at, u64_at},
-    planted::{Bug, is},
     record::{
         RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, body_crc,
         record_bytes,
@@ -386,7 +385,7 @@ impl FrameHeader {
         let body_len = header.body_len as usize;
         let legal = u16_at(bytes, 6) == 0
             && u32_at(bytes, 56) == 0
-            && (header.generation == generation || is(Bug::StaleFramesCount))
+            && header.generation == generation
             && header.durable_through < header.sequence
             && header.sequence <= NUMBER_MAX
             && body_len <= FRAME_BYTES_MAX - FRAME_HEADER_BYTES
@@ -448,6 +447,5 @@ pub fn check_frame(header: &FrameHeader, bytes: &[u8]) -> Result<(), FrameError>
 
 /// The header's CRC, seeded with the segment's generation so that a stale frame in a recycled file fails the check.
 fn header_crc(bytes: &[u8], generation: u64) -> u32 {
-    let generation = if is(Bug::StaleFramesCount) { 0 } else { generation };
     crc32c_append(crc32c(&generation.to_le_bytes()), &bytes[..FRAME_HEADER_BYTES - 4])
 }

@@ -43,7 +43,6 @@ mod huge_pages;
 pub mod index;
 pub mod marks;
 pub mod ops;
-pub mod planted;
 mod platform;
 pub mod record;
 pub mod recover;

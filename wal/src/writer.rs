@@ -24,7 +24,6 @@ use crate::{
     frame::{FrameMeta, SharedFrame},
     marks::{Mark, mark},
     ops::{DiskDone, DiskError, DiskOp, WriteData},
-    planted::{Bug, is},
     recover::{Recovery, SegmentInfo},
     segment::{End, SEGMENT_BYTES, SEGMENT_BYTES_MIN, SegmentHeader, frame_bytes_max, sealed_disk_usage, wal_tag},
 };
@@ -187,9 +186,7 @@ impl Writer {
             tag: wal_tag(config.incarnation, config.shard),
             state: State::New,
             opened: false,
-            is_resumable: recovery.is_resumable
-                && recovery.segments.last().is_some_and(has_room)
-                && !is(Bug::StartsNeedASegment),
+            is_resumable: recovery.is_resumable && recovery.segments.last().is_some_and(has_room),
             is_packing: false,
             segments: recovery.segments.iter().copied().collect(),
             bytes_live: recovery.segments.iter().map(disk_usage).sum(),

@@ -23,7 +23,6 @@
 use alloc::vec::Vec;
 
 use crate::ids::{MemberId, ReplicaId};
-use crate::planted::{Bug, is};
 
 /// The most voters that a group can have.
 pub const VOTERS_MAX: usize = 15;
@@ -64,15 +63,14 @@ impl Quorums {
     /// If `phase_2` exceeds `voters`.
     #[must_use]
     pub fn of(voters: usize, phase_2: u16) -> Self {
-        let shortfall = usize::from(is(Bug::QuorumsDoNotMeet) && voters > 1);
         let quorums = match usize::from(phase_2) {
-            0 => Self { phase_1: voters / 2 + 1 - shortfall, phase_2: voters / 2 + 1 - shortfall },
+            0 => Self { phase_1: voters / 2 + 1, phase_2: voters / 2 + 1 },
             phase_2 => {
                 assert!(phase_2 <= voters, "a quorum of {phase_2} exceeds {voters} voters");
-                Self { phase_1: (voters + 1 - phase_2 - shortfall).max(1), phase_2 }
+                Self { phase_1: voters + 1 - phase_2, phase_2 }
             }
         };
-        assert!(quorums.phase_1 + quorums.phase_2 > voters || shortfall > 0, "phase-1 and phase-2 quorums intersect");
+        assert!(quorums.phase_1 + quorums.phase_2 > voters, "phase-1 and phase-2 quorums intersect");
         quorums
     }
 
@@ -239,7 +237,7 @@ impl Configuration {
                         other.member != voter.member && other.node != voter.node && other.replica != voter.replica
                     })
             })
-            && (voters.is_empty() || self.witnesses() < self.quorums().phase_2 || is(Bug::QuorumsDoNotMeet))
+            && (voters.is_empty() || self.witnesses() < self.quorums().phase_2)
     }
 }
 

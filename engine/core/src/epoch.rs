@@ -6,7 +6,6 @@
 //! Invariants: a batch takes effect only in an unbroken run from its proposer's epoch start; the epoch never decreases.
 
 use crate::ids::Ballot;
-use crate::planted::{Bug, is};
 use crate::value::{Body, Value};
 
 /// The current leader epoch, and whether its batches have been chosen without gaps since its epoch start.
@@ -35,7 +34,7 @@ impl EpochRun {
             Body::Configuration(_) => false,
             Body::Batch(_) => {
                 self.open &= value.origin == self.origin;
-                self.open || is(Bug::VoidTakesEffect)
+                self.open
             }
         }
     }

@@ -39,7 +39,6 @@ pub mod ids;
 pub mod log;
 pub mod marks;
 pub mod message;
-pub mod planted;
 pub mod queue;
 pub mod replica;
 pub mod value;

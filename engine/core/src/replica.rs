@@ -19,7 +19,6 @@ use crate::leader::Leader;
 use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message, Vote};
-use crate::planted::{Bug, is};
 use crate::steady::{AcceptHeader, Acceptance};
 use crate::value::{Body, Payload, Value};
 
@@ -234,7 +233,7 @@ impl<P: Payload> Replica<P> {
     /// The leader's ballot, if this replica leads and its epoch start (initial no-op) is chosen.
     pub fn epoch(&self) -> Option<Ballot> {
         match &self.role {
-            Role::Leader(leader) if leader.open || is(Bug::LeadersServeAtOnce) => Some(leader.ballot),
+            Role::Leader(leader) if leader.open => Some(leader.ballot),
             _ => None,
         }
     }
@@ -267,9 +266,7 @@ impl<P: Payload> Replica<P> {
     /// Makes the next campaign use a ballot above `epoch`. A new voter must be told the log's last epoch: if it
     /// replaced the only voter, no promise records that epoch, and all batches of a lower epoch would be void.
     pub fn campaign_above(&mut self, epoch: Ballot) {
-        if !is(Bug::EpochsGoBack) {
-            self.round_seen = self.round_seen.max(epoch.round());
-        }
+        self.round_seen = self.round_seen.max(epoch.round());
     }
 
     /// Restricts a learner's catch-up requests to these peers, which host the group.
@@ -514,7 +511,7 @@ impl<P: Payload> Replica<P> {
     pub(crate) fn next_record(&mut self) -> (RecordSeq, Slot) {
         self.records.0 += 1;
         self.chosen_recorded = self.log().chosen();
-        (self.records, if is(Bug::UnchosenIsRecordedChosen) { self.log().last() } else { self.chosen_recorded })
+        (self.records, self.chosen_recorded)
     }
 
     /// The last WAL record's sequence number. Once that record is durable, so is everything appended so far.
@@ -561,7 +558,7 @@ impl<P: Payload> Replica<P> {
         let mut up_to = self.log().chosen();
         while up_to < chosen && up_to.next() >= first {
             match self.log().get(up_to.next()) {
-                Some(entry) if entry.accepted >= ballot || is(Bug::LowerBallotIsCommitted) => up_to = up_to.next(),
+                Some(entry) if entry.accepted >= ballot => up_to = up_to.next(),
                 _ => {
                     mark(Mark::CommitNotHeld);
                     break;
@@ -613,8 +610,7 @@ impl<P: Payload> Replica<P> {
         }
         if slot == next {
             // (slot, origin) identifies a value, so one that is already stored need not be written again.
-            let compares = !is(Bug::HeldValuesAreNotCompared);
-            let is_missing = self.log().get(slot).is_none_or(|entry| compares && entry.value.origin != value.origin);
+            let is_missing = self.log().get(slot).is_none_or(|entry| entry.value.origin != value.origin);
             if self.lacks_payload(&value) {
                 mark(if is_missing { Mark::StubNotHeld } else { Mark::StubLearned });
                 if is_missing {

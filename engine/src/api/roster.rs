@@ -13,7 +13,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 use synod_core::Slot;
 
 use crate::api::outcome::GroupId;
-use crate::planted::{Bug, is};
 
 /// A group's id, and the catalog slot that created it (0 for a static group).
 pub(crate) type GroupKey = (GroupId, Slot);
@@ -60,7 +59,7 @@ impl RosterEntry {
 
     /// Whether this entry creates or deletes a replica, if it follows `current`.
     pub(crate) fn supersedes(self, current: Self) -> bool {
-        (self > current || is(Bug::RostersGoBack)) && self.incarnation() != current.incarnation()
+        self > current && self.incarnation() != current.incarnation()
     }
 }
 
@@ -84,7 +83,7 @@ impl Roster {
     pub(crate) fn advance(&mut self, entries: impl IntoIterator<Item = (GroupKey, RosterEntry)>) {
         for (group, entry) in entries {
             let current = self.0.entry(group).or_default();
-            *current = if is(Bug::RostersGoBack) { entry } else { entry.max(*current) };
+            *current = entry.max(*current);
         }
     }
 

@@ -10,7 +10,6 @@ use std::ops::Range;
 
 use super::files::Files;
 use super::packs::{self, Member, number_of, pack_name};
-use crate::planted::{Bug, is};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Location {
@@ -190,11 +189,7 @@ impl Contents {
     }
 
     fn remove_pack_if_empty(&mut self, files: &mut dyn Files, number: u64) -> io::Result<()> {
-        if self
-            .packs
-            .get(&number)
-            .is_some_and(|pack| pack.live == 0 && (!pack.is_damaged || is(Bug::DamagedCheckpointsAreDeleted)))
-        {
+        if self.packs.get(&number).is_some_and(|pack| pack.live == 0 && !pack.is_damaged) {
             self.packs.remove(&number);
             files.remove(&pack_name(number))?;
         }

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use super::manifest::Manifest;
 use crate::api::backup::CheckpointFile;
-use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
 use crate::state::sessions::NUMBER_MAX;
 use crate::state::varint;
@@ -428,7 +427,7 @@ impl<R: Read> Decoder<R> {
         if !fill(&mut self.input, &mut self.chunk)? {
             return Err(FormatError::Truncated(number));
         }
-        if chunk_crc(number, &self.chunk) != u32_at(&header, 4) && !is(Bug::ChunksAreNotChecked) {
+        if chunk_crc(number, &self.chunk) != u32_at(&header, 4) {
             return Err(FormatError::Chunk(number));
         }
         self.totals.add(&self.chunk);
@@ -439,11 +438,7 @@ impl<R: Read> Decoder<R> {
     /// Reads and verifies the rest of the file. Returns the file size and the checkpoint's id.
     pub(crate) fn check_rest(&mut self) -> Result<(u64, u64), FormatError> {
         while !self.ended {
-            match self.next_chunk() {
-                // With this planted bug, chunk checksums are not compared, so their total is not either.
-                Err(FormatError::End) if is(Bug::ChunksAreNotChecked) => break,
-                other => other?,
-            }
+            self.next_chunk()?;
         }
         Ok((self.intact, self.totals.id(self.header_crc)))
     }

@@ -26,7 +26,6 @@ use super::streams::StreamOp;
 use super::writing::{Unnamed, Writer, Written};
 use super::{CheckpointInfo, FetchId, StoreDone, StoreOp};
 use crate::api::machine::StateMachine;
-use crate::planted::{Bug, is};
 
 /// The checkpoints of one shard.
 pub(crate) struct Store {
@@ -208,9 +207,7 @@ impl Store {
                         }
                         tracing::error!(name, slot, %error, "a checkpoint is damaged: it is kept until it is replaced");
                         self.startup_damage.checkpoints.push((uid, Slot(slot)));
-                        if !is(Bug::DamagedCheckpointsAreDeleted) {
-                            continue;
-                        }
+                        continue;
                     }
                 }
             }
@@ -576,7 +573,7 @@ impl Store {
 
     pub(super) fn finish(&mut self, part: &FetchId) -> Result<CheckpointInfo, String> {
         let info = self.verify_part(part).map_err(|error| error.to_string())?;
-        if (info.slot(), info.id) != (Slot(part.slot), part.id) && !is(Bug::ChunksAreNotChecked) {
+        if (info.slot(), info.id) != (Slot(part.slot), part.id) {
             return Err("it is not the one that was offered".into());
         }
         self.name_part(part, info).map_err(|error| error.to_string())
@@ -590,13 +587,9 @@ impl Store {
     pub(super) fn name_part(&mut self, part: &FetchId, info: CheckpointInfo) -> io::Result<CheckpointInfo> {
         let (name, slot) = (part_name(part), info.slot().0);
         self.forget(part.uid, slot);
-        if !is(Bug::CheckpointsAreInstalledEarly) {
-            self.files.sync(&name)?;
-        }
+        self.files.sync(&name)?;
         self.files.rename(&name, &own_file_name(part.uid, slot))?;
-        if !is(Bug::CheckpointsAreInstalledEarly) {
-            self.files.sync_names()?;
-        }
+        self.files.sync_names()?;
         self.contents.add(part.uid, slot, Location::OwnFile);
         Ok(info)
     }

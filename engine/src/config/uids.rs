@@ -5,7 +5,6 @@ use synod_core::Slot;
 use super::Config;
 use crate::api::groups::catalog_number;
 use crate::api::outcome::GroupId;
-use crate::planted::{Bug, is};
 
 /// An odd factor is invertible: it keeps one cluster's uids distinct, and scatters those of different clusters.
 const SCATTER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
@@ -36,7 +35,7 @@ impl Config {
 
     /// The uid of any group. `made` is the catalog slot that created a dynamic group, and otherwise 0.
     pub(crate) fn uid_of_group(&self, group: GroupId, made: Slot) -> u128 {
-        let slot = if is(Bug::UidsAreUsedAgain) { group } else { made.0 };
+        let slot = made.0;
         match catalog_number(group) {
             Some(number) => self.catalog_uid(number),
             None if made == Slot::ZERO => self.group_uid(group),

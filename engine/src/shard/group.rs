@@ -13,14 +13,13 @@ pub(crate) mod stored;
 
 use std::collections::BTreeSet;
 
-use synod_core::{Ballot, Replica, Slot};
+use synod_core::{Replica, Slot};
 use synod_wal::record::RecordHeader;
 
 use crate::api::limits::PREFIX_SHIFT;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::{Epoch, GroupId, Overload, Rejection};
 use crate::codec::persist::Summary;
-use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
 use crate::state::backup::{Phase, RESTORER};
 use crate::state::group_idx::GroupIdx;
@@ -215,7 +214,7 @@ impl Group {
             .map(Slot)
             .filter_map(|slot| log.get(slot).map(|entry| (slot, entry.accepted, entry.value.origin)));
         Summary {
-            promised: if is(Bug::SummariesForgetPromises) { Ballot::ZERO } else { self.replica.promised() },
+            promised: self.replica.promised(),
             chosen: log.chosen(),
             apply: self.apply.at_entry_boundary(),
             arrival: self.migration,

@@ -34,7 +34,6 @@ use crate::codec::wire;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
 use crate::data_dir::seen::{PeerWatermarks, Watermark};
-use crate::planted::{Bug, is};
 use crate::state::payload::Payload;
 use crate::state::varint;
 use counterparts::NodeTable;
@@ -146,9 +145,7 @@ impl Peers {
     }
 
     pub(crate) fn restore_watermarks(&self, stored: &[Watermark]) {
-        if !is(Bug::WatermarksAreForgotten) {
-            self.seen.restore(stored);
-        }
+        self.seen.restore(stored);
     }
 
     pub(crate) fn peer_by_connection(&self, connection: u64) -> Option<usize> {

@@ -17,7 +17,6 @@ use crate::config::Config;
 use crate::config::introductions::NodeRegistration;
 use crate::data_dir::meta::{groups_on, named_on};
 use crate::data_dir::seen::PeerWatermarks;
-use crate::planted::{Bug, is};
 use crate::shard::context::Notice;
 use crate::shard::driver::Output;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
@@ -117,7 +116,7 @@ impl SimShard {
             AssembleError::Damaged(reason) => NoShard::Damaged(reason),
             AssembleError::Refused(reason) => NoShard::Refused(reason),
         })?;
-        if let Some(tail) = recovery.tail_generation().filter(|_| !is(Bug::TailIsNotFlushed)) {
+        if let Some(tail) = recovery.tail_generation() {
             disk.flush_tail(tail).map_err(|error| NoShard::Refused(format!("the tail cannot be flushed: {error}")))?;
         }
         disk.open();

@@ -21,7 +21,6 @@ use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
 use crate::data_dir::peers::Genesis;
 use crate::data_dir::seen::PeerWatermarks;
 use crate::data_dir::superblock::Superblock;
-use crate::planted::{Bug, is};
 use crate::shard::catalog::dynamic_groups::GroupFactory;
 use crate::shard::catalog::openings::OldData;
 use crate::shard::catch_up::checkpoints::CheckpointPolicy;
@@ -126,7 +125,7 @@ fn replay(
 ) -> Result<(Recoverer, Option<Salvager>, Recovery), AssembleError> {
     let expect = Expect::new(place.shard as u32, place.log, place.segment_bytes);
     let extent = place.superblock.extent(place.log, place.boot - 1);
-    let expect = if is(Bug::ExtentsAreIgnored) { expect } else { expect.with(extent) };
+    let expect = expect.with(extent);
     let mut recoverer = Recoverer::default();
     let recovered = recover(source, expect, &mut |place, sequence, header, body| {
         recoverer.record_in(sequence, place, header, body);
@@ -137,9 +136,6 @@ fn replay(
         Err(error @ RecoverError::Damaged { .. }) => error.to_string(),
         Err(error) => return Err(AssembleError::Refused(error.to_string())),
     };
-    if is(Bug::DamageCostsTheVote) {
-        return Err(AssembleError::Damaged(damage));
-    }
     let mut salvager = Salvager::default();
     recoverer = Recoverer::default();
     let recovery = salvage(source, expect, &mut |found| salvager.take(found, &mut recoverer))
@@ -207,7 +203,7 @@ pub(crate) fn assemble(
     let mut add = |recoverer: &mut Recoverer, names: GroupIds, kind: GroupKind, genesis: Option<Configuration>| {
         let GroupIds { id, uid, home } = names;
         let stay = recoverer.incarnation(uid);
-        let is_absent = absent.contains(&uid) && !is(Bug::MovedReplicasComeBack);
+        let is_absent = absent.contains(&uid);
         let moved = place.moved_here(id, kind);
         let number = moved.map_or(0, |moved| moved.number);
         // A later replica incarnation begins empty, on the shard that the earlier one had migrated to.
@@ -294,7 +290,7 @@ pub(crate) fn assemble(
     // A crash may have come between a replica's removal and the deletion of its state machine's data.
     let present: HashSet<GroupId> = groups.iter().map(|group| group.ids.id).collect();
     let is_removed = |id: &GroupId| !present.contains(id) && place.shard_table.away(*id).is_none();
-    for group in hosted.into_iter().filter(|id| is_removed(id) && !is(Bug::DroppedMachinesKeepTheirData)) {
+    for group in hosted.into_iter().filter(is_removed) {
         if let Err(reason) = maker.delete_data(group) {
             tracing::warn!(group, reason, "a removed group's data may be left");
         }

@@ -12,7 +12,6 @@ use synod_wal::record::body_crc;
 use crate::api::keep::Retention;
 use crate::api::log::LogError;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::state::backup::{BackupCommand, BackupState, Change, Phase, RESTORER};
 use crate::state::catalog::CatalogState;
 use crate::state::configuration;
@@ -248,8 +247,8 @@ impl ApplyState {
     /// The last applied slot that is not in the middle of a large entry.
     pub(crate) fn entry_boundary(&self) -> Slot {
         match self.unfinished {
-            Some(unfinished) if !is(Bug::HalfEntriesAreSaved) => unfinished.first.prev(),
-            _ => self.slot,
+            Some(unfinished) => unfinished.first.prev(),
+            None => self.slot,
         }
     }
 
@@ -257,7 +256,6 @@ impl ApplyState {
     /// Only such a state is persisted, so the parts stay in the log and are replayed after a restart.
     pub(crate) fn at_entry_boundary(&self) -> Self {
         match self.unfinished {
-            Some(_) if is(Bug::HalfEntriesAreSaved) => Self { unfinished: None, ..self.clone() },
             Some(PartialEntry { chain, .. }) => {
                 mark(Mark::SettledState);
                 Self { slot: self.entry_boundary(), chain, unfinished: None, ..self.clone() }
@@ -268,7 +266,7 @@ impl ApplyState {
 
     /// The group's retention policy, given the config's.
     pub(crate) fn retention(&self, configured: Retention) -> Retention {
-        let has_writer = self.control().epoch() > 0 && !is(Bug::WritersLogsHaveAWindow);
+        let has_writer = self.control().epoch() > 0;
         self.keep.unwrap_or(if has_writer { Retention::UntilTrimmed } else { configured })
     }
 
@@ -348,9 +346,7 @@ impl ApplyState {
             }
             BatchKind::Exclusive { epoch, .. } if epoch != self.control().epoch() => Effect::OutOfSession,
             BatchKind::Exclusive { index, .. } if index < first_index => Effect::Duplicate(None),
-            BatchKind::Exclusive { index, .. } if index > first_index && !is(Bug::WritersLeaveGaps) => {
-                Effect::OutOfSession
-            }
+            BatchKind::Exclusive { index, .. } if index > first_index => Effect::OutOfSession,
             BatchKind::Exclusive { .. } => Effect::Entries { first_index },
             BatchKind::Conditional { session, index } => self.append_at(session, index, slot, batch),
             BatchKind::Command(command) => {
@@ -385,7 +381,7 @@ impl ApplyState {
         match self.backup.get_or_insert_default().apply(command, self.next_index, control) {
             Some(Change::SkipTo(index)) => self.next_index = index,
             Some(Change::Remember { index, header: (client, fingerprint) }) => {
-                if let Some(key) = RequestKey::of(client, fingerprint).filter(|_| !is(Bug::RestoresForgetRequests)) {
+                if let Some(key) = RequestKey::of(client, fingerprint) {
                     // The client has checked that its requests fit the table.
                     let _ = self.lone_requests.get_or_insert_default().append(key, slot, index);
                 }

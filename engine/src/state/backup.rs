@@ -10,7 +10,6 @@ use super::kind::TAGGED_MAX;
 use super::sessions::NUMBER_MAX;
 use crate::api::backup::{Beginning, Claim, Opening};
 use crate::api::log::LogError;
-use crate::planted::{Bug, is};
 
 /// The writer epoch in the headers of restored entries. No fence reaches it.
 pub(crate) const RESTORER: u64 = TAGGED_MAX;
@@ -143,7 +142,7 @@ impl BackupState {
 
     /// Whether a reader that sees the entries before this index would see a half-restored group.
     pub(crate) fn hides(&self, next_index: u64) -> bool {
-        (self.is_restoring() || next_index < self.opened_at) && !is(Bug::HalfRestoredGroupsAreRead)
+        self.is_restoring() || next_index < self.opened_at
     }
 
     /// The index after the last restored entry so far.

@@ -10,7 +10,6 @@ use std::ops::Bound;
 use synod_core::Slot;
 use synod_wal::index::{Index, SlotLocation};
 
-use crate::planted::{Bug, is};
 use crate::state::anchors::{Anchor, Anchors};
 use crate::state::indexes::Indexes;
 
@@ -68,9 +67,6 @@ impl CompactedValues {
     /// Extends a group's log backwards through contiguous compaction copies, to the earliest apply state (base) that
     /// they reach. Returns the slots that need not be copied again.
     pub(crate) fn restore(self, uid: u128, log: LogStart<'_>, index: &mut Index) -> Copied {
-        if is(Bug::CopiesAreForgotten) {
-            return Copied::default();
-        }
         let Self { values, bases } = self;
         let mut from = *log.gone;
         while from > Slot::ZERO && values.contains_key(&from) {

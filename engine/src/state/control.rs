@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::kind::TAGGED_MAX;
 use crate::api::backup::Opening;
 use crate::api::log::LogError;
-use crate::planted::{Bug, is};
 
 /// A fenced writer learns which of its entries are in the log, unless more writers than this have followed it.
 const EPOCHS_KEPT: u64 = 8;
@@ -63,7 +62,7 @@ impl LogControl {
 
     /// Why the writer of an epoch can append nothing more. All other write calls have epoch 0.
     pub(crate) fn refusal(&self, epoch: u64) -> Option<LogError> {
-        if self.is_sealed && !(is(Bug::SealsAdmitTheirWriter) && epoch > 0) {
+        if self.is_sealed {
             return Some(LogError::Sealed);
         }
         (epoch < self.epoch).then_some(LogError::Fenced { epoch: self.epoch })
@@ -86,7 +85,6 @@ impl LogControl {
             }
             LogCommand::Fence { epoch, .. } => self.refusal(epoch.saturating_sub(1)).map(Err),
             LogCommand::Seal => self.is_sealed.then_some(Ok(next_index)),
-            LogCommand::Truncate { before, .. } if is(Bug::FirstIndexesGoBack) && before < self.first_index => None,
             LogCommand::Truncate { before, .. } if before <= self.first_index => Some(Ok(self.first_index)),
             LogCommand::Truncate { epoch, .. } => {
                 (1..self.epoch).contains(&epoch).then_some(Err(LogError::Fenced { epoch: self.epoch }))
@@ -112,8 +110,7 @@ impl LogControl {
     }
 
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
-        let epoch = if is(Bug::CheckpointsForgetFences) { 0 } else { self.epoch };
-        [epoch, self.token, self.first_index, self.is_sealed.into()].into_iter().chain(self.starts)
+        [self.epoch, self.token, self.first_index, self.is_sealed.into()].into_iter().chain(self.starts)
     }
 
     /// The inverse of [`Self::numbers`]; `None` if the numbers are invalid for a log with this next index.

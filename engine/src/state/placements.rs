@@ -14,7 +14,6 @@ use synod_core::replica::VOTERS_MAX;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Policy;
 use crate::api::roster::RosterEntry;
-use crate::planted::{Bug, is};
 use crate::state::varint;
 
 /// Marks a batch header as a fragment of a placement command, in the highest byte of its session field.
@@ -29,7 +28,7 @@ const FLAG_WHOLE: u8 = 0x40;
 
 /// A group's replica id in this WAL. The replica incarnation changes when a node gets a group back; the first is 0.
 pub(crate) fn replica_in(log: ReplicaId, incarnation: u64) -> ReplicaId {
-    if is(Bug::StaysAreOneReplica) { log } else { ReplicaId(log.0 ^ u128::from(incarnation) << 32) }
+    ReplicaId(log.0 ^ u128::from(incarnation) << 32)
 }
 
 /// A placement command in a log. Add new variants at the end: the order is part of the encoding.

@@ -19,7 +19,6 @@ use synod_core::Slot;
 
 use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_MAX};
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use command::Command;
 
 /// The upper bound of sequence numbers, slots and indexes, so that increments never overflow.
@@ -176,17 +175,11 @@ impl Sessions {
         entries: u32,
         (slot, first_index): (Slot, u64),
     ) -> SequenceCheck {
-        if is(Bug::UnknownSessionsAreNew) && !self.contains(id) {
-            self.insert(Session { id, last: sequence.saturating_sub(1), used: slot.0, positions: VecDeque::new() });
-        }
         let Some(session) = self.get_mut(id) else { return SequenceCheck::Unknown };
         session.used = slot.0;
         let end = sequence.checked_add(u64::from(entries) - 1).filter(|end| sequence > 0 && *end <= NUMBER_MAX);
         let Some(end) = end else { return SequenceCheck::Gap };
-        if sequence == session.last + 1 || is(Bug::SessionsTakeAll) {
-            if sequence != session.last + 1 {
-                session.positions.clear();
-            }
+        if sequence == session.last + 1 {
             session.last = end;
             self.remember(id, Position { entries: u64::from(entries), slot: slot.0, first_index });
             SequenceCheck::Next

@@ -1,7 +1,11 @@
 //! Mutation testing: enables each planted bug in turn, and fails if no schedule or seed catches it.
+//!
+//! Built from the workspace, the program writes the planted copy, and runs itself from there.
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
+use std::env;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -97,12 +101,46 @@ fn catch(args: &Args, bug: &str, remembered: Option<u64>) -> Caught {
     }
 }
 
+/// Builds the planted copy, and runs this program from it with the same arguments. Returns whether that succeeded.
+fn run_in_copy(args: &Args) -> Result<bool, String> {
+    let target = env::var_os("CARGO_TARGET_DIR").map_or_else(|| bugs::workspace().join("target"), PathBuf::from);
+    let dir = std::path::absolute(target.join("planted")).map_err(|error| error.to_string())?;
+    bugs::copy::write(&dir)?;
+    println!("building the copy with the bugs in {}", dir.display());
+    let status = Command::new("cargo")
+        .args(["run", "--locked", "--quiet", "-p", "synod-sim", "--bin", "planted", "--"])
+        .args(env::args_os().skip(1))
+        .current_dir(&dir)
+        .env("CARGO_TARGET_DIR", dir.join("target"))
+        .status()
+        .map_err(|error| format!("cannot run cargo: {error}"))?;
+    if args.remember {
+        std::fs::copy(dir.join("tests/planted-seeds.txt"), REMEMBERED)
+            .map_err(|error| format!("{REMEMBERED}: {error}"))?;
+    }
+    Ok(status.success())
+}
+
 fn main() -> ExitCode {
     let args = Args::parse();
+    if bugs::are_built_in() {
+        return catch_all(&args);
+    }
+    match run_in_copy(&args) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn catch_all(args: &Args) -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let began = Instant::now();
     let without_bugs = args.only == "none";
-    let bugs: Vec<String> = bugs::names().into_iter().filter(|bug| bug.contains(&args.only)).collect();
+    let bugs = bugs::all().iter().filter(|(name, _)| name.contains(&args.only));
     let needed = |of: &&Schedule| without_bugs || of.shows.iter().any(|bug| bug.contains(&args.only));
     let schedules: Vec<&Schedule> = schedules::all().filter(needed).collect();
     if unsound(&schedules) > 0 {
@@ -110,7 +148,7 @@ fn main() -> ExitCode {
     }
     println!("{} schedules hold without a bug, in {:.1} s", schedules.len(), began.elapsed().as_secs_f64());
     if without_bugs {
-        return match hunt(&args, None) {
+        return match hunt(args, None) {
             Some((seed, failure)) => {
                 println!("seed {seed} fails without a bug: {failure}\n  sim --plan '{}'", Plan::draw_rough(seed));
                 ExitCode::FAILURE
@@ -121,8 +159,8 @@ fn main() -> ExitCode {
     let (mut by_schedule, mut escaped, mut needed) = (0, 0, Vec::new());
     let mut remembered = remembered();
     println!("{:<30} {:>6}  caught by", "bug", "seed");
-    for name in bugs {
-        let (seed, how) = match catch(&args, &name, remembered.get(&name).copied()) {
+    for (name, bug) in bugs {
+        let (seed, how) = match catch(args, name, remembered.get(name).copied()) {
             Caught::BySchedules(names) => {
                 by_schedule += 1;
                 ("-".to_owned(), format!("the schedule {}", names.join(", ")))
@@ -135,7 +173,7 @@ fn main() -> ExitCode {
             Caught::Not(schedule) => {
                 escaped += 1;
                 let by = schedule.map_or(String::new(), |name| format!(" by the schedule {name}"));
-                ("-".to_owned(), format!("NOT caught{by}"))
+                ("-".to_owned(), format!("NOT caught{by}: {}", bug.about))
             }
         };
         println!("{name:<30} {seed:>6}  {how}");

@@ -28,7 +28,6 @@ pub fn run(config: &Path) -> Result<(), String> {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
-    #[cfg(feature = "planted")]
     plant()?;
     let config = Config::read(config).map_err(|error| error.to_string())?;
     let _node = Node::start(config, Options::default()).map_err(|error| error.to_string())?;
@@ -41,11 +40,10 @@ pub fn run(config: &Path) -> Result<(), String> {
 }
 
 /// Enables the planted bug named in `SYNOD_PLANTED`, to prove that a run can fail.
-#[cfg(feature = "planted")]
 fn plant() -> Result<(), String> {
     let Ok(name) = std::env::var("SYNOD_PLANTED") else { return Ok(()) };
-    if !crate::bugs::names().contains(&name) {
-        return Err(format!("no bug is called {name}"));
+    if !crate::bugs::are_built_in() || !crate::bugs::all().contains_key(&name) {
+        return Err(format!("this build has no bug that is called {name}"));
     }
     crate::bugs::plant(Some(&name));
     Ok(())

@@ -7,7 +7,6 @@
 //! faults pause for a while.
 
 use synod::GroupId;
-use synod::simulation::planted::{Bug, is};
 use synod::simulation::{SimFiles, SimPlace};
 use synod_core::ReplicaId;
 use synod_wal::recover::RecoverError;
@@ -31,8 +30,6 @@ pub(super) enum Corruption {
     Damaged,
     /// Rolled back: the WAL ends with this frame, although later frames were durable.
     EndsAt(u64),
-    /// Wiped without a new replica id. Only a planted bug does this.
-    Gone,
 }
 
 /// The simulator's knowledge of one shard's WAL.
@@ -143,12 +140,6 @@ impl World {
         self.crash(node, true);
         let (machines, founders) = (self.dice.below(2) == 0, self.dice.below(2) == 0);
         for shard in 0..self.shards_of(node) {
-            if is(Bug::WipedReplicaVotes) {
-                self.nodes[node].disks[shard] = SimDisk::new(self.plan.segment_bytes);
-                self.nodes[node].acknowledged[shard] = 0;
-                self.nodes[node].logs[shard].corruption = Some(Corruption::Gone);
-                continue;
-            }
             self.renew(node, shard);
             self.nodes[node].logs[shard].knows_no_founders = founders;
         }
@@ -367,7 +358,6 @@ impl World {
         let by_ns = self.now_ns + NOTICED_NS;
         let log = &mut self.nodes[node].logs[shard];
         match log.corruption {
-            Some(Corruption::Gone) => log.corruption = None,
             Some(Corruption::Damaged) => {
                 (log.corruption, log.is_rotten) = (None, true);
                 return false;

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use synod::GroupId;
-use synod::simulation::planted::{Bug, is};
 use synod::simulation::{NoShard, SimShard, SimStoreOp, configuration_of, configurations, votes};
 use synod_wal::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use synod_wal::{DiskDone, DiskOp, Salvaged, Verdict, WriteData, salvage};
@@ -457,12 +456,7 @@ impl World {
         } else {
             Outcome::Done
         };
-        let mut done = state.disks[shard].finish(op, outcome);
-        if let Some(DiskDone::Written { result, .. }) = &mut done
-            && is(Bug::FailedWritesCount)
-        {
-            *result = Ok(());
-        }
+        let done = state.disks[shard].finish(op, outcome);
         self.schedule_disk(node, shard);
         let Some(done) = done else { return Ok(()) };
         if matches!(&done, DiskDone::Prepared { result: Err(_), .. }) {

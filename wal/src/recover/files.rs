@@ -10,7 +10,6 @@ use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
     frame::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader},
-    planted::{Bug, is},
     record::RecordHeader,
     segment::SegmentHeader,
 };
@@ -173,11 +172,7 @@ impl Window {
                     (step, failed) = (PAGE_BYTES, Some(at));
                     continue;
                 }
-                Err(error)
-                    if is_lost(&error)
-                        && is_readable_elsewhere(source, generation, file_bytes, at)
-                        && !is(Bug::UnreadablePagesKeepShut) =>
-                {
+                Err(error) if is_lost(&error) && is_readable_elsewhere(source, generation, file_bytes, at) => {
                     tracing::warn!(file = source.name(generation), offset = at, %error, "a page cannot be read: it is damaged");
                     self.buf[have..end].fill(UNREADABLE);
                     PAGE_BYTES

@@ -9,7 +9,6 @@ use crate::{
     frame::{FRAME_HEADER_BYTES, FRAME_MAGIC, FrameError, FrameHeader, check_frame},
     marks::{Mark, mark},
     ops::RecordPlace,
-    planted::{Bug, is},
     record::{RecordHeader, Records},
     segment::SegmentHeader,
 };
@@ -40,12 +39,6 @@ impl Scan<'_, '_> {
         assert_eq!(end.generation, self.header.generation, "checked by decoding and by the lack of gaps");
         while self.offset < end.offset {
             if let Err(bad) = self.step(end.offset, visit)? {
-                if is(Bug::SegmentsAreReadAlone) {
-                    // Treat it as a torn tail, and continue with the next segment.
-                    self.chain = Chain { sequence: end.sequence, crc: end.crc };
-                    self.offset = end.offset;
-                    return Ok(());
-                }
                 return self.damaged(format!("{bad}, before the end recorded in segment {}", successor.generation));
             }
         }
@@ -136,16 +129,14 @@ impl Scan<'_, '_> {
         if limit < end {
             return Ok(Err(BadFrame::Long));
         }
-        if frame.sequence != self.chain.sequence + 1 && !is(Bug::FramesCountAnywhere) {
+        if frame.sequence != self.chain.sequence + 1 {
             return Ok(Err(BadFrame::Sequence(frame.sequence)));
         }
         let bytes = self.files.bytes(generation, self.offset, frame.frame_bytes())?;
-        if let Err(error) = check_frame(&frame, bytes)
-            && !is(Bug::BodiesAreNotChecked)
-        {
+        if let Err(error) = check_frame(&frame, bytes) {
             return Ok(Err(BadFrame::Body(error)));
         }
-        if frame.prev_crc != self.chain.crc && !is(Bug::FramesCountAnywhere) {
+        if frame.prev_crc != self.chain.crc {
             return Ok(Err(BadFrame::Chain));
         }
         let body = &bytes[FRAME_HEADER_BYTES..][..frame.body_len as usize];

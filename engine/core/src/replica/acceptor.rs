@@ -12,7 +12,6 @@ use crate::ids::{Ballot, MemberId, Slot};
 use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
 use crate::message::{Message, Vote};
-use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role};
 use crate::value::{Payload, Value};
 
@@ -48,11 +47,7 @@ impl<P: Payload> Acceptor<P> {
             _ => self.log.chosen(),
         };
         // Stop at a slot that was accepted at an older ballot.
-        while self
-            .log
-            .get(up_to.next())
-            .is_some_and(|entry| entry.accepted == ballot || is(Bug::OldSlotsAreAcknowledged))
-        {
+        while self.log.get(up_to.next()).is_some_and(|entry| entry.accepted == ballot) {
             up_to = up_to.next();
         }
         debug_assert!(self.log.chosen() <= up_to && up_to <= self.log.last(), "only stored slots are acknowledged");
@@ -64,12 +59,6 @@ impl<P: Payload> Acceptor<P> {
     /// Skips to a snapshot at `slot`. The promise and later votes are kept.
     pub(crate) fn skip_to(&mut self, slot: Slot) {
         self.log.skip_to(slot);
-        if is(Bug::InstallForgetsPromise) {
-            self.promised = Ballot::ZERO;
-        }
-        if is(Bug::InstallForgetsVotes) {
-            self.log = Log::new(slot);
-        }
         self.run = None;
     }
 
@@ -78,14 +67,10 @@ impl<P: Payload> Acceptor<P> {
     pub(crate) fn accept(&mut self, ballot: Ballot, slot: Slot, value: Value<P>) {
         assert!(ballot >= self.promised, "never accept below the promise");
         debug_assert!(
-            self.log.get(slot).is_none_or(|entry| entry.accepted <= ballot)
-                || is(Bug::AcceptPromisesNothing)
-                || is(Bug::InstallForgetsPromise),
+            self.log.get(slot).is_none_or(|entry| entry.accepted <= ballot),
             "a slot's accepted ballot never decreases"
         );
-        if !is(Bug::AcceptPromisesNothing) {
-            self.promised = ballot;
-        }
+        self.promised = ballot;
         self.log.put(slot, Entry { accepted: ballot, value });
     }
 }
@@ -115,10 +100,8 @@ impl<P: Payload> Replica<P> {
         assert!(!self.leads(), "a replica that promises another's ballot does not lead");
         // The reported values may be in any WAL record appended so far, so the response waits for the last record.
         let seq = self.last_record();
-        let (chosen, mut last) = (self.log().chosen(), self.log().last());
-        if is(Bug::ReportsAreCutShort) {
-            last = last.min(chosen.next());
-        }
+        let chosen = self.log().chosen();
+        let last = self.log().last();
         let reports = (last.0 - chosen.0) as u32;
         out.push(Action::SendAfter { seq, to: from, vote: Vote::Promise { ballot, attempt, chosen, reports } });
         if reports > 0 {

@@ -10,12 +10,10 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::action::{Action, Record, RecordSeq};
-use crate::configuration::Quorums;
 use crate::ids::{Ballot, MemberId, Slot};
 use crate::leader::Leader;
 use crate::marks::{Mark, mark};
 use crate::message::{Message, Vote};
-use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role, VOTERS_MAX};
 use crate::value::{Body, Payload, Value};
 
@@ -193,13 +191,12 @@ impl<P: Payload> Replica<P> {
         self.following = None;
         self.acceptor.promised = ballot;
         self.round_seen = ballot.round();
-        let unrecorded = is(Bug::BallotIsNotRecorded);
-        let own = if unrecorded { self.last_record() } else { self.persist(Record::Promise { ballot }, out) };
+        let own = self.persist(Record::Promise { ballot }, out);
         let promises = self.electorate.voters.iter().map(|_| None).collect();
         self.role = Role::Candidate(Candidate {
             ballot,
             order,
-            stage: Stage::Phase1 { own, own_durable: is(Bug::PrepareLeavesEarly) || unrecorded, attempt: 1, promises },
+            stage: Stage::Phase1 { own, own_durable: false, attempt: 1, promises },
         });
         let version = self.configuration.version;
         for to in self.electorate.peers() {
@@ -220,7 +217,7 @@ impl<P: Payload> Replica<P> {
         let index = self.electorate.index_of(from);
         let Role::Candidate(candidate) = &mut self.role else { return };
         let Stage::Phase1 { attempt: current, promises, .. } = &mut candidate.stage else { return };
-        if (candidate.ballot != ballot || *current != attempt) && !is(Bug::StalePromisesCount) {
+        if candidate.ballot != ballot || *current != attempt {
             mark(Mark::PromiseStale);
             return;
         }
@@ -242,7 +239,7 @@ impl<P: Payload> Replica<P> {
         let index = self.electorate.index_of(from);
         let Role::Candidate(candidate) = &mut self.role else { return };
         let Stage::Phase1 { attempt: current, promises, .. } = &mut candidate.stage else { return };
-        let stale = (candidate.ballot != ballot || *current != attempt) && !is(Bug::StalePromisesCount);
+        let stale = candidate.ballot != ballot || *current != attempt;
         if stale || accepted >= ballot || value.origin > accepted {
             mark(Mark::ReportStale);
             return;
@@ -267,15 +264,15 @@ impl<P: Payload> Replica<P> {
         assert!(promises[self.electorate.index_of(self.electorate.own())].is_none(), "its own promise counts once");
         let prefix = self.log().chosen();
         // The candidate's own promise, which is durable.
-        let mut counted = if is(Bug::SamePromiseCountsTwice) { 2 } else { 1 };
+        let mut counted = 1;
         let mut witness_promises = 0;
         let mut behind = None;
         for (index, promise) in promises.iter().enumerate() {
             let Some(promise) = promise else { continue };
-            if promise.reports.len() as u32 != promise.expected && !is(Bug::PartialReportsCount) {
+            if promise.reports.len() as u32 != promise.expected {
                 continue;
             }
-            if promise.chosen > prefix && !is(Bug::PromisesAheadCount) {
+            if promise.chosen > prefix {
                 // Count the promise only after catching up to its commit index: never re-propose chosen slots.
                 let member = self.electorate.voters[index];
                 if behind.is_none() || !self.electorate.is_witness(member) {
@@ -286,8 +283,7 @@ impl<P: Payload> Replica<P> {
                 witness_promises += usize::from(self.electorate.is_witness(self.electorate.voters[index]));
             }
         }
-        let Quorums { phase_1, phase_2 } = self.electorate.quorums;
-        let needed = if is(Bug::Phase1TakesPhase2Quorum) { phase_2 } else { phase_1 };
+        let needed = self.electorate.quorums.phase_1;
         let all = |_: usize| true;
         let full = |index: usize| !self.electorate.is_witness(self.electorate.voters[index]);
         let adopted = (counted >= needed).then(|| self.adopt(promises, prefix, all)).flatten();
@@ -302,7 +298,7 @@ impl<P: Payload> Replica<P> {
             }
             return;
         };
-        if phase_1 * 2 <= self.electorate.voters.len() {
+        if needed * 2 <= self.electorate.voters.len() {
             mark(Mark::ElectedByFew);
         }
         let ballot = candidate.ballot;
@@ -324,22 +320,15 @@ impl<P: Payload> Replica<P> {
         counts: impl Fn(usize) -> bool,
     ) -> Option<Vec<Value<P>>> {
         let mut best: BTreeMap<Slot, (Ballot, &Value<P>)> = BTreeMap::new();
-        let own_last = if is(Bug::OwnValuesAreForgotten) { prefix } else { self.log().last() };
+        let own_last = self.log().last();
         for slot in (prefix.0 + 1..=own_last.0).map(Slot) {
             let entry = self.log().get(slot).expect("the log is contiguous");
             best.insert(slot, (entry.accepted, &entry.value));
         }
         let counted = promises.iter().enumerate().filter(|(index, _)| counts(*index)).filter_map(|(_, p)| p.as_ref());
-        let counted = counted.filter(|p| {
-            (p.chosen <= prefix || is(Bug::PromisesAheadCount))
-                && (p.reports.len() as u32 == p.expected || is(Bug::PartialReportsCount))
-        });
+        let counted = counted.filter(|p| p.chosen <= prefix && p.reports.len() as u32 == p.expected);
         for (slot, accepted, value) in counted.flat_map(|p| &p.reports) {
-            if value.is_stub() && is(Bug::StubIsTakenForEmpty) {
-                continue;
-            }
-            let better =
-                best.get(slot).is_none_or(|(highest, _)| (highest < accepted) != is(Bug::LowestBallotIsAdopted));
+            let better = best.get(slot).is_none_or(|(highest, _)| highest < accepted);
             // A ballot proposes at most one value per slot, so equal ballots mean equal values.
             if value.is_stub() && best.get(slot).is_some_and(|(highest, held)| highest == accepted && !held.is_stub()) {
                 mark(Mark::StubMadeWhole);
@@ -350,9 +339,6 @@ impl<P: Payload> Replica<P> {
                 }
                 best.insert(*slot, (*accepted, value));
             }
-        }
-        if is(Bug::OnlyFirstSlotIsAdopted) {
-            best.retain(|slot, _| *slot <= self.log().last().max(prefix.next()));
         }
         let last = best.keys().next_back().copied().unwrap_or(prefix);
         let fill = Value { origin: self.promised(), body: Body::Noop };

@@ -21,7 +21,6 @@ use crate::ids::{Ballot, MemberId, Slot};
 use crate::log::Entry;
 use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message};
-use crate::planted::{Bug, is};
 use crate::queue::Queue;
 use crate::replica::{Config, Out, Replica, Role};
 use crate::steady::AcceptHeader;
@@ -179,13 +178,7 @@ impl Leader {
     /// The highest slot that a quorum has acknowledged.
     #[inline(always)]
     fn quorum_acked(&self, quorum: usize, has_witnesses: bool) -> Slot {
-        if is(Bug::SameVoteCountsTwice) {
-            return self.acked_by((quorum - 1).max(1), |_| true);
-        }
         let acked = self.acked_by(quorum, |_| true);
-        if is(Bug::WitnessesAloneChoose) && has_witnesses {
-            return acked.max(self.acked_by(1, |peer| peer.witness));
-        }
         // Without witnesses, every acknowledgement implies a stored payload.
         if has_witnesses { acked.min(self.payloads_stored_through(quorum)) } else { acked }
     }
@@ -213,11 +206,7 @@ impl Leader {
 
     /// The last proposed slot that a peer may be sent.
     fn to_send(&self, peer: &Peer, quorum: usize) -> Slot {
-        if peer.witness && !is(Bug::WitnessesAloneChoose) {
-            self.proposed.min(self.payloads_stored_through(quorum))
-        } else {
-            self.proposed
-        }
+        if peer.witness { self.proposed.min(self.payloads_stored_through(quorum)) } else { self.proposed }
     }
 }
 
@@ -324,10 +313,6 @@ impl<P: Payload> Replica<P> {
         leader.unchosen_bytes += value.bytes();
         leader.pending_votes.push_back((seq, slot, chosen));
         self.acceptor.accept(ballot, slot, value);
-        if is(Bug::OwnVoteCountsEarly) {
-            let me = self.electorate.own_index();
-            self.leader_mut().peers[me].acked = slot;
-        }
     }
 
     /// Sends a peer its unsent Accepts.
@@ -352,11 +337,10 @@ impl<P: Payload> Replica<P> {
             out.push(Action::Send { to, message: leader.commit_message(chosen, low) });
             return;
         }
-        let last = if is(Bug::UnproposedIsSent) { log.last() } else { to_send };
-        while peer.next <= last {
+        while peer.next <= to_send {
             let slot = peer.next;
             let Entry { accepted, value } = log.get(slot).expect("the log is contiguous");
-            debug_assert!(*accepted == ballot || is(Bug::UnproposedIsSent), "only this ballot's proposals are sent");
+            debug_assert!(*accepted == ballot, "only this ballot's proposals are sent");
             let value = if peer.witness { value.stub() } else { value.clone() };
             peer.next = slot.next();
             out.push(Action::Send { to, message: Message::Accept { ballot, first, slot, chosen, value } });

@@ -13,7 +13,6 @@ use crate::action::{Action, Record};
 use crate::configuration::{Configuration, Electorate, Voter};
 use crate::ids::{Ballot, MemberId, Slot};
 use crate::message::Message;
-use crate::planted::{Bug, is};
 use crate::replica::{Learning, Out, Replica, Role};
 use crate::value::{Body, Payload, Value};
 
@@ -73,7 +72,7 @@ impl<P: Payload> Replica<P> {
 
     /// Proposes the next configuration once nothing is in flight.
     pub(crate) fn propose_configuration(&mut self, out: Out<'_, P>) {
-        let drained = self.log().last() == self.log().chosen() || is(Bug::ConfigurationOvertakes);
+        let drained = self.log().last() == self.log().chosen();
         let Role::Leader(leader) = &mut self.role else { return };
         if drained && let Some(next) = leader.next_configuration.take() {
             assert!(
@@ -165,7 +164,7 @@ impl<P: Payload> Replica<P> {
         } else if version > self.configuration.version {
             self.learn(from, self.log().chosen().next(), out);
         }
-        version == self.configuration.version || is(Bug::OldConfigurationsVote)
+        version == self.configuration.version
     }
 
     /// The message that tells a learner, or a replica with an outdated configuration, to catch up.

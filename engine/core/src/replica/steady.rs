@@ -11,7 +11,6 @@ use crate::acceptor::Run;
 use crate::action::{Action, Record, RecordSeq};
 use crate::ids::{Ballot, MemberId, Slot};
 use crate::message::Vote;
-use crate::planted::{Bug, is};
 use crate::replica::{Following, Out, Replica, Role};
 use crate::value::{Body, Payload, Value};
 
@@ -171,7 +170,6 @@ impl<P: Payload> Replica<P> {
     #[inline]
     pub(crate) fn next_accept(&mut self, ballot: Ballot, first: Slot, slot: Slot) -> (RecordSeq, AcceptHeader) {
         let (seq, chosen) = self.next_record();
-        let chosen = if is(Bug::UnchosenIsRecordedChosen) { chosen.max(slot) } else { chosen };
         (seq, AcceptHeader { ballot, first, slot, chosen })
     }
 }

@@ -21,7 +21,6 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::config::Config;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::group::apply_job::{ApplyJob, Delivery, Query, apply_error};
@@ -157,7 +156,7 @@ impl Applier {
         let next = delivery.first_index + entries.len() as u64;
         // After a power failure, a state machine with its own storage may be ahead of the log: a slot chosen by the
         // other voters can be applied before it is durable here.
-        if !(delivery.first_index..next).contains(&delivery.needed_index) && !is(Bug::MachinesAreFedAgain) {
+        if !(delivery.first_index..next).contains(&delivery.needed_index) {
             return;
         }
         group.delivery.machine_next = next;
@@ -207,7 +206,7 @@ impl Applier {
     pub(crate) fn awaits_machine(&self, group: &Group, index: u64) -> bool {
         // A replay that awaits a repair goes on with a good copy or a checkpoint.
         let awaits_repair = || group.retention.replay_awaits_repair;
-        if self.scheduler.has_threads() && !is(Bug::AnswersOutrunApplyThreads) {
+        if self.scheduler.has_threads() {
             group.applied_next() <= index && group.has_machine() && (!group.checkpoints.needs_fetch || awaits_repair())
         } else {
             group.delivery.machine_next <= index && (group.delivery.replaying || group.has_machine() && awaits_repair())

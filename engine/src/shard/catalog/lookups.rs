@@ -12,7 +12,6 @@ use crate::api::groups::CATALOG_IDS_START;
 use crate::api::limits::SHARD_QUEUE_BYTES_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::reads::Consistency;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
@@ -71,8 +70,7 @@ pub(crate) fn needs_lookup(
         }
         _ => return None,
     };
-    (!is_known(id, uid, cx, groups) && deadline_ns > cx.now_ns && !is(Bug::StaleCatalogsAnswer))
-        .then_some((uid, deadline_ns))
+    (!is_known(id, uid, cx, groups) && deadline_ns > cx.now_ns).then_some((uid, deadline_ns))
 }
 
 /// Whether the shard can serve or redirect a call without a lookup.

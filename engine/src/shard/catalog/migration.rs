@@ -49,7 +49,6 @@ use crate::codec::persist::Summary;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::data_dir::meta::MigrationUpdate;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::delivery::CachedResponses;
@@ -232,7 +231,7 @@ impl Catalog {
         // Persist the catalog first. Otherwise recovery would look for the deleted group on its home shard.
         let frame = self.migrations.dropped_frames.entry((number, created_slot));
         let frame = *frame.or_insert_with(|| storage.push_summary(idx, groups));
-        (storage.is_durable(frame) || is(Bug::GuestsGoEarly)).then_some(DropStatus::Dropped)
+        storage.is_durable(frame).then_some(DropStatus::Dropped)
     }
 
     /// Schedules the deletion of a dropped group's entry in the `meta` file, once the WAL has made the drop durable.

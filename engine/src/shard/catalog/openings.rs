@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::GroupId;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 
 /// `None` for a group without a state machine.
@@ -120,7 +119,7 @@ impl Openings {
     pub(crate) fn discard_unclaimed(&mut self, cx: &Context) {
         while let Some((id, machine)) = self.opened.pop_first() {
             // A static group's data may be current: a node whose WAL was reset replays past placements.
-            let deletes = id > cx.shard_map.groups && !is(Bug::UnclaimedMachinesKeepTheirData);
+            let deletes = id > cx.shard_map.groups;
             if let Some(mut machine) = machine.filter(|_| deletes) {
                 machine.dropped();
             }

@@ -12,7 +12,6 @@ use synod_wal::record::body_crc;
 
 use crate::api::batch::Entries;
 use crate::api::outcome::GroupId;
-use crate::planted::{Bug, is};
 
 /// Far more groups than a shard creates during an election.
 const RECEIPTS_MAX: usize = 4096;
@@ -45,10 +44,7 @@ impl Receipts {
     /// The slot in which a request with this idempotency token created the group.
     pub(crate) fn find(&self, group: GroupId, token: u64) -> Option<Slot> {
         let crc = token_entries(Some(token)).with_parts(body_crc);
-        self.0
-            .iter()
-            .rfind(|receipt| receipt.group == group && (receipt.crc == crc || is(Bug::RivalGroupsCountAsOwn)))
-            .map(|receipt| receipt.slot)
+        self.0.iter().rfind(|receipt| receipt.group == group && receipt.crc == crc).map(|receipt| receipt.slot)
     }
 
     /// Whether it is known which request created the group in this slot.

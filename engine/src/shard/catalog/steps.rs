@@ -15,7 +15,6 @@ use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Outcome, Overload, Rejection, TransferError};
 use crate::api::reads::ReadError;
 use crate::data_dir::peers::Genesis;
-use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::assignments::needs_homes;
 use crate::shard::clients::replies::ReplyTo;
@@ -129,7 +128,7 @@ impl Shard {
             |id| id > cx.shard_map.groups && cx.shard_map.catalog(id) == number && catalog.find(id).is_none();
         self.writes.forwarding.forget_groups(is_unlisted);
 
-        if (!gone.is_empty() || !new.is_empty() || !orphans.is_empty()) && !is(Bug::GroupsAreNotRecorded) {
+        if !gone.is_empty() || !new.is_empty() || !orphans.is_empty() {
             let frame = self.storage.persist_catalog_slot(&groups[catalog_idx]);
             if !gone.is_empty() || !orphans.is_empty() {
                 dynamic.deleting = Some(frame);

@@ -20,7 +20,6 @@ use crate::checkpoint::writing::WriteRequest;
 use crate::checkpoint::{CheckpointInfo, SMALL_BYTES, StoreOp, WRITES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
@@ -189,7 +188,7 @@ impl CatchUp {
                 if is_old || !checkpoints.waiters.is_empty() {
                     self.schedule_checkpoint(&mut groups[idx], cx);
                 }
-                if groups[idx].checkpoints.needs_fetch && !is(Bug::UnreachableCheckpointsStay) {
+                if groups[idx].checkpoints.needs_fetch {
                     // The state machine cannot reach the planned state, and a drop would wait for the write forever.
                     self.cancel_queued_checkpoint(idx, groups);
                 }
@@ -237,10 +236,7 @@ impl CatchUp {
     /// segments that must be reclaimed once the last quarter of the budget is written.
     pub(crate) fn take_checkpoints_ahead(&mut self, cx: &Context, groups: &mut Groups, storage: &Storage) {
         let threshold = storage.retain_bytes() / 4 * 3;
-        if storage.writer().bytes_live() <= threshold
-            || cx.now_ns < self.checkpoints.ahead_ns
-            || is(Bug::CheckpointsWaitInLine)
-        {
+        if storage.writer().bytes_live() <= threshold || cx.now_ns < self.checkpoints.ahead_ns {
             return;
         }
         self.checkpoints.ahead_ns = groups.next_sweep_ns(0, cx);

@@ -13,7 +13,6 @@ use super::CatchUp;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::format::FormatError;
 use crate::checkpoint::store::StartupDamage;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -45,7 +44,7 @@ impl CatchUp {
     /// machine that is ahead of its log has its state on disk, and can take a checkpoint only after catching up.
     pub(crate) fn awaits_checkpoint_repair(&self, group: &Group) -> bool {
         let uid = group.ids.uid;
-        (group.delivery.machine_next <= group.apply.next_index || is(Bug::MachinesAheadAwaitCheckpoints))
+        group.delivery.machine_next <= group.apply.next_index
             && self.damage.checkpoints.range((uid, Slot::ZERO)..=(uid, group.apply.entry_boundary())).next().is_some()
     }
 
@@ -63,7 +62,7 @@ impl CatchUp {
         if group.checkpoints.retained.iter().all(|kept| kept.slot() != slot) || group.checkpoints.restore.is_some() {
             return;
         }
-        if error.is_damage() && !is(Bug::DamagedCheckpointsStay) {
+        if error.is_damage() {
             self.retire_checkpoint(group, slot, error);
         } else {
             tracing::error!(group = group.ids.id, %slot, %error, "cannot read a checkpoint");

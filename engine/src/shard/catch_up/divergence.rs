@@ -14,7 +14,6 @@ use synod_core::Slot;
 
 use super::CatchUp;
 use crate::codec::wire;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
@@ -65,9 +64,6 @@ impl DivergenceCheck {
         self.peer_checksums.retain(|PeerChecksum { sum, .. }| {
             at_slot(&self.own_checksums, sum.slot).map_or(sum.slot > applied, |own| own != *sum)
         });
-        if is(Bug::ChainsAreNotCompared) {
-            self.peer_checksums.clear();
-        }
         self.peer_checksums
             .iter()
             .filter_map(|remote| at_slot(&self.own_checksums, remote.sum.slot))

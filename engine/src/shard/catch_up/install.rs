@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use super::CatchUp;
 use crate::checkpoint::StoreOp;
-use crate::planted::{Bug, is};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
@@ -57,7 +56,7 @@ impl CatchUp {
     /// Sends the state machine to the checkpoint store to be restored, once the checkpoint's WAL record is durable.
     pub(crate) fn restore_state_machine(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];
-        let is_durable = |seq| group.records.durable >= seq || is(Bug::CheckpointsAreInstalledEarly);
+        let is_durable = |seq| group.records.durable >= seq;
         if group.checkpoints.restore.is_some_and(is_durable)
             && !group.is_machine_busy()
             && let Some(machine) = group.delivery.take_machine()

@@ -10,7 +10,6 @@ use synod_core::replica::VOTERS_MAX;
 use synod_core::{MemberId, Message, Slot};
 
 use super::CatchUp;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
@@ -64,7 +63,7 @@ impl CatchUp {
             return;
         }
         redirects.due_ns = cx.now_ns + cx.timeouts.scaled(STALLED_NS);
-        if std::mem::replace(&mut redirects.from, from) == from && !is(Bug::LearnersAskOnlyTheLeader) {
+        if std::mem::replace(&mut redirects.from, from) == from {
             redirects.turn += 1;
             let others = sources(group, peers).into_iter().map(|peer| peers.member_id_of(group, peer));
             let others = Vec::from_iter(others.filter(|other| *other != source));

@@ -22,7 +22,6 @@ use super::learners::Redirects;
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::codec::wire::value_chosen;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -381,7 +380,7 @@ impl CatchUp {
             && !self.limit.is_throttled(cx.now_ns)
             && self.learning[group.idx].requested_at <= group.records.durable;
         let has_more = group.replica.log().chosen() == slot && slot < through && through < chosen;
-        if has_room && has_more && self.learning[group.idx].ahead.is_none() && !is(Bug::CatchUpStopsAndWaits) {
+        if has_room && has_more && self.learning[group.idx].ahead.is_none() {
             self.learning[group.idx].ahead = Some(through.next());
             group.replica.extend_learning(through.next());
             peers.send_message(group, from, &Message::LearnRequest { from: through.next(), bytes: bytes as u32 });

@@ -11,7 +11,6 @@ use super::serve::offer_newest;
 use crate::checkpoint::StoreOp;
 use crate::codec::wire::condition::Release;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -54,7 +53,7 @@ impl CatchUp {
         if !checkpoints.on_demand || checkpoints.retained.is_empty() || !is_unused {
             return;
         }
-        if group.durable_index() >= checkpoints.index() || is(Bug::CheckpointsGoBeforeTheMachineSyncs) {
+        if group.durable_index() >= checkpoints.index() {
             let uid = group.ids.uid;
             let unused = group.checkpoints.retained.drain(..).map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
             self.checkpoints.ops.extend(unused);
@@ -76,7 +75,6 @@ pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: 
 pub(super) fn may_checkpoint_ahead(group: &Group, peers: &Peers) -> bool {
     group.checkpoints.on_demand
         && group.delivery.machine_next > group.apply.next_index
-        && !is(Bug::CheckpointsWaitForTheLog)
         && peers
             .replica_peers(group)
             .into_iter()

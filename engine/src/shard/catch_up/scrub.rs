@@ -9,7 +9,6 @@ use super::CatchUp;
 use crate::api::limits::MIB;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::scrub::{STEP_BYTES, ScrubStep};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 
@@ -45,7 +44,7 @@ impl CatchUp {
                 time_for(bytes)
             }
             ScrubStep::Failed { uid, slot, error } => {
-                if let Some(idx) = groups.find_uid(uid).filter(|_| !is(Bug::CheckpointsAreNotScrubbed)) {
+                if let Some(idx) = groups.find_uid(uid) {
                     self.replace_checkpoint(idx, Slot(slot), &error, cx, groups);
                 }
                 time_for(STEP_BYTES)

@@ -12,7 +12,6 @@ use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::persist::base_of;
 use crate::codec::wire::{self, value_with};
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -178,7 +177,7 @@ pub(crate) fn on_learn_read(
 /// The chosen values in memory from slot `from` on: as many as fit `bytes_max`, but at least one if there is any.
 pub(super) fn cached_values(group: &Group, from: Slot, bytes_max: usize) -> Vec<(Slot, Value<Payload>)> {
     let (log, mut bytes) = (group.replica.log(), 0);
-    let last = if is(Bug::UnchosenIsServed) { log.last() } else { log.chosen() };
+    let last = log.chosen();
     let value_in = |slot| {
         let value = &log.get(slot).expect("slots above the floor are in memory").value;
         bytes += value_bytes(&value.body);

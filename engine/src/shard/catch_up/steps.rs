@@ -17,7 +17,6 @@ use crate::checkpoint::{CheckpointInfo, FetchId, StoreDone};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
@@ -91,8 +90,7 @@ impl Shard {
         // Installing discards the log up to the offer, so applied entries count only if they survive a restart without
         // the log.
         let durable = group.restored_index();
-        let is_needed =
-            group.delivery.machine_next <= offer.index() || durable < offer.index() && !is(Bug::AppliedCountsAsDurable);
+        let is_needed = group.delivery.machine_next <= offer.index() || durable < offer.index();
         if !group.checkpoints.supported || !is_needed {
             // The state machine takes no checkpoints or already has these entries: install only the apply state.
             return self.on_peer_state(idx, peer, offer.state);
@@ -188,9 +186,7 @@ impl Shard {
                 self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             }
             // A half-restored state machine may wait for another checkpoint, but must not continue from the log.
-            Err(RestoreError::Checkpoint { slot, error, has_begun })
-                if (!has_begun || needs_trimmed_entries) && !is(Bug::DamagedRestoresStopTheNode) =>
-            {
+            Err(RestoreError::Checkpoint { slot, error, has_begun }) if !has_begun || needs_trimmed_entries => {
                 self.catch_up.retire_checkpoint(group, Slot(slot), &error);
                 group.checkpoints.needs_fetch = needs_trimmed_entries;
                 self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
@@ -218,7 +214,7 @@ impl Shard {
             CatchUpProgress::Stalled(stalled) => {
                 let is_from_leader = group.replica.leader().is_some_and(|ballot| ballot.member() == from);
                 match *pacing {
-                    Pacing::Throttled | Pacing::Queued if is_from_leader && stalled && !is(Bug::LaggardsNeverHurry) => {
+                    Pacing::Throttled | Pacing::Queued if is_from_leader && stalled => {
                         let was_queued = std::mem::replace(pacing, Pacing::Urgent) == Pacing::Queued;
                         if let Some(to) = group.replica.learning_source().filter(|_| was_queued) {
                             mark(Mark::LearnHurries);
@@ -449,7 +445,7 @@ impl Shard {
             // Under load the floor keeps rising. If responses ended there, the peer would never get above it.
             let next = Slot(from.0 + locations.len() as u64);
             let left = bytes_max.saturating_sub(locations.iter().map(|location| location.bytes as usize).sum());
-            let continues = next > log.floor() && left > 0 && !is_for_repair && !is(Bug::CatchUpEndsAtTheCache);
+            let continues = next > log.floor() && left > 0 && !is_for_repair;
             let cached = if continues { cached_values(group, next, left) } else { Vec::new() };
             self.storage.read_disk(locations, ReadPurpose::Learn { group: idx, peer, cached });
             return;

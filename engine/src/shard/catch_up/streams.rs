@@ -9,7 +9,6 @@ use super::serve::offer_newest;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::streams::{StreamOp, StreamReply};
 use crate::codec::checkpoints::CheckpointMessage;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
@@ -43,7 +42,7 @@ impl Group {
                 send_checkpoint(self, peer, &CheckpointMessage::Want { index: self.apply.next_index - 1 }, peers);
             }
         }
-        holding.len() > lacking.len() || is(Bug::OneCheckpointSuffices)
+        holding.len() > lacking.len()
     }
 }
 

@@ -3,7 +3,6 @@
 //! Nodes may use different values: the duration of a [lease grant](crate::shard::peers::grants) is fixed.
 
 use crate::config::LEADER_TIMEOUT_MS_MIN;
-use crate::planted::{Bug, is};
 
 /// A leader steps down after this long without a response from a phase-2 quorum.
 pub(crate) const QUORUM_LOST_NS: u64 = 1_000_000_000;
@@ -25,7 +24,7 @@ impl Timeouts {
 
     /// The timeouts over a link with this round trip.
     pub(crate) fn over(self, round_trip_ns: u64) -> Self {
-        Self { round_trip_ms: if is(Bug::TimeoutsIgnoreTheLink) { 0 } else { round_trip_ns / 1_000_000 }, ..self }
+        Self { round_trip_ms: round_trip_ns / 1_000_000, ..self }
     }
 
     pub(crate) fn scaled(self, ns: u64) -> u64 {

@@ -10,7 +10,6 @@ use crate::api::formats::Format;
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 use crate::api::outcome::GroupId;
 use crate::api::reads::{ReadError, ReadPoint};
-use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -41,7 +40,7 @@ impl<B: AsRef<[u8]>> Delivery<B> {
         responses: &'a Answers,
     ) -> CommittedBatch<'a> {
         let skips = self.needed_index > self.first_index && !machine.skips_what_it_holds();
-        let held = if skips && !is(Bug::MachinesAreFedAgain) { self.needed_index - self.first_index } else { 0 };
+        let held = if skips { self.needed_index - self.first_index } else { 0 };
         CommittedBatch::new(self.slot.0, self.first_index + held, entries.skip(held as usize)).with_answers(responses)
     }
 }

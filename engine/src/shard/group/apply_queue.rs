@@ -12,7 +12,6 @@ use crate::api::answers::Answers;
 use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
-use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -106,7 +105,7 @@ impl ApplyQueue {
         let bytes = batches.iter().map(|batch| batch.bytes.len() + OVERHEAD_BYTES).sum();
         self.bytes -= bytes;
         assert_eq!(self.batches.is_empty(), self.bytes == 0);
-        let durable_index = if is(Bug::TrimsOutrunApplyThreads) { delivered_next - 1 } else { machine.durable_index() };
+        let durable_index = machine.durable_index();
         self.job =
             Some(JobInFlight { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
         let (responses, queries) = (Arc::clone(responses), std::mem::take(&mut self.queries));

@@ -8,7 +8,6 @@ use super::Group;
 use super::apply_queue::ApplyQueue;
 use crate::api::answers::Answers;
 use crate::api::machine::StateMachine;
-use crate::planted::{Bug, is};
 
 #[derive(Default)]
 pub(crate) struct GroupDelivery {
@@ -123,8 +122,7 @@ impl Group {
     /// Whether another thread uses, or is about to use, the state machine or a snapshot of it. Until that ends, the
     /// group is not removed: the next state machine with the id would share its files.
     pub(crate) fn is_machine_in_use(&self) -> bool {
-        let is_ignored = self.checkpoints.restoring && is(Bug::MachinesOutliveTheirGroups);
-        self.is_machine_busy() || self.checkpoints.is_in_progress() && !is_ignored
+        self.is_machine_busy() || self.checkpoints.is_in_progress()
     }
 
     /// The state machine's last index, if that is beyond even the unchosen entries in this replica's log.
@@ -135,8 +133,7 @@ impl Group {
             _ => 0,
         };
         let unapplied: u64 = (self.apply.slot.0 + 1..=log.last().0).map(entries_in).sum();
-        Some(self.durable_index())
-            .filter(|index| *index >= self.apply.next_index + unapplied && !is(Bug::MachinesMayBeAhead))
+        Some(self.durable_index()).filter(|index| *index >= self.apply.next_index + unapplied)
     }
 
     /// The first index that the state machine has not applied.

@@ -17,7 +17,6 @@ use synod_core::{Ballot, Timer, Vote};
 use super::Leadership;
 use super::heartbeats::HEARTBEAT_NS;
 use crate::api::limits::WINDOW_BYTES;
-use crate::planted::{Bug, is};
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -233,7 +232,7 @@ impl Leadership {
         // No replica campaigns before it may promise.
         let from = cx.now_ns.max(self.promises_from(group));
         // An election that restarts before the disks have synced would never finish.
-        let sync_ns = if is(Bug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(group, peers) };
+        let sync_ns = self.election_sync_ns(group, peers);
         from + reports_ns + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns)
     }
 
@@ -254,7 +253,7 @@ impl Leadership {
     /// The extra delay of all timers during an election storm. A restarted election discards in-flight responses and
     /// sends new requests, so many restarts could keep responses late indefinitely.
     pub(super) fn grace_ns(&self, cx: &Context, peers: &Peers) -> u64 {
-        if self.elections.running < STORM_ELECTIONS || is(Bug::CrowdsAreImpatient) {
+        if self.elections.running < STORM_ELECTIONS {
             return 0;
         }
         let delay = |peer: &Peer| {

@@ -19,7 +19,6 @@ use synod_core::{Ballot, Message, Timer, Vote};
 
 use super::Leadership;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::grants::LEASE_GRANT_NS;
@@ -43,7 +42,7 @@ pub(crate) struct ClockDrift {
 impl ClockDrift {
     pub(super) fn from_percent(percent: u64) -> Self {
         assert!(percent < 100, "the configuration is validated");
-        Self { percent: if is(Bug::DriftIsIgnored) { 0 } else { percent } }
+        Self { percent }
     }
 
     /// A local duration after which `ns` has certainly not elapsed on any other clock.
@@ -157,8 +156,7 @@ impl Leadership {
     /// When this voter may start to promise ballots. After a restart it waits out any forgotten lease promise; after a
     /// migration it waits out the one made on the old shard.
     pub(super) fn promises_from(&self, group: &Group) -> u64 {
-        let restarted = if is(Bug::RestartForgetsSupport) { 0 } else { self.promises_from_ns };
-        restarted.max(self.leases[group.idx].promises_from_ns)
+        self.promises_from_ns.max(self.leases[group.idx].promises_from_ns)
     }
 
     pub(crate) fn withhold_promises_until(&mut self, idx: GroupIdx, until_ns: u64) {
@@ -287,9 +285,6 @@ impl Leadership {
 
     /// Disables lease reads for the rest of this ballot.
     pub(super) fn give_up_lease(&mut self, group: &Group, peers: &Peers) {
-        if is(Bug::LeaseIsKeptInTransfer) {
-            return;
-        }
         if let Some(state) = self.lease_state(group, peers) {
             state.given_up = true;
         }

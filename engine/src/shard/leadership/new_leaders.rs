@@ -3,7 +3,6 @@
 //! Invariant: an epoch is reported at most once, and only while this node leads in it.
 
 use crate::api::outcome::Epoch;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
@@ -34,9 +33,7 @@ impl NewLeaders {
                 return true;
             }
             let is_behind = group.applied_next() < *next_index.get_or_insert(group.apply.next_index);
-            let waits = group.has_machine()
-                && (is_behind || group.checkpoints.restoring || group.lacks_state())
-                && !is(Bug::LeadersAreReadyAtOnce);
+            let waits = group.has_machine() && (is_behind || group.checkpoints.restoring || group.lacks_state());
             if !waits {
                 cx.emit_event(Event::LeaderReady { group: group.ids.id, epoch: *epoch });
             }

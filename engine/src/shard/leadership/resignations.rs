@@ -11,7 +11,6 @@ use std::collections::VecDeque;
 use synod_core::{Ballot, Message};
 
 use super::Leadership;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -48,7 +47,6 @@ impl Leadership {
             && !group.is_vacant()
             && !group.frozen
             && peers.peer_has_replica(group, peer)
-            && !is(Bug::DeposedLeadersStaySilent)
         {
             peers.send_message(group, peers.member_id_of(group, peer), &Message::Resign { ballot });
         }

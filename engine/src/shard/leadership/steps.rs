@@ -19,7 +19,6 @@ use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::codec::wire::{self, ACCEPTS_DATAGRAMS, Heartbeat};
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::catalog::placement::layout::node_layouts;
 use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::catch_up::learners::notify_learners;
@@ -52,7 +51,7 @@ impl Shard {
     pub(crate) fn announce_commits(&mut self) {
         let are_many =
             self.leadership.active_groups.len() + self.leadership.lingering.len() > self.leadership.active_groups_max;
-        let quiesce_ticks = if are_many && !is(Bug::PausesAreRecorded) { QUIESCE_TICKS } else { IDLE_TICKS };
+        let quiesce_ticks = if are_many { QUIESCE_TICKS } else { IDLE_TICKS };
         let rolled = self.storage.take_rolled();
         let mut active = std::mem::take(&mut self.leadership.active_groups);
         active.retain(|idx| {
@@ -75,7 +74,7 @@ impl Shard {
                     0
                 });
                 let due = rolled || phase.is_multiple_of(REANNOUNCE_TICKS);
-                if due && !is(Bug::BusyGroupsAreNotTold) {
+                if due {
                     self.step_replica(*idx, &[], |r, out| {
                         r.heartbeat(false, out);
                     });
@@ -87,7 +86,7 @@ impl Shard {
             }
             let is_repeat = ticks.is_multiple_of(REANNOUNCE_TICKS);
             let is_drained = group.replica.log().last() == group.replica.log().chosen();
-            if is_repeat && are_many && is_drained && !is(Bug::GroupsNeverLinger) {
+            if is_repeat && are_many && is_drained {
                 self.leadership.announcers[*idx].idle_ticks = None;
                 self.leadership.linger(*idx, &self.cx);
                 return false;
@@ -558,7 +557,7 @@ impl Shard {
         if is_paused && due && !is_mid_entry && lag == Some(0) {
             // From here on, the transfer's target may become leader at any time.
             self.leadership.give_up_lease(group, &self.peers);
-            debug_assert!(!self.leadership.holds_lease(group, &self.cx, &self.peers) || is(Bug::LeaseIsKeptInTransfer));
+            debug_assert!(!self.leadership.holds_lease(group, &self.cx, &self.peers));
             // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
             let awaits_restart =
                 self.leadership.is_leaving() && self.leadership.preferences[idx].preferred == self.cx.node;

@@ -24,7 +24,6 @@ use crate::api::outcome::{NodeId, TransferError};
 use crate::codec::wire::condition::{Condition, DiskSpeed, Release};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::clients::Clients;
 use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Context;
@@ -356,7 +355,7 @@ fn is_peer_healthy(peer: usize, cx: &Context, peers: &Peers) -> bool {
     peer.connection.is_some()
         && !peer.lost
         && !peer.fitness.is_leaving()
-        && (has_good_disk || is(Bug::GroupsReturnToSlowDisks))
+        && has_good_disk
         && !peer.disk_full
         && cx.now_ns > peer.healthy_since_ns.saturating_add(HEALTHY_NS)
         && cx.now_ns < peer.acked_ns + peer.timeouts(cx).scaled(PEER_LOST_NS)

@@ -18,7 +18,6 @@ use super::peer::Peer;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardOf;
 use crate::api::shard_table::ShardingKeys;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 
@@ -88,7 +87,7 @@ impl Peers {
 
     fn hosts(&self, id: GroupId, keys: &ShardingKeys, peer: &Peer) -> bool {
         let Some(shard) = peer.shard else { return false };
-        if shard.shards == self.shards || is(Bug::AnyShardStandsForItsNode) {
+        if shard.shards == self.shards {
             return true;
         }
         let key = keys.get(&id).copied().unwrap_or_else(|| self.shard_map.home(id));

@@ -7,7 +7,6 @@
 use synod_core::replica::VOTERS_MAX;
 
 use super::Peers;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 
@@ -53,7 +52,7 @@ impl Throughput {
 
     /// Twice the bandwidth-delay product, in bytes. So a window keeps doubling until something else is the limit.
     pub(crate) fn window(&self, round_trip_ns: u64, now_ns: u64) -> usize {
-        if self.is_stale(round_trip_ns, now_ns) || is(Bug::WindowsAreFixed) {
+        if self.is_stale(round_trip_ns, now_ns) {
             return 0;
         }
         (self.bytes_per_ms.saturating_mul(2 * round_trip_ns) / 1_000_000) as usize

@@ -2,7 +2,6 @@
 //! [`leases`](crate::shard::leadership::leases) builds each group's lease on them.
 
 use super::Peers;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 
 /// The duration of a lease grant. Shorter than the timeout after which a leader counts as failed.
@@ -55,7 +54,6 @@ impl ReceivedGrant {
             return; // Not a heartbeat that this process sent.
         }
         // Ignore reordered responses: heartbeats travel over both UDP and TCP.
-        let sent_ns = if is(Bug::LeasesCountFromReceipt) { now_ns } else { sent_ns };
         if sent_ns > self.sent_ns {
             *self = Self { epoch, sent_ns };
         }

@@ -11,7 +11,6 @@ use super::Peers;
 use super::peer::Peer;
 use crate::api::shard_map::ReplicaIds;
 use crate::codec::wire;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::routes::VoterRoutes;
@@ -31,7 +30,7 @@ pub(crate) struct Identity {
 impl Peers {
     /// Outdates all groups' routes.
     pub(crate) fn identity_mut(&mut self, peer: usize) -> &mut Identity {
-        self.revision += u64::from(!is(Bug::RoutesOutliveReplicas));
+        self.revision += 1;
         &mut self.all[peer].identity
     }
 
@@ -148,7 +147,7 @@ impl Peers {
     /// Whether a peer's replica may be promoted: it is the incarnation in the catalog, and the catalog is not stale.
     pub(crate) fn is_current_incarnation(&self, group: &Group, peer: usize) -> bool {
         let peer = &self.all[peer];
-        let followed = if is(Bug::OldPlacementsAreFollowed) { 0 } else { group.apply.catalog.followed() };
+        let followed = group.apply.catalog.followed();
         group.placed.as_ref().map_or(followed == 0, |placed| {
             let assignment = &placed.assignment;
             followed <= assignment.version

@@ -4,7 +4,6 @@
 
 use super::Peers;
 use crate::codec::wire::condition::NodeFilter;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 
@@ -22,17 +21,14 @@ impl Peers {
             voters.filter(|node| ![cx.node, peer.node].contains(node) && unreachable.may_contain(*node)).count()
         };
         let theirs = missed(peer.fitness.unreachable());
-        theirs > 0 && theirs > missed(self.unreachable(cx)) && !is(Bug::LeadershipIgnoresMissingLinks)
+        theirs > 0 && theirs > missed(self.unreachable(cx))
     }
 
     /// Sends a follower's commit index to a candidate that cannot reach the leader. The candidate then knows its lag,
     /// and catches up from this node.
     pub(crate) fn relay_commit_index(&mut self, group: &Group, candidate: usize, cx: &Context) {
         let is_cut_off = |leader| leader != cx.node && self[candidate].fitness.unreachable().may_contain(leader);
-        if group.leader_node().is_some_and(is_cut_off)
-            && !group.replica.is_witness()
-            && !is(Bug::CommitIndexesAreNotRelayed)
-        {
+        if group.leader_node().is_some_and(is_cut_off) && !group.replica.is_witness() {
             self.send_message(group, self.member_id_of(group, candidate), &group.replica.behind_message());
         }
     }

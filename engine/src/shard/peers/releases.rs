@@ -7,7 +7,6 @@ use super::Peers;
 use super::peer::Peer;
 use crate::api::outcome::NodeId;
 use crate::codec::wire::condition::{Condition, Release};
-use crate::planted::{Bug, is};
 
 impl Peers {
     /// Whether a peer runs `release` or a later one. `None` until its first heartbeat on the connection.
@@ -47,7 +46,7 @@ impl Peers {
     }
 
     pub(crate) fn support_compression(&self) -> bool {
-        self.all_have_reached(Release::Writers) || is(Bug::CompressionStartsEarly)
+        self.all_have_reached(Release::Writers)
     }
 
     pub(crate) fn support_shared_requests(&self) -> bool {
@@ -98,8 +97,6 @@ impl Peers {
 
     /// The inverse of [`Self::releases`].
     pub(crate) fn restore_releases(&mut self, stored: &[(NodeId, u8)]) {
-        if !is(Bug::PeerReleasesAreForgotten) {
-            self.releases.extend(stored.iter().map(|(node, number)| (*node, Release::of_number(*number))));
-        }
+        self.releases.extend(stored.iter().map(|(node, number)| (*node, Release::of_number(*number))));
     }
 }

@@ -20,7 +20,6 @@ use crate::api::reads::{Consistency, ReadError, ReadPoint};
 use crate::codec::wire::read_index;
 use crate::codec::wire::read_index::{LIST_ENTRIES_MAX, ListEntry, ListHeader};
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
 use crate::shard::context::due::Part;
@@ -299,9 +298,7 @@ pub(super) fn assign_read_indexes(
                 mark(Mark::LeaseRead);
                 by_lease = true;
             }
-            (_, ReadRequestSent::Voters(sent_ballot, round, _))
-                if sent_ballot == ballot && (round <= confirmed || is(Bug::OlderRoundsConfirm) && confirmed > 0) =>
-            {
+            (_, ReadRequestSent::Voters(sent_ballot, round, _)) if sent_ballot == ballot && round <= confirmed => {
                 mark(Mark::QuorumRead);
             }
             _ => continue,

@@ -17,7 +17,6 @@ use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::codec::wire::read_index::{ListEntry, ListHeader};
 use crate::codec::wire::{Malformed, read_index};
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::protocol::texts::RESTORING;
 use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
@@ -129,8 +128,7 @@ impl Shard {
         let group = &self.groups[idx];
         let applied = read_position(group);
         // An entry counts as applied only once the state machine has applied it.
-        let machine_next =
-            if is(Bug::ReadsOutrunApplyThreads) { group.delivery.machine_next } else { group.applied_next() };
+        let machine_next = group.applied_next();
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
         // A migrating group must not start an apply job.
         let defers_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
@@ -330,7 +328,7 @@ impl Shard {
     /// Reads committed entries, or waits for them.
     pub(crate) fn read(&mut self, id: GroupId, binding: &Binding, mut request: ReadRequest) {
         request.bytes_max = request.bytes_max.min(READ_BYTES_MAX);
-        let is_meant = |idx: &GroupIdx| binding.bind(self.groups[*idx].ids.uid) || is(Bug::SubscriptionsFollowTheId);
+        let is_meant = |idx: &GroupIdx| binding.bind(self.groups[*idx].ids.uid);
         let Some(idx) = self.groups.find_current(id, &self.cx).filter(is_meant) else {
             let error = self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers);
             return self.clients.send_response(request.reply, Err(error), &mut self.cx);

@@ -14,7 +14,6 @@ use crate::checkpoint::format::Head;
 use crate::checkpoint::streams::{StreamOp, Streamed};
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::codec::wire::log_calls::{BackupCall, LISTED_REQUESTS_MAX, LogOutcome, Operation, REMEMBERED_MAX};
-use crate::planted::{Bug, is};
 use crate::protocol::log_requests::{AdminReply, retry};
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
@@ -145,7 +144,6 @@ impl Shard {
         if group.kind.is_user_group()
             && !group.apply.has_backup()
             && !group.dropping
-            && !is(Bug::NewGroupsAreUnclaimed)
             && let Some(claim) = inherited()
         {
             self.queue_claim(idx, BackupCommand::Claim(Claim { next_index: 0, ..claim }));

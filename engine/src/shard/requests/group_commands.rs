@@ -6,7 +6,6 @@ use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::placement::{PlacementCommand, PlacementOutcome};
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
-use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::handle_commands::{HandleCommand, Step};
 use crate::shard::clients::replies::{Callback, ReplyTo};
@@ -44,7 +43,6 @@ impl Shard {
                     return command.respond(rejection.into());
                 }
             }
-            Step::ReadCatalog(on_read) if is(Bug::CommandsReturnBeforeTheirEffect) => on_read(()),
             Step::ReadCatalog(on_read) => {
                 let read = (command.deadline_ns(), IndexReadReply::Callback(Box::new(|_| on_read(()))));
                 // Without room for the read, the caller gets its result at the deadline.

@@ -11,7 +11,6 @@ use crate::api::outcome::{GroupId, Rejection};
 use crate::api::reads::Consistency;
 use crate::codec::wire::log_calls::LogOutcome;
 use crate::codec::wire::queries::QueryFailure;
-use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::group::apply_job::AtReadIndex;
@@ -57,7 +56,6 @@ impl Shard {
                 Err(error) => Served::Outcome(LogOutcome::retry(error)),
             });
         };
-        let consistency = if is(Bug::QueriesAreStale) { Consistency::Stale } else { consistency };
         let reply = IndexReadReply::Query(Box::new(query));
         self.start_index_read(id, IndexRead::new(consistency, deadline_ns, ClientLiveness::default(), reply));
     }

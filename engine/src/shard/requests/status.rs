@@ -12,7 +12,6 @@ use crate::api::outcome::GroupId;
 use crate::api::outcome::Overload;
 use crate::api::reads::ReadError;
 use crate::monitoring::{FaultTolerance, FollowerMetrics, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
-use crate::planted::{Bug, is};
 use crate::protocol::log_requests::{Cursor, LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, WITHOUT_ROOM};
 use crate::protocol::v1::{GroupInfoV1, SHARDS};
 use crate::shard::Shard;
@@ -253,8 +252,7 @@ impl Shard {
             groups_at_risk: 0,
             first_risk: None,
             missing_states: Vec::new(),
-            directory_catching_up: self.groups.user_groups().any(blocks_successor)
-                && !is(Bug::BlockedSuccessorsAreReady),
+            directory_catching_up: self.groups.user_groups().any(blocks_successor),
             // Also of the groups whose drops wait for the archive.
             archive_lag: Duration::from_nanos(
                 self.groups.user_groups().map(|group| group.archive_lag_ns(&self.cx)).fold(0, u64::max),

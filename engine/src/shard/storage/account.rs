@@ -11,7 +11,6 @@ use super::Storage;
 use super::request_pages::page_bytes;
 use super::summaries::summaries_bytes;
 use crate::api::limits::SUMMARY_SPACING;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -99,7 +98,7 @@ impl Storage {
         };
         let (mut cut, mut numbers) =
             (Cut { anchor, position: anchor, blocked: end }, group.batches_to(anchor.slot)..batches);
-        while !numbers.is_empty() && !is(Bug::LogsBeginOnlyAtAnchors) {
+        while !numbers.is_empty() {
             let middle = numbers.start.midpoint(numbers.end);
             match after_batch(middle) {
                 position if may_begin(position) => (cut.position, numbers.start) = (position, middle + 1),

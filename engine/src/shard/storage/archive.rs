@@ -2,7 +2,6 @@
 
 use super::Storage;
 use crate::api::backup::BackupStatus;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::state::backup::Phase;
@@ -37,9 +36,7 @@ impl Group {
     pub(crate) fn is_ready_to_end(&self) -> bool {
         let (backup, log) = (self.apply.backup(), self.replica.log());
         let is_archived = backup.claim().is_none_or(|claim| claim.next_index.max(1) >= self.apply.next_index);
-        log.last() == log.chosen()
-            && !self.has_chosen_slots
-            && (is_archived || backup.is_restoring() || is(Bug::DropsIgnoreClaims))
+        log.last() == log.chosen() && !self.has_chosen_slots && (is_archived || backup.is_restoring())
     }
 
     /// A lower bound on the age of the oldest entry that is not archived.

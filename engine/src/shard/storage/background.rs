@@ -11,8 +11,6 @@ use std::collections::{HashMap, VecDeque};
 
 use synod_wal::ops::{DiskOp, RecordPlace};
 
-use crate::planted::{Bug, is};
-
 /// Reads overlap with writes for at most one part in this many of the time.
 const SHARE: u64 = 3;
 /// An unused share is saved up for this long, so a fast disk rarely holds a read.
@@ -57,7 +55,7 @@ impl BackgroundReads {
     pub(super) fn due_ns(&self) -> u64 {
         let Some(oldest) = self.held.front() else { return u64::MAX };
         let room_ns = if self.bytes < IN_FLIGHT_BYTES_MAX { 0 } else { self.writes_expected_until_ns };
-        if is(Bug::ReadersTakeTheDisk) { 0 } else { self.free_ns.max(room_ns).min(oldest.until_ns.unwrap_or(0)) }
+        self.free_ns.max(room_ns).min(oldest.until_ns.unwrap_or(0))
     }
 
     /// Submits the reads that must precede `op`.

@@ -7,7 +7,6 @@ use synod_wal::ops::DiskError;
 use super::records::split_value_record;
 use crate::api::batch::{Batch, Entries};
 use crate::api::reads::ReadError;
-use crate::planted::{Bug, is};
 use crate::state::compression;
 
 /// The result of a read from the WAL.
@@ -23,7 +22,7 @@ pub(crate) fn batches_within(records: &ReadRecords, bytes_max: usize) -> usize {
     let mut total = 0;
     let fits = |bytes: &usize| {
         total += bytes;
-        total <= bytes_max || is(Bug::ReadsCountCompressedBytes)
+        total <= bytes_max
     };
     plain_sizes(records).take_while(fits).count().max(1).min(records.len())
 }

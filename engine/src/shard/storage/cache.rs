@@ -13,7 +13,6 @@ use super::stalled::StalledValues;
 use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -116,7 +115,7 @@ impl Storage {
     pub(crate) fn evict_cache(&mut self, cx: &Context, groups: &mut Groups) {
         while let Some(oldest) = self.cached.front() {
             // Values stay in memory until they are durable and applied.
-            if self.cached.len() <= self.frames.in_flight.len() && !is(Bug::ValuesLeaveEarly) {
+            if self.cached.len() <= self.frames.in_flight.len() {
                 return;
             }
             // A witness's values use no buffers, so they are limited by frame count.
@@ -170,7 +169,7 @@ impl Storage {
         for (idx, slot) in std::mem::take(&mut self.cached[position]) {
             if is_applied(&groups[idx], slot) {
                 self.evict_value(&mut groups[idx], slot);
-            } else if !is(Bug::StalledValuesKeepTheirFrames) {
+            } else {
                 self.stalled.add(&mut groups[idx], slot);
             }
         }

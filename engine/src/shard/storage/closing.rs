@@ -3,7 +3,6 @@
 //! are in different frames.
 
 use super::Storage;
-use crate::planted::{Bug, is};
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 
@@ -30,7 +29,7 @@ impl Storage {
 
     /// The groups whose unchosen values are copied.
     pub(super) fn groups_to_copy(&self, groups: &Groups) -> Vec<GroupIdx> {
-        if self.is_memory_low() || is(Bug::StopsLeaveSingleCopies) {
+        if self.is_memory_low() {
             return Vec::new();
         }
         let mut total = 0;

@@ -8,7 +8,6 @@
 use super::sole_copies;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
-use crate::planted::{Bug, is};
 use crate::shard::context::{Context, Notice};
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -117,7 +116,7 @@ fn broadcast(group: &Group, updates: &[NamedVersion], peers: &mut Peers) {
 }
 
 fn send(group: &Group, peer: usize, updates: &[NamedVersion], peers: &mut Peers) {
-    if updates.is_empty() || is(Bug::CursorsStayOnTheirNode) {
+    if updates.is_empty() {
         return;
     }
     if shares_with(group, peer, peers) {

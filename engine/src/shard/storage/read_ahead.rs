@@ -12,7 +12,6 @@ use super::batches::{entries_of, expansion_of};
 use super::disk_reads::ReadPurpose;
 use crate::api::batch::Entries;
 use crate::api::limits::READ_BYTES_MAX;
-use crate::planted::{Bug, is};
 
 /// Maximum reads ahead per shard. Further readers wait for the disk.
 const READS_AHEAD_MAX: usize = 8;
@@ -88,7 +87,7 @@ impl Storage {
     }
 
     fn position_ahead(&self, locations: &[RecordPlace]) -> Option<usize> {
-        self.disk_reads.ahead.iter().position(|ahead| ahead.locations == locations || is(Bug::ReadAheadServesAnyReader))
+        self.disk_reads.ahead.iter().position(|ahead| ahead.locations == locations)
     }
 }
 

@@ -17,7 +17,6 @@ use super::frames::{
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{Ack, kind};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::group::stored::GroupRecords;
@@ -255,13 +254,7 @@ impl Storage {
         (peer, vote): (u16, Vote<Payload>),
         peers: &mut Peers,
     ) {
-        let early = match &vote {
-            Vote::Prepare { .. } => synod_core::planted::is(synod_core::planted::Bug::PrepareLeavesEarly),
-            Vote::Accepted { .. } => is(Bug::AcceptLeavesEarly),
-            Vote::Promise { .. } | Vote::Report { .. } => is(Bug::PromiseLeavesEarly),
-        };
         if seq > group.records.durable
-            && !early
             && let Some(waiters) = self.frames.waiters(group.records.last_frame)
         {
             waiters.push_vote(peer, idx, vote);

@@ -25,7 +25,6 @@ use crate::api::roster::Roster;
 use crate::codec::persist::{Summary, base_of, is_interim, page_of, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, value_with};
 use crate::config::Config;
-use crate::planted::{Bug, is};
 use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::compacted::{CompactedValue, CompactedValues, Copied, LogStart};
@@ -201,11 +200,7 @@ impl Recoverer {
             entries.push((ballot, value));
         }
         // The apply state now covers all chosen values. Chosen values lost in a crash are learned again from peers.
-        let promised = if is(Bug::PromisesAreForgotten) {
-            entries.iter().map(|(ballot, _)| *ballot).max().unwrap_or_default()
-        } else {
-            recovered.promised
-        };
+        let promised = recovered.promised;
         let configuration = recovered.apply.configuration.clone();
         (Recovered { promised, floor, configuration, chosen: floor, entries }, recovered, hole)
     }
@@ -224,7 +219,7 @@ impl Recoverer {
     /// any group is finished.
     pub(crate) fn absent(&self, config: &Config, roster: &Roster) -> HashSet<u128> {
         let mut absent = HashSet::new();
-        for ((id, slot), entry) in roster.iter().filter(|_| !is(Bug::StartsIgnoreTheRoster)) {
+        for ((id, slot), entry) in roster.iter() {
             let uid = config.uid_of_group(id, slot);
             absent.extend((entry.incarnation() != Some(self.incarnation(uid))).then_some(uid));
         }
@@ -452,7 +447,6 @@ impl RecoveredGroup {
             && let Some((_, value)) = self.values.remove(&self.apply.slot.next())
         {
             let slot = self.apply.slot.next();
-            let before = is(Bug::EndedSessionsComeBack).then(|| self.apply.sessions.clone());
             let span_end = self.apply.request_span().end;
             let effect = self.apply.apply(slot, &value);
             if let Body::Batch(batch) = &value.body {
@@ -465,8 +459,6 @@ impl RecoveredGroup {
                 }
             } else if let Some(created) = self.apply.catalog.get(slot) {
                 self.listed.insert(slot, created.id);
-            } else if let Some(before) = before.filter(|before| before.len() > self.apply.sessions.len()) {
-                self.apply.sessions = before;
             }
         }
     }

@@ -24,7 +24,6 @@ use super::disk_reads::ReadPurpose;
 use super::space::Pressure;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::protocol::texts::NO_GOOD_COPY;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -157,7 +156,7 @@ impl Storage {
     /// Handles a segment whose file is missing. The driver repeats its report for as long as the superblock names it.
     pub(crate) fn on_segment_missing(&mut self, generation: u64, cx: &mut Context) {
         let segment = self.writer.segments().find(|segment| segment.generation == generation);
-        let Some(segment) = segment.filter(|_| !is(Bug::MissingSegmentsAreIgnored)) else { return };
+        let Some(segment) = segment else { return };
         if self.writer.open_generation() == Some(generation) {
             // The disk driver restores the file once it gets no more writes.
             self.writer.seal_segment(&mut self.disk_ops);
@@ -183,7 +182,7 @@ impl Storage {
     /// Whether a group's retention policy covers entries before the start of its log.
     pub(super) fn misses_retained_entries(&self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
         let (group, window) = (&groups[idx], self.retention_window(groups));
-        self.policy_covers(group, group.log_start(), window, cx) && !is(Bug::LostStartsAreReclaimed)
+        self.policy_covers(group, group.log_start(), window, cx)
     }
 
     pub(crate) fn has_damaged_records(&self, idx: GroupIdx) -> bool {

@@ -20,7 +20,6 @@ use super::summaries::SPACING_MIN;
 use crate::api::limits::SUMMARY_SPACING;
 use crate::codec::persist::page_record;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
@@ -69,10 +68,7 @@ impl Storage {
 
     /// Whether a restart without the oldest segment would lack requests that the group remembers.
     pub(super) fn holds_requests(&self, group: &Group, generation: u64) -> bool {
-        if group.apply.request_span().is_empty()
-            || self.writer.out_of_space().is_some()
-            || is(Bug::RequestsAreTrimmedWithTheLog)
-        {
+        if group.apply.request_span().is_empty() || self.writer.out_of_space().is_some() {
             return false;
         }
         let durable = self.writer.durable_through();
@@ -84,7 +80,7 @@ impl Storage {
 
     /// Has the group's requests written again that the oldest segment holds.
     pub(super) fn move_requests_out(&mut self, group: &mut Group, generation: u64) {
-        if !group.apply.request_span().is_empty() && !is(Bug::RequestsAreTrimmedWithTheLog) {
+        if !group.apply.request_span().is_empty() {
             group.requests.saved.forget_segments(generation);
             let before = self.replayed_from(group, generation);
             self.save_requests(group, before);

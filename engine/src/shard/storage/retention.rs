@@ -15,7 +15,6 @@ use crate::api::keep::Retention;
 use crate::api::limits::WINDOW_SLOTS;
 use crate::config::Config;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
@@ -97,8 +96,8 @@ impl Group {
         let held = (hold_entries > 0).then(|| (covered() + 1).saturating_sub(hold_entries));
         let pinned = self.pinned_indexes().chain(held).min();
         let unpinned = match pinned {
-            Some(index) if !is(Bug::PinsAreIgnored) => self.last_slot_before(index),
-            _ => self.apply.slot,
+            Some(index) => self.last_slot_before(index),
+            None => self.apply.slot,
         };
         served_from.map_or(unpinned, |slot| slot.min(unpinned))
     }
@@ -279,7 +278,7 @@ impl Storage {
         let moved = |slot| self.is_stored_after(group, Slot(slot), generation);
         let durable = group.records.are_durable();
         let is_resolved = highest <= chosen.0 || durable && (chosen.0 + 1..=highest).all(moved);
-        Slot(if is_resolved || is(Bug::UnchosenIsTrimmed) { highest.min(chosen.0) } else { highest })
+        Slot(if is_resolved { highest.min(chosen.0) } else { highest })
     }
 
     /// The slot after which a group's log would begin if the oldest segment were reclaimed without compaction: that of
@@ -390,19 +389,19 @@ impl Storage {
         // replica would be stuck until the next one, which might never be taken while it is stuck. On-demand
         // checkpoints are exempt: they are taken for that replica.
         let uncovered = checkpoints.is_periodic() && slot > checkpoints.slot();
-        if (uncovered || group.machine_needs(up_to)) && !is(Bug::MachinesAreForgotten) {
+        if uncovered || group.machine_needs(up_to) {
             return Some(TrimBlocker::StateMachine);
         }
         // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
         // to learn that a value it holds is chosen, so a witness retains such slots, and the newest even without space.
         let has_machine = group.has_machine();
-        let is_newest = slot.0 + WITNESS_SLOTS_MIN > group.replica.log().chosen().0 && !is(Bug::FullWitnessesTrimAll);
+        let is_newest = slot.0 + WITNESS_SLOTS_MIN > group.replica.log().chosen().0;
         let informs_voters = group.replica.is_witness() && (is_newest || self.pressure() < Pressure::Full);
-        let serves_voters = has_machine && !checkpoints.supported && !is(Bug::SegmentsGoUnasked) || informs_voters;
+        let serves_voters = has_machine && !checkpoints.supported || informs_voters;
         if serves_voters && slot > group.replica.low() {
             return Some(TrimBlocker::Voter);
         }
-        if self.claimed_index(group).is_some_and(|index| up_to.next_index > index) && !is(Bug::ClaimsAreIgnored) {
+        if self.claimed_index(group).is_some_and(|index| up_to.next_index > index) {
             return Some(TrimBlocker::Archive);
         }
         (slot > group.unpinned(hold_entries, self.served_from(group, cx))).then_some(TrimBlocker::Reader)
@@ -429,16 +428,13 @@ impl Storage {
         window: RetentionWindow,
         cx: &Context,
     ) -> bool {
-        if up_to.next_index <= group.released_index().max(1) || is(Bug::PromisesToKeepAreIgnored) {
+        if up_to.next_index <= group.released_index().max(1) {
             return false;
         }
         let (newer_bytes, newer_slots) = (group.records.written - up_to.written, group.apply.slot.0 - up_to.slot.0);
         match retention_policy(group, cx) {
             None => false,
             Some(Retention::UntilTrimmed) => true,
-            Some(Retention::Window) if is(Bug::WindowsCountNeighbours) => {
-                self.writer.bytes_live() <= self.retention.bytes
-            }
             Some(Retention::Window) => newer_bytes < window.bytes && newer_slots < window.slots,
         }
     }

@@ -11,7 +11,6 @@ use synod_wal::PAGE_BYTES;
 use synod_wal::ops::RecordPlace;
 
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 
 /// The records and their locations take at most the cache's size divided by this.
 const CACHE_DIVISOR: usize = 16;
@@ -55,7 +54,7 @@ impl ScatteredRecords {
 
     pub(super) fn get(&self, location: &RecordPlace) -> Option<&[u8]> {
         let position = self.records.binary_search_by_key(&(location.generation, location.offset), |(key, _)| *key);
-        let record = &self.records[position.ok().filter(|_| !is(Bug::ScatteredRecordsAreRead))?].1;
+        let record = &self.records[position.ok()?].1;
         mark(Mark::CompactedFromMemory);
         Some(record)
     }

@@ -8,7 +8,6 @@ use synod_wal::ops::RecordPlace;
 
 use super::Storage;
 use super::disk_reads::ReadPurpose;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 
@@ -57,7 +56,7 @@ impl Storage {
     pub(crate) fn step_scrub(&mut self, cx: &mut Context, groups: &Groups) {
         let end = self.end();
         let Self { scrub, writer, index, .. } = self;
-        let is_off = cx.config.scrub_mib_per_second == 0 || cx.stopping || is(Bug::TheWalIsNotScrubbed);
+        let is_off = cx.config.scrub_mib_per_second == 0 || cx.stopping;
         if is_off || scrub.is_reading || cx.now_ns < scrub.due_ns {
             return;
         }

@@ -14,7 +14,6 @@ use super::summaries::summaries_bytes;
 use crate::api::limits::SUMMARY_SPACING;
 use crate::api::outcome::Overload;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
@@ -154,12 +153,11 @@ impl Storage {
     /// spare segments before the next preallocation fails, so it must start enforcing the reserve earlier.
     pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context, groups: &Groups) {
         self.spares.free_bytes = Some(bytes);
-        self.spares.crowds_checkpoints = bytes / 4 < self.writer.bytes_live()
-            && bytes < self.room_for_checkpoints(groups) * cx.shards as u64
-            && !is(Bug::WalsCrowdCheckpointsOut);
+        self.spares.crowds_checkpoints =
+            bytes / 4 < self.writer.bytes_live() && bytes < self.room_for_checkpoints(groups) * cx.shards as u64;
         let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
         let needed = segments * self.writer.segment_bytes() * cx.shards as u64;
-        self.spares.is_low_on_space = bytes < needed && !is(Bug::FreeSpaceIsIgnored);
+        self.spares.is_low_on_space = bytes < needed;
         self.spares.is_contended = bytes < self.writer.segment_bytes() * (cx.shards as u64 - 1);
         if (self.spares.is_low_on_space && cx.shards > 1 || self.spares.crowds_checkpoints) && cx.started {
             self.writer.discard_surplus(&mut self.disk_ops);
@@ -214,10 +212,7 @@ impl Storage {
     /// or because an election would write the unchosen values again into the room for compaction.
     pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         let voters = &group.replica.configuration().voters;
-        let votes = |peer: &Peer| {
-            voters.iter().any(|voter| voter.replica == peers.replica_on(group, peer))
-                || is(Bug::FullVotersYieldToLearners)
-        };
+        let votes = |peer: &Peer| voters.iter().any(|voter| voter.replica == peers.replica_on(group, peer));
         let may_lead =
             |peer: &Peer| votes(peer) && !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
@@ -250,10 +245,8 @@ impl Storage {
     /// Whether the disk and the WAL have space for a message's value; if not, the sender retransmits it. Values that
     /// free space are exempt: catalog commands, truncations and membership changes.
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
-        let lacks_reserve = self.keeps_reserve(cx)
-            && !self.has_reserve_and(self.unchosen_bytes(group))
-            && !is(Bug::FollowersTakeTheReserve);
-        if !lacks_reserve && (!self.is_beyond_limit() || is(Bug::FollowersIgnoreTheLimit)) {
+        let lacks_reserve = self.keeps_reserve(cx) && !self.has_reserve_and(self.unchosen_bytes(group));
+        if !lacks_reserve && !self.is_beyond_limit() {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };

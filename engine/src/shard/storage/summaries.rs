@@ -17,7 +17,6 @@ use super::space::Pressure;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::codec::persist::interim_header;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -74,7 +73,7 @@ impl Storage {
         if !self.summaries.groups.is_empty() {
             return;
         }
-        let spacing = if is(Bug::SummariesFillTheLog) { 0 } else { SUMMARY_SPACING * summaries_bytes(groups) };
+        let spacing = SUMMARY_SPACING * summaries_bytes(groups);
         let mut written = 0;
         let far_enough = self.writer.segments().rev().skip(1).find(|segment| {
             written += segment.bytes_used;
@@ -154,9 +153,7 @@ impl Storage {
     /// Queues interim summaries if they are due: a gap after the last summaries would cost the replicas their votes.
     pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups) {
         let (checked_ns, checked_end) = self.summaries.checked;
-        let follows_votes = self.summaries.has_votes
-            && self.summaries.affordable_ns <= cx.now_ns
-            && !is(Bug::IdleShardsWriteNoSummaries);
+        let follows_votes = self.summaries.has_votes && self.summaries.affordable_ns <= cx.now_ns;
         if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS || self.end() == checked_end && !follows_votes {
             return;
         }

@@ -11,7 +11,6 @@ use synod_wal::ops::DiskOp;
 
 use super::Storage;
 use crate::data_dir::superblock::{LIST_MAX, Superblock};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
@@ -54,7 +53,7 @@ impl SuperblockUpdates {
     /// Returns `op`, unless it must wait until `oldest` is recorded as the oldest segment.
     pub(super) fn admit(&mut self, op: DiskOp, oldest: u64) -> Option<DiskOp> {
         let changes_files = matches!(op, DiskOp::Prepare { .. } | DiskOp::Discard { .. });
-        if changes_files && self.recorded_oldest < oldest && !is(Bug::SegmentsGoBeforeTheSuperblock) {
+        if changes_files && self.recorded_oldest < oldest {
             self.held.push_back((oldest, op));
             return None;
         }
@@ -76,12 +75,11 @@ impl Storage {
         if found.log != log {
             return;
         }
-        self.superblock.found_end =
-            Some((found.newest, found.essential, found.durable)).filter(|_| !is(Bug::StartsForgetRedundantFrames));
+        self.superblock.found_end = Some((found.newest, found.essential, found.durable));
         if self.wal_end.recovered_end <= found.durable && self.writer.newest_generation() <= found.newest {
             self.wal_end.essential = found.essential.min(self.wal_end.recovered_end);
         }
-        for (uid, index) in found.trims.iter().filter(|_| !is(Bug::TrimsAreForgotten)) {
+        for (uid, index) in &found.trims {
             if let Some(idx) = groups.find_uid(*uid) {
                 groups[idx].retention.trim_index = *index;
                 self.superblock.on_trim();

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use synod_core::Message;
 
 use super::Storage;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
 use crate::state::payload::Payload;
@@ -73,8 +72,10 @@ impl Storage {
         cx: &Context,
         peers: &Peers,
     ) {
-        let is_needed = cx.is_witness() && !is(Bug::WitnessesMissTheirLeader);
-        if let (true, Message::Commit { .. }, Some(connection)) = (is_needed, &message, peers[peer].connection) {
+        if cx.is_witness()
+            && matches!(message, Message::Commit { .. })
+            && let Some(connection) = peers[peer].connection
+        {
             self.wal_end.deferred.insert(uid, (connection, message));
         }
     }
@@ -88,7 +89,7 @@ impl Storage {
     /// contact the peer reports on earlier processes, so frames written since startup do not count.
     pub(crate) fn check_own_log(&mut self, node: u64, seen: u64, first: bool, cx: &mut Context) {
         let end = if first { self.wal_end.recovered_end } else { self.writer.durable_through() };
-        if seen > end && !is(Bug::LogEndIsNotChecked) {
+        if seen > end {
             self.wal_end.lost_votes = true;
             cx.fail(format!(
                 "this WAL ends with frame {end}, but node {node} has seen votes that depend on frame {seen}: the tail \

@@ -10,7 +10,6 @@ use super::proposals::GroupProposals;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::{GroupId, Overload, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
@@ -49,7 +48,7 @@ impl Admission {
 /// Whether a group may have `group_bytes` of the `shard_bytes` in a queue. The longer the group's queue, the more it
 /// must leave free, so backpressure reaches the groups that cause it, and not their neighbours.
 pub(super) fn has_queue_memory(group_bytes: usize, shard_bytes: usize, cx: &Context) -> bool {
-    let left_free = if is(Bug::QueuesAreFirstComeFirstServed) { 0 } else { group_bytes / 4 };
+    let left_free = group_bytes / 4;
     shard_bytes + left_free <= cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX)
 }
 
@@ -81,7 +80,7 @@ impl Writes {
     /// exceed a batch.
     pub(crate) fn separates(&self, group: GroupId, calls: usize, groups: &Groups) -> bool {
         let rewrites = || groups.find(group).is_some_and(|idx| groups[idx].delivery.rewrites_proposals);
-        calls > 1 && (calls > self.admission.batch_entries_max || rewrites() && !is(Bug::ProposalsFailTogether))
+        calls > 1 && (calls > self.admission.batch_entries_max || rewrites())
     }
 
     /// Like [`Self::admit`], for a command that may free space. A full disk admits only

@@ -33,7 +33,6 @@ use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName, Position, Verdict};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::GroupIds;
 use crate::shard::groups::Groups;
@@ -273,7 +272,7 @@ impl Writes {
         self.forwarding.submitters.update(group, |submitters| {
             let group_bytes = bytes_of(submitters) + submission.bytes();
             // The submitters of an earlier group with the id fail in their next step.
-            let is_current = |of: &Submitter| of.uid == uid || is(Bug::SubmissionsFollowTheId);
+            let is_current = |of: &Submitter| of.uid == uid;
             let i = submitters.iter().position(|of| is_current(of) && of.takes(&submission)).unwrap_or_else(|| {
                 submitters.reserve_exact(1);
                 submitters.push(Submitter::new(uid, &submission));

@@ -19,7 +19,6 @@ use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
 use crate::codec::wire::Ack;
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, Repeats, SlotTimes};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -262,8 +261,7 @@ impl Writes {
         // The next group with the id may be led at the same epoch.
         let is_same_group = (handle ^ groups[idx].kind.session_id_prefix()) >> PREFIX_SHIFT == 0;
         let open =
-            groups[idx].epoch() == Some(epoch) && is_same_group && !self.proposals.closed_proposers.contains(&handle)
-                || is(Bug::HandlesStayOpen);
+            groups[idx].epoch() == Some(epoch) && is_same_group && !self.proposals.closed_proposers.contains(&handle);
         if !open {
             mark(Mark::HandleRefused);
             self.close_proposer(handle);
@@ -305,11 +303,7 @@ impl Writes {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;
             mark(Mark::FlightUnknown);
-            let error = if is(Bug::UnknownIsToldRefused) {
-                ProposeError::Rejected(Rejection::Stopping)
-            } else {
-                ProposeError::Unknown
-            };
+            let error = ProposeError::Unknown;
             batch.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error));
         }
         assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);

@@ -17,7 +17,6 @@ mod window;
 
 use super::batches::InFlightBatch;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use disk::DiskLatency;
@@ -67,10 +66,10 @@ impl Scheduler {
         let (open, is_due) = (storage.frames().open(), self.next_frame_ns(queued, storage, now_ns) <= now_ns);
         let proposes = queued > 0 && self.delays_proposals(queued, now_ns).is_none();
         // Only this shard's proposals count: other leaders can keep the frames full for as long as they like.
-        let has_backlog = (if is(Bug::AcceptsStarveProposals) { open } else { self.filled_frames }) > 1;
+        let has_backlog = self.filled_frames > 1;
         let overtakes = proposes && (open > 1 || !is_due) && self.sharing.may_overtake(open, now_ns);
         let takes_bulk = self.sharing.is_isolating(now_ns) && !self.sharing.holds_bulk(now_ns) && !has_backlog;
-        let wants_pass = overtakes && (takes_bulk || has_light()) && !is(Bug::LightGroupsWaitForTheWal);
+        let wants_pass = overtakes && (takes_bulk || has_light());
         if self.sharing.overtaking.begin_pass(wants_pass, now_ns) {
             Step::SendAhead { takes_bulk }
         } else if !is_due {
@@ -90,13 +89,8 @@ impl Scheduler {
     pub(super) fn next_frame_ns(&self, queued: usize, storage: &Storage, now_ns: u64) -> u64 {
         let frames = storage.frames();
         // On a fast disk, a second frame would only queue, closed to the light slots that arrive meanwhile.
-        let stays_open = || {
-            self.sharing.is_isolating(now_ns)
-                && frames.open() <= 1
-                && frames.in_flight() > 0
-                && self.disk.is_fast()
-                && !is(Bug::BulkFramesQueueAtTheDisk)
-        };
+        let stays_open =
+            || self.sharing.is_isolating(now_ns) && frames.open() <= 1 && frames.in_flight() > 0 && self.disk.is_fast();
         if queued == 0 && frames.open() == 0 || !storage.writer().may_start_frame() || stays_open() {
             return u64::MAX;
         }

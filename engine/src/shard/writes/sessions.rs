@@ -18,7 +18,6 @@ use synod_core::Slot;
 use super::request_expiry::RequestExpiry;
 use crate::api::keep::Retention;
 use crate::config::Config;
-use crate::planted::{Bug, is};
 use crate::shard::group::Group;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
@@ -74,7 +73,6 @@ impl Expiry {
             group.convert_session_id(header).map(BatchKind::of)
             && let Some(used) = group.apply.sessions.last_use(session)
             && let Some(timer) = self.sessions.timers.get_mut(&group.idx)
-            && !is(Bug::WaitingSessionsExpire)
         {
             timer.slot = timer.slot.min(used.prev());
         }

@@ -15,7 +15,6 @@ use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_MAX, SESSION_BYTES};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection};
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, Repeats};
-use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::group::is_restored;
 use crate::state::group_idx::GroupIdx;
@@ -32,9 +31,6 @@ impl Shard {
         let (mut callers, mut took_ns, mut totals) = (0, 0, Repeats::default());
         while !self.writes.proposals.completions.is_empty() {
             let mut completions = std::mem::take(&mut self.writes.proposals.completions);
-            if is(Bug::AnswersAreDropped) {
-                completions.truncate(64);
-            }
             for (run, idx, outcome) in completions.drain(..) {
                 let outcome =
                     if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
@@ -423,7 +419,6 @@ impl Shard {
     pub(crate) fn abort_entries_without_room(&mut self) {
         if self.storage.writer().out_of_space().is_none()
             || self.storage.has_room_to_propose(self.writes.proposals.slot_bytes as u64, false, &self.cx)
-            || is(Bug::HalfEntriesWaitForRoom)
         {
             return;
         }

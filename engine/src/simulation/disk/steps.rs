@@ -8,7 +8,6 @@ use synod_wal::{DiskDone, DiskError, DiskOp, RecordPlace, segment_name};
 
 use super::{Data, OpId, OpKind, Outcome, SUPERBLOCK, SimDisk, directory::Name};
 use crate::data_dir::superblock::Superblock;
-use crate::planted::{Bug, is};
 
 /// One step of an operation: a crash may come before or after it, not during it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,8 +94,7 @@ impl Job {
         match &self.op {
             Op::Write { generation, .. } => {
                 let name = Name::Segment(*generation);
-                let order = [(Step::Land, name), (Step::SyncFile, name)];
-                order.into_iter().take(if is(Bug::SyncsCountAlone) { 1 } else { 2 }).collect()
+                [(Step::Land, name), (Step::SyncFile, name)].into()
             }
             Op::Read { .. } => [(Step::Read, Name::Segment(0))].into(),
             Op::Discard { .. } if disk.keeps_old_segments => VecDeque::new(),
@@ -124,9 +122,7 @@ impl Job {
                         steps.push_back((Step::Rename, unfinished));
                     }
                 }
-                if !is(Bug::NamesAreNotSynced) {
-                    steps.push_back((Step::SyncDirectory, target));
-                }
+                steps.push_back((Step::SyncDirectory, target));
                 steps
             }
         }

@@ -19,7 +19,6 @@ use crate::codec::wire::kind;
 use crate::config::Config;
 use crate::config::uids::Origin;
 use crate::data_dir::meta::MigratedGroup;
-use crate::planted::{Bug, is};
 use crate::shard::storage::recovery::{GroupDigest, Recoverer};
 use crate::shard::storage::space::RESERVED_SEGMENTS;
 
@@ -182,7 +181,7 @@ impl<'a> Survey<'a> {
     fn key_of(&self, moved: &MigratedGroup) -> u64 {
         let OldLayout { config, shard_map, .. } = self.old;
         let home = shard_map.home(moved.group);
-        if moved.is_on(shard_map.shard_of(home)) || is(Bug::ReshardingIgnoresKeys) {
+        if moved.is_on(shard_map.shard_of(home)) {
             return home;
         }
         let catalog = self.recoverer.group(config.catalog_uid(shard_map.catalog(moved.group)));

@@ -7,7 +7,6 @@ use synod_wal::frame::FRAME_BYTES_MAX;
 
 use super::{CatalogState, InitialConfig, ListedGroup};
 use crate::api::outcome::{GroupId, NodeId};
-use crate::planted::{Bug, is};
 use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, is_voter_set};
 use crate::state::varint;
 
@@ -78,7 +77,7 @@ impl CatalogState {
                 }
             }
             Command::Settle { id, version } => {
-                let is_newest = |of: &&mut Assignment| of.version == version || is(Bug::OldReportsSettle);
+                let is_newest = |of: &&mut Assignment| of.version == version;
                 let Some(of) = self.all().groups.get_mut(&id).filter(is_newest) else { return };
                 (of.stage, of.leaving) = (Stage::Settled, Vec::new());
                 if of.wanted.is_empty()

@@ -12,7 +12,6 @@ use synod_core::Slot;
 
 use super::{Remembered, RequestKey, RequestStatus};
 use crate::api::limits::REQUEST_CLIENTS_MAX;
-use crate::planted::{Bug, is};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct LoneRequests {
@@ -42,8 +41,8 @@ impl LoneRequests {
 
     pub(crate) fn status(&self, key: RequestKey) -> RequestStatus {
         match self.last_of(key.client) {
-            Some(last) if !is(Bug::RequestIdsAreIgnored) => last.status_of(key, |stored| stored == key),
-            _ => RequestStatus::First,
+            Some(last) => last.status_of(key, |stored| stored == key),
+            None => RequestStatus::First,
         }
     }
 

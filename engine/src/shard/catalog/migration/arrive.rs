@@ -13,7 +13,6 @@ use crate::codec::persist::Summary;
 use crate::codec::wire::kind;
 use crate::data_dir::meta::{MigratedGroup, MigrationUpdate};
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::catalog::Catalog;
 use crate::shard::catalog::placement::roster_writer::RosterWriter;
 use crate::shard::catch_up::CatchUp;
@@ -128,7 +127,7 @@ impl Catalog {
                 continue;
             }
             let ArrivalStage::Persisting { last } = arriving.stage else { continue };
-            if !storage.is_durable(arriving.frame) && !is(Bug::GroupsMoveEarly) {
+            if !storage.is_durable(arriving.frame) {
                 continue;
             }
             let (from, number) = (arriving.from, arriving.number);

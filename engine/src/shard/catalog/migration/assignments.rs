@@ -8,7 +8,6 @@ use synod_core::Slot;
 
 use super::{MigrationBody, MigrationMessage, migration_message};
 use crate::api::shard_table::ShardingKeys;
-use crate::planted::{Bug, is};
 use crate::shard::catalog::placement::publisher::is_replaying;
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
@@ -39,7 +38,7 @@ pub(super) fn evaluate(catalog: &Group, cx: &Context, peers: &Peers, catch_up: &
             _ => Some(catalog.apply.catalog.key_of(id, created_slot, home)),
         };
         let published = key.unwrap_or_else(|| cx.shard_table.key(id));
-        if published != home && !is(Bug::CounterpartsIgnoreKeys) {
+        if published != home {
             assigned.keys.insert(id, published);
         }
 
@@ -72,7 +71,7 @@ pub(crate) fn needs_homes(peers: &Peers) -> bool {
 /// The commands that return to their homes the groups which an earlier release would look for there. They go through the
 /// catalog's log, so that nodes without a connection to that release comply too.
 pub(super) fn recalls(catalog: &Group, cx: &Context, peers: &Peers) -> Vec<CatalogCommand> {
-    if peers.lacks_sharding_keys() != Some(true) || is(Bug::GuestsStayApart) {
+    if peers.lacks_sharding_keys() != Some(true) {
         return Vec::new();
     }
     let (recalls_all, recalls_placed) = (needs_homes(peers), peers.without_roster().next().is_some());

@@ -13,20 +13,18 @@ use super::{MigrationBody, ShardMail};
 use crate::api::outcome::NodeId;
 use crate::codec::wire::{Incoming, REPAIR_REQUEST_BYTES};
 use crate::config::uids::Origin;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 
 /// Whether a repair may need a record.
 pub(crate) fn serves_repair(incoming: &Incoming) -> bool {
-    let is_needed = matches!(
+    matches!(
         incoming,
         Incoming::Message(Message::LearnRequest { bytes: REPAIR_REQUEST_BYTES, .. } | Message::Learned { .. })
             | Incoming::State(_)
             | Incoming::Checkpoint(_)
             | Incoming::Damaged(_)
             | Incoming::Doubtful
-    );
-    is_needed && !is(Bug::RepairsStayOnTheirShard)
+    )
 }
 
 /// Passes on a node's record for a group that is not on this shard, if a repair may need the record.

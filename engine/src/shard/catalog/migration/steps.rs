@@ -24,7 +24,6 @@ use crate::codec::persist::{Summary, arrival_header};
 use crate::codec::wire;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::context::due::Part;
@@ -291,7 +290,6 @@ impl Shard {
         let log = (indexes, reclaimed_to);
         let mut group = Group::new(ids, replica, apply, log, machine, checkpoints, machine_next - 1);
         let kind = creation.as_ref().map_or(GroupKind::Static, |(slot, _)| GroupKind::Dynamic(*slot));
-        let promises_from_ns = if is(Bug::MovedVotersAreFree) { 0 } else { promises_from_ns };
         (group.kind, group.migration, group.dropping, group.incarnation) = (kind, number, dropping, incarnation);
         group.continue_migrated(&mut self.groups[idx], first_generation, pins);
         group.requests = requests;

@@ -14,7 +14,6 @@ use crate::api::outcome::{GroupId, NodeId, Outcome, ProposeError, Rejection};
 use crate::api::placement::choice::Counts;
 use crate::api::placement::{NodeLayout, PlacementCommand, PlacementError, PlacementOutcome};
 use crate::api::shard_map::ShardMap;
-use crate::planted::{Bug, is};
 use crate::shard::catalog::Catalog;
 use crate::shard::clients::replies::Callback;
 use crate::shard::context::Context;
@@ -126,7 +125,7 @@ impl Catalog {
         expected: &[NodeId],
     ) -> Result<Command, String> {
         let applied = nodes.iter().filter(|layout| layout.drained).map(|layout| layout.node);
-        let in_flight = self.placing.commands.draining(idx).filter(|_| !is(Bug::DrainsInFlightAreIgnored));
+        let in_flight = self.placing.commands.draining(idx);
         let drained: Vec<NodeId> = applied.chain(in_flight).collect();
         match drained.iter().find(|other| !expected.contains(other)) {
             // A retry finds the node already drained; the first attempt passed the check for other drained nodes.

@@ -21,7 +21,6 @@ use crate::api::placement::{
 use crate::api::reads::ReadError;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::placement::PlacementMessage;
-use crate::planted::{Bug, is};
 use crate::protocol::log_requests::check_reader_name;
 use crate::protocol::texts::ALREADY_MOVING;
 use crate::shard::Shard;
@@ -405,7 +404,7 @@ impl Shard {
             if group.kind != GroupKind::from_creation_slot(slot) {
                 return false;
             }
-            if incarnation == Some(group.incarnation) || is(Bug::MovedReplicasComeBack) && group.placed.is_none() {
+            if incarnation == Some(group.incarnation) {
                 self.assign(idx, assignment);
                 return true;
             }
@@ -530,7 +529,7 @@ impl Shard {
         } else if followed < version {
             self.propose_command(idx, &Command::Follow { version }, drop).ok();
             self.groups[idx].placed().due_ns = self.cx.now_ns + RETRY_NS;
-        } else if followed == version || is(Bug::OldPlacementsAreFollowed) {
+        } else if followed == version {
             self.step_towards_target(idx);
         }
     }
@@ -557,12 +556,9 @@ impl Shard {
         if joining.is_empty() && leaving.is_empty() {
             let is_durable = group.replica.low() > group.replica.configured_at();
             // The old replicas are deleted next, and may have the only copies of what this one lacks.
-            let keeps_sole_copies =
-                group.sole_copies().all(|(node, _)| assignment.wants(node)) || is(Bug::MovesDeleteSoleCopies);
+            let keeps_sole_copies = group.sole_copies().all(|(node, _)| assignment.wants(node));
             let is_complete = !group.lacks_state() && !group.lacks_unarchived() && keeps_sole_copies;
-            if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node))
-                || is(Bug::MovesSettleEarly)
-            {
+            if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node)) {
                 self.report_move_done(idx);
             }
             return;

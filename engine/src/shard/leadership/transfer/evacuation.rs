@@ -5,7 +5,6 @@
 
 use super::FAILBACK_LAG_MAX;
 use crate::codec::wire::condition::DiskSpeed;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;
@@ -45,8 +44,7 @@ impl Evacuation {
 impl Leadership {
     /// Whether this shard wants other nodes to lead its groups.
     pub(crate) fn avoids_leadership(&self) -> bool {
-        self.is_leaving() && !is(Bug::StopsKeepTheLead)
-            || self.transfers.disk.speed() == DiskSpeed::Slow && !is(Bug::SlowDisksKeepTheLead)
+        self.is_leaving() || self.transfers.disk.speed() == DiskSpeed::Slow
     }
 
     /// Transfers leaderships away. Returns true if a scan has just found nothing to transfer, now or soon.
@@ -101,8 +99,8 @@ impl Leadership {
         };
         let is_eligible = |peer_idx: &usize| {
             let peer = &peers[*peer_idx];
-            let has_faster_disk = self.transfers.disk.is_outpaced_by(peer.fitness.sync_us())
-                && (peer.fitness.disk() == DiskSpeed::Normal || is(Bug::DisksAreJudgedAlone));
+            let has_faster_disk =
+                self.transfers.disk.is_outpaced_by(peer.fitness.sync_us()) && peer.fitness.disk() == DiskSpeed::Normal;
             // A slow disk is better than a stalled state machine.
             let is_faster = match delays.stalled_ns(idx, group, cx) {
                 Some(stalled_ns) => delays.outpaces(group, peer, stalled_ns),

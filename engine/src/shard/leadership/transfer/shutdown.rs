@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use super::evacuation::{Evacuation, TRANSFER_TIMEOUT_NS};
 use crate::codec::wire::condition::Condition;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::leadership::Leadership;
@@ -59,9 +58,9 @@ impl Leadership {
     pub(crate) fn step_leaving(&mut self, is_evacuated: bool, cx: &Context, peers: &Peers) {
         let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
         let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_release_pending());
-        let is_done = is_evacuated && (!is_needed || is(Bug::VotersLeaveUnasked));
+        let is_done = is_evacuated && !is_needed;
         let is_late = cx.now_ns >= (leaving.progress_ns + STALL_NS).min(leaving.began_ns + LEAVE_NS_MAX);
-        if !is_done && (!is_late || is(Bug::StopsWaitForEver)) {
+        if !is_done && !is_late {
             return;
         }
         let (shard, groups) = (cx.shard, leaving.transferred);

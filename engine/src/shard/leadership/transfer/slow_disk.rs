@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use crate::clock::time_text;
 use crate::codec::wire::condition::DiskSpeed;
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
@@ -78,7 +77,6 @@ impl SlowDiskDetector {
         self.typical_us = own_us as u32;
         self.peers_us = peers_us.unwrap_or(self.peers_us);
         let limit_us = FLOOR_US.max(FACTOR * u64::from(self.peers_us));
-        let limit_us = if is(Bug::DisksAreJudgedAlone) { FLOOR_US } else { limit_us };
         let speed = match self.speed {
             DiskSpeed::Slow if 2 * own_us > limit_us => DiskSpeed::Slow,
             _ if own_us <= limit_us || peers_us.is_none() => DiskSpeed::Normal,
@@ -103,7 +101,7 @@ impl SlowDiskDetector {
     /// Whether a disk with this sync time is clearly faster than this one.
     pub(super) fn is_outpaced_by(&self, sync_us: u32) -> bool {
         let is_faster = FACTOR / 2 * u64::from(sync_us) < u64::from(self.typical_us);
-        sync_us > 0 && (is_faster || is(Bug::DisksAreJudgedAlone))
+        sync_us > 0 && is_faster
     }
 }
 

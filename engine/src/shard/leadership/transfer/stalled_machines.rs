@@ -14,7 +14,6 @@ use crate::api::outcome::NodeId;
 use crate::clock::time_text;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::read_index::{self, APPLY_DELAYS, LIST_ENTRIES_MAX, ListEntry, ListHeader};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -114,13 +113,13 @@ impl ApplyDelays {
     /// Whether a peer's state machine is known to be much faster than one that has stalled for `stalled_ns`.
     pub(super) fn outpaces(&self, group: &Group, peer: &Peer, stalled_ns: u64) -> bool {
         let is_faster = self.reported_ns(group.ids.uid, peer.node) < stalled_ns / FACTOR;
-        peer.fitness.reports_apply_delays() && (is_faster || is(Bug::MachinesAreJudgedAlone))
+        peer.fitness.reports_apply_delays() && is_faster
     }
 
     /// Whether a node's state machine is so much slower than this node's that it might soon return the leadership.
     pub(super) fn is_slower(&self, group: &Group, node: NodeId, cx: &Context) -> bool {
         let [own_ns, other_ns] = [cx.node, node].map(|node| self.reported_ns(group.ids.uid, node));
-        other_ns >= (STALLED_NS / 2).max(FACTOR / 2 * own_ns) && !is(Bug::GroupsReturnToStalledMachines)
+        other_ns >= (STALLED_NS / 2).max(FACTOR / 2 * own_ns)
     }
 }
 
@@ -156,7 +155,7 @@ impl Leadership {
                     time_text(Duration::from_nanos(stalled_ns))
                 );
             }
-            if !cx.stopping && !is(Bug::StalledMachinesKeepTheLead) {
+            if !cx.stopping {
                 self.transfer_to_successor(idx, cx, groups, peers);
             }
         }

@@ -3,7 +3,6 @@
 use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::NodeId;
 use crate::config::introductions::{NodeRegistration, RegisterError};
-use crate::planted::{Bug, is};
 use crate::protocol::log_requests::{AdminReply, AdminResult, retry};
 use crate::shard::context::{Context, Notice};
 use crate::shard::peers::Peers;
@@ -16,7 +15,7 @@ impl Peers {
 
     /// Whether a node must get no vote and no replica, because it is being removed.
     pub(crate) fn is_fenced(&self, node: NodeId, cx: &Context) -> bool {
-        self.registry.fences.tokens(node, cx.now_ns).next().is_some() && !is(Bug::FencedNodesGetVotes)
+        self.registry.fences.tokens(node, cx.now_ns).next().is_some()
     }
 
     /// Asks this node to persist a removed node's tombstone. Responds with a retry until the tombstone is durable and

@@ -12,7 +12,6 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 use super::RecoveredGroup;
 use crate::codec::persist::base_of;
 use crate::codec::wire::{kind, value_with};
-use crate::planted::{Bug, is};
 use crate::shard::storage::repair::damage::{GroupDamage, LostStart};
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
@@ -141,9 +140,7 @@ impl History {
     }
 
     pub(super) fn doubt_unchosen(&mut self) {
-        if !is(Bug::DoubtfulValuesAreServed) {
-            self.unchosen.clear();
-        }
+        self.unchosen.clear();
     }
 
     pub(super) fn lose_record(&mut self, location: RecordPlace) {

@@ -19,7 +19,6 @@ use crate::api::shard_table::ShardTable;
 use crate::codec::persist::{Summary, is_interim};
 use crate::codec::wire::kind;
 use crate::config::Config;
-use crate::planted::{Bug, is};
 use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage};
 use crate::state::catalog::CatalogState;
 use crate::state::payload::{BATCH, PART};
@@ -181,7 +180,7 @@ impl Salvager {
         let found = recoverer.group(uid).filter(|group| group.incarnation == incarnation).zip(self.groups.get(&uid));
         let is_summarized = found.is_some_and(|(_, group)| group.gaps_seen == self.gaps.len() && !group.needs_summary);
         let is_paused = recoverer.group(uid).is_some_and(|group| group.is_paused);
-        if (is_paused || predates_gap && !self.gaps.is_empty() && !is_summarized) && !is(Bug::GapsHideNoVotes) {
+        if is_paused || predates_gap && !self.gaps.is_empty() && !is_summarized {
             return Err(format!("The damage may hide a promise or a vote in {}", name_of(id)));
         }
         let Some((recovered, group)) = found else { return Ok(()) };
@@ -191,7 +190,7 @@ impl Salvager {
             unapplied.find(|(slot, of)| of.good_copy().is_none() && group.history.is_newest(**slot, of.location));
         let lost =
             recovered.hole().or((last < group.last_slot).then(|| last.next())).or(damaged.map(|(slot, _)| *slot));
-        match lost.filter(|_| !is(Bug::DamagedVotesAreKept)) {
+        match lost {
             Some(slot) => Err(format!("The vote for slot {slot} of {} is lost", name_of(id))),
             None => Ok(()),
         }

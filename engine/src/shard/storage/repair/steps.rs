@@ -7,7 +7,6 @@ use super::damage::GroupDamage;
 use super::fetch::other_voters;
 use super::{GroupRepair, RepairState};
 use crate::codec::wire::{self, Incoming, REPAIR_REQUEST_BYTES, ValueFields, kind};
-use crate::planted::{Bug, is};
 use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
 use crate::shard::storage::disk_reads::ReadPurpose;
@@ -110,8 +109,7 @@ impl Shard {
             Some(RepairState::Pending) => {}
             // A dropped group has no voters either, but nobody needs its entries.
             Some(state @ RepairState::Failed)
-                if other_voters(group, cx).is_empty()
-                    && (!group.replica.configuration().is_end() || is(Bug::DroppedDamageIsFatal)) =>
+                if other_voters(group, cx).is_empty() && !group.replica.configuration().is_end() =>
             {
                 let error = state.read_error(group, index).expect("a failed repair is an error");
                 cx.fail(format!("group {} cannot be replayed: {error}", group.ids.id));

@@ -6,7 +6,6 @@ use super::{replica_peers, send_forwarding};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::client::flow::RETRY_NS;
 use crate::codec::wire::forwarding::ForwardMessage;
-use crate::planted::{Bug, is};
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
@@ -90,7 +89,7 @@ impl Locator {
 /// Asks the replicas who leads, if a learner does not know. In an idle group, no notification tells it.
 pub(crate) fn ask_for_leader(group: &Group, peers: &mut Peers) {
     let knows_voters = !group.replica.configuration().voters.is_empty();
-    if group.replica.votes() || !knows_voters || group.replica.leader().is_some() || is(Bug::LearnersMeetNoLeader) {
+    if group.replica.votes() || !knows_voters || group.replica.leader().is_some() {
         return;
     }
     for peer in peers.replica_peers(group) {

@@ -22,7 +22,6 @@ use crate::api::submit::SubmitError;
 use crate::client::flow::{Depth, MERGED_BYTES_MAX, RETRY_NS, is_too_late};
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 
 /// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
 const PARTIAL_BATCHES_MAX: usize = 2;
@@ -222,10 +221,6 @@ impl SessionSubmitter {
             (self.paused_until_ns, self.timeout_error) = (0, None);
             self.in_flight.iter_mut().for_each(|batch| (batch.attempt, batch.due_ns) = (0, 0));
             self.queue.iter_mut().for_each(|submission| submission.queued_ns = now_ns);
-            if is(Bug::ForwardedEntriesRepeat) {
-                self.requeue(self.in_flight.iter().take_while(|batch| !batch.is_open()).count());
-                self.session.take_if(|_| self.in_flight.is_empty());
-            }
         }
         if self.session.is_none() {
             debug_assert!(self.in_flight.is_empty(), "batches are in flight only within a session");
@@ -375,7 +370,7 @@ impl SessionSubmitter {
         debug_assert!(self.in_flight.iter().position(Batch::is_open) == Some(i));
         mark(Mark::SubmissionRejected);
         let submissions = &mut self.in_flight[i].submissions;
-        if matches!(obstacle, Obstacle::Refused(_) | Obstacle::TooLarge) && !is(Bug::SubmissionsFailTogether) {
+        if matches!(obstacle, Obstacle::Refused(_) | Obstacle::TooLarge) {
             *submissions = submissions.drain(..).flat_map(Submission::separate).collect();
         }
         match (obstacle, &mut submissions[..]) {
@@ -531,7 +526,7 @@ impl SessionSubmitter {
         if !self.in_flight.iter().any(Batch::is_open) {
             self.in_flight = Queue::default();
             self.in_flight_bytes = 0;
-        } else if now_ns >= abandon_ns || is(Bug::TimeoutsAbandonSessions) {
+        } else if now_ns >= abandon_ns {
             self.abandon_in_flight();
         } else {
             self.deadline_ns = self.deadline_ns.min(abandon_ns);

@@ -15,7 +15,6 @@ use crate::api::outcome::{Epoch, GroupId, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{AppliedRequest, Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
-use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::group::Group;
@@ -69,9 +68,8 @@ impl Shard {
     fn step_submitter(&mut self, group: GroupId, idx: Option<GroupIdx>, submitter: &mut Submitter) {
         let (now_ns, timeout_ns) = (self.cx.now_ns, self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS));
         let Self { cx, groups, peers, catalog, .. } = &*self;
-        match groups.current_uid(group, cx) {
-            Some(uid) if uid == submitter.uid || is(Bug::SubmissionsFollowTheId) => submitter.uid = uid,
-            _ => return submitter.fail_all(Rejection::GroupDropped.into()),
+        if groups.current_uid(group, cx) != Some(submitter.uid) {
+            return submitter.fail_all(Rejection::GroupDropped.into());
         }
         let has_route = match idx {
             Some(idx) => groups[idx].ids.uid == submitter.uid,

@@ -6,8 +6,6 @@
 
 use std::collections::VecDeque;
 
-use crate::planted::{Bug, is};
-
 /// On a faster disk, a second frame would save less time than it costs the replicas' CPUs.
 const SLOW_NS: u64 = 1_000_000;
 /// The newest write has a weight of one over this in an average.
@@ -48,7 +46,7 @@ impl DiskLatency {
     /// The latency of a small write, if such writes should overlap.
     pub(super) fn overlapping_ns(&self) -> Option<u64> {
         let pays = SLOW_NS <= self.lone_ns.min(self.overlapping_ns) && self.overlapping_ns <= self.lone_ns / 4 * 5;
-        (pays && !is(Bug::SmallFramesNeverOverlap)).then_some(self.overlapping_ns)
+        pays.then_some(self.overlapping_ns)
     }
 
     /// When a small frame may join the one in flight. Leaders space their rounds more widely, so followers keep up.

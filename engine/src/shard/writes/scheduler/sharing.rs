@@ -13,7 +13,6 @@
 use super::budget::{Budget, Path, Ticket};
 use super::overtaking::Overtaking;
 use crate::api::limits::{BATCH_BYTES_MAX, WINDOW_SLOTS};
-use crate::planted::{Bug, is};
 use crate::shard::group::Group;
 use crate::shard::groups::column::Column;
 use crate::shard::peers::Peers;
@@ -74,10 +73,7 @@ impl Sharing {
             if !group.replica.leads() {
                 self.contended_until_ns = self.bulk_until_ns;
             }
-        } else if now_ns < self.bulk_until_ns
-            && now_ns >= self.shares[group.idx].bulk_until_ns
-            && !is(Bug::BulkFillsTheQueues)
-        {
+        } else if now_ns < self.bulk_until_ns && now_ns >= self.shares[group.idx].bulk_until_ns {
             if now_ns < self.repeat_until_ns {
                 self.light_until_ns = now_ns + REMEMBERED_NS;
             }
@@ -98,13 +94,13 @@ impl Sharing {
     /// Whether Accepts may be sent ahead of the `open` frames. Other leaders' bulk can fill these for seconds of writing,
     /// so even a single light slot passes it.
     pub(super) fn may_overtake(&self, open: usize, now_ns: u64) -> bool {
-        self.is_isolating(now_ns) || open > 1 && self.is_contended(now_ns) && !is(Bug::RareLightSlotsWaitForTheWal)
+        self.is_isolating(now_ns) || open > 1 && self.is_contended(now_ns)
     }
 
     /// A frame takes half of the budget, so that one is filled while the other is written. With uneven frames, most
     /// light slots would arrive during the longer ones.
     fn is_bulk_quota_used(&self) -> bool {
-        2 * self.overtaking.bulk_bytes() >= self.budget.bytes() && !is(Bug::BulkOvertakesWithoutLimit)
+        2 * self.overtaking.bulk_bytes() >= self.budget.bytes()
     }
 
     /// Passes on the latencies of the disk and the links. A probe would wait behind another leader's bulk, and the two
@@ -141,7 +137,7 @@ impl Sharing {
     pub(crate) fn on_proposed(&mut self, idx: GroupIdx, rank: Option<u64>, bytes: usize, now_ns: u64) -> Ticket {
         self.overtaking.on_proposed(bytes, rank.is_some());
         let Some(rank) = rank else { return self.budget.light_ticket() };
-        let charge = if is(Bug::GroupsShareBySlots) { 1 } else { bytes as u64 };
+        let charge = bytes as u64;
         (self.clock, self.shares[idx].served_until) = (self.clock.max(rank), rank + charge);
         self.budget.bulk_ticket(bytes, self.is_isolating(now_ns), now_ns)
     }

@@ -3,7 +3,6 @@
 //! Invariant: a group with nothing in flight never waits here, whatever the other groups do.
 
 use crate::api::limits::{ENTRY_BYTES_MAX, PARTS_IN_FLIGHT_MAX, WIDE_WINDOW_BYTES, WINDOW_BYTES, WINDOW_SLOTS};
-use crate::planted::{Bug, is};
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 use crate::shard::peers::flow::Throughput;
@@ -53,7 +52,7 @@ impl Window {
         // Without spacing, a steady load would use up the slots at once, and later entries would wait a round trip.
         let due_ns = newest.times.closed + round_trip_ns / SLOTS_PER_ROUND_TRIP;
         let can_grow = open.len() == 1 && batch.session.is_none() && batch.large.is_none();
-        if can_grow && now_ns < due_ns && !is(Bug::SlotsAreNotSpread) {
+        if can_grow && now_ns < due_ns {
             self.next_slot_ns = Some(self.next_slot_ns.map_or(due_ns, |next_ns| next_ns.min(due_ns)));
             return false;
         }

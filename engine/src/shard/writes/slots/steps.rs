@@ -10,7 +10,6 @@ use super::{LIGHT_SLOTS_PER_FRAME_MAX, Pass, SLOTS_PER_FRAME_MAX};
 use crate::api::limits::PARTS_PER_FRAME_MAX;
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
-use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch_bytes};
 use crate::shard::leadership::transfer::LeaderTransfer;
@@ -135,8 +134,7 @@ impl Shard {
         dirty.retain(|idx| self.writes.queues[*idx].stays_dirty());
         let proposals = &mut self.writes.proposals;
         proposals.bulk_groups = dirty.len();
-        let next = pass.first_without_room.filter(|_| !is(Bug::PassesBeginWithTheFirstGroup));
-        proposals.cursor = next.map_or(proposals.cursor, GroupIdx::position);
+        proposals.cursor = pass.first_without_room.map_or(proposals.cursor, GroupIdx::position);
         dirty.extend(light.into_iter().chain(proposals.dirty.drain(..)));
         if dirty.is_empty() {
             // Rejected batches never return theirs.

@@ -13,7 +13,6 @@ use crate::api::limits::{MIB, REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::outcome::Overload;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{ForwardedRequest, Obstacle};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -46,23 +45,21 @@ impl Group {
     /// Whether this leader knows every request that has taken effect before its epoch.
     pub(crate) fn knows_all_requests(&self) -> bool {
         let is_current = self.replica.epoch() == Some(self.apply.epoch());
-        is_current && (self.missing_requests().is_none() || is(Bug::LeadersOverlookMissingRequests))
+        is_current && self.missing_requests().is_none()
     }
 
     /// Looks a request up among all that the group remembers.
     pub(super) fn request_status(&self, key: RequestKey, entries: &Entries) -> RequestStatus {
         match self.last_request_of(key.client()) {
-            Some(last) if !is(Bug::RequestIdsAreIgnored) => {
-                last.status_of(key, |stored| key.is_stored_as(stored, entries))
-            }
-            _ => RequestStatus::First,
+            Some(last) => last.status_of(key, |stored| key.is_stored_as(stored, entries)),
+            None => RequestStatus::First,
         }
     }
 }
 
 impl Deduplication {
     pub(super) fn is_undecided(&self, idx: GroupIdx, key: RequestKey) -> bool {
-        self.undecided.contains(&(idx, key.client())) && !is(Bug::RequestsInFlightAreOverlooked)
+        self.undecided.contains(&(idx, key.client()))
     }
 
     pub(super) fn on_proposed(&mut self, idx: GroupIdx, key: RequestKey) {
