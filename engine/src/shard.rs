@@ -57,6 +57,7 @@ use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::SplitLimits;
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 use apply::Applier;
 use catalog::Catalog;
 use catalog::dynamic_groups::{DynamicGroups, GroupFactory};
@@ -299,11 +300,11 @@ impl Shard {
         // Send: one batch of messages per peer.
         self.reads.send_read_index_requests(&self.cx, &self.groups, &mut self.peers);
         self.writes.send_fragments(&mut self.peers);
-        (0..self.peers.len()).for_each(|peer| self.flush_peer(peer));
+        self.peers.indexes().for_each(|peer| self.flush_peer(peer));
     }
 
     /// Packs the messages for a peer into wire frames. Replication to the peer pauses while its outbox is full.
-    fn flush_peer(&mut self, peer: usize) {
+    fn flush_peer(&mut self, peer: PeerIdx) {
         let log_end = self.storage.essential_end();
         let fits = self.peers[peer].flush(log_end);
         if let (true, Some(connection)) = (self.peers[peer].send_stalled, self.peers[peer].connection) {
@@ -471,16 +472,16 @@ impl Shard {
                 catch_up.request_learn(idx, to, cx, groups, peers)
             }
             Action::Send { to, message } => peers.send_message(&groups[idx], to, &message),
-            Action::SendAfter { seq, to, vote } => {
+            Action::SendAfter { to, vote } => {
                 let Some(peer) = peers.peer_of(&groups[idx], to) else { return };
-                storage.send_vote_after((idx, &groups[idx]), seq, (peer as u16, vote), peers);
+                storage.send_vote_when_durable(&groups[idx], peer, vote, peers);
             }
             Action::Chosen { up_to } => self.on_chosen(idx, up_to),
             Action::ServeLearn { to, from, bytes } => {
                 if let Some(peer) = peers.peer_of(&groups[idx], to)
                     && peers.peer_has_replica(&groups[idx], peer)
                 {
-                    self.serve_learn(idx, peer as u16, from, bytes as usize);
+                    self.serve_learn(idx, peer, from, bytes as usize);
                 }
             }
             Action::Elected { ballot } => {
@@ -542,7 +543,7 @@ impl Shard {
     }
 
     /// Handles a wire frame of records: Paxos messages and votes, and catch-up traffic.
-    fn on_records(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
+    fn on_records(&mut self, peer: PeerIdx, body: &[u8]) -> Result<(), wire::Malformed> {
         let may_vote = self.storage.may_vote(&self.cx, &self.peers);
         let takes_accepts = may_vote && self.storage.has_disk_for_all(&self.cx);
         self.storage.expect_records(body.len());
@@ -566,7 +567,7 @@ impl Shard {
     fn on_record(
         &mut self,
         idx: Option<GroupIdx>,
-        peer: usize,
+        peer: PeerIdx,
         may_vote: bool,
         body: &[u8],
         range: Range<usize>,
@@ -637,7 +638,7 @@ impl Shard {
     fn on_message(
         &mut self,
         idx: GroupIdx,
-        (peer, member): (usize, MemberId),
+        (peer, member): (PeerIdx, MemberId),
         message: Message<Payload>,
         (header, bytes): (&RecordHeader, usize),
         received: &[u8],
@@ -663,7 +664,7 @@ impl Shard {
     }
 
     /// Handles a wire frame of acknowledgements: followers' votes for Accepts.
-    fn on_acks(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
+    fn on_acks(&mut self, peer: PeerIdx, body: &[u8]) -> Result<(), wire::Malformed> {
         let (log_end, acks) = Ack::decode_all(body)?;
         self.peers.record_peer_log_end(peer, log_end);
         let resolved = self.groups.resolve(acks.clone().map(|ack| self.groups.find_uid(ack.uid)));

@@ -15,6 +15,7 @@ pub(crate) mod indexes;
 pub(crate) mod kind;
 pub(crate) mod large;
 pub(crate) mod payload;
+pub(crate) mod peer_idx;
 pub(crate) mod placements;
 pub(crate) mod ranges;
 pub(crate) mod requests;

@@ -33,7 +33,22 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "testing",
         ],
     ),
-    ("core/src", &["marks", "queue", "ids", "configuration", "value", "epoch", "log", "message", "action", "replica"]),
+    (
+        "core/src",
+        &[
+            "marks",
+            "queue",
+            "ids",
+            "configuration",
+            "value",
+            "epoch",
+            "log",
+            "message",
+            "held_vote",
+            "action",
+            "replica",
+        ],
+    ),
     (
         "../tools/kv/src",
         &["resp", "store", "lua", "command", "machine", "script", "cluster", "server", "client", "simulation"],

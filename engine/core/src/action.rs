@@ -1,12 +1,9 @@
 //! The replica's outputs: records to persist, messages to send, and notifications.
 
-use crate::ids::{Ballot, MemberId, Slot};
-use crate::message::{Message, Vote};
+use crate::held_vote::HeldVote;
+use crate::ids::{Ballot, MemberId, RecordSeq, Slot};
+use crate::message::Message;
 use crate::value::Value;
-
-/// Sequence number of a replica's records. Restarts at 1 with each new [`crate::Replica`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub struct RecordSeq(pub u64);
 
 /// A WAL record. Each also carries the replica's chosen prefix (commit index) at that moment. The prefix is valid once
 /// the record is durable, because the values that it covers were appended earlier.
@@ -63,14 +60,12 @@ pub enum Action<P> {
         /// The message to send.
         message: Message<P>,
     },
-    /// Send a vote once WAL record `seq` and all before it are durable; never earlier.
+    /// Send a vote once its WAL record and all before it are durable.
     SendAfter {
-        /// The record that must be durable first.
-        seq: RecordSeq,
         /// The recipient; never the replica itself.
         to: MemberId,
         /// The vote to send.
-        vote: Vote<P>,
+        vote: HeldVote<P>,
     },
     /// The chosen prefix (commit index) has grown to `up_to`: apply the new slots in order.
     Chosen {

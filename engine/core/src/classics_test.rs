@@ -3,6 +3,8 @@
 //! Each test shows the correct behaviour in the schedule that would expose the bug. Packets and syncs are delivered
 //! explicitly; nothing is random.
 
+#![expect(clippy::disallowed_methods, reason = "this harness has a WAL of its own")]
+
 mod membership;
 mod snapshots;
 
@@ -18,7 +20,7 @@ struct Node {
     replica: Replica<u64>,
     disk: Recovered<u64>,
     cache: VecDeque<(RecordSeq, Slot, Record<u64>)>,
-    waiting: VecDeque<(RecordSeq, MemberId, Vote<u64>)>,
+    waiting: VecDeque<(MemberId, crate::HeldVote<u64>)>,
     durable: RecordSeq,
     /// The chosen values in slot order.
     applied: Vec<Value<u64>>,
@@ -95,7 +97,7 @@ impl World {
             match action {
                 Action::Persist { seq, chosen, record } => self.node(me).cache.push_back((seq, chosen, record)),
                 Action::Send { to, message } => self.net.push((member(me), to, Wire::Message(message))),
-                Action::SendAfter { seq, to, vote } => self.node(me).waiting.push_back((seq, to, vote)),
+                Action::SendAfter { to, vote } => self.node(me).waiting.push_back((to, vote)),
                 Action::ServeLearn { to, from, .. } => {
                     let through = Slot(self.node(me).applied.len() as u64);
                     for slot in (from.0..=through.0).map(Slot) {
@@ -111,8 +113,9 @@ impl World {
 
     fn release_votes(&mut self, me: u16) {
         let durable = self.node(me).durable;
-        while self.node(me).waiting.front().is_some_and(|(seq, ..)| *seq <= durable) {
-            let (_, to, vote) = self.node(me).waiting.pop_front().unwrap();
+        while self.node(me).waiting.front().is_some_and(|(_, vote)| vote.record() <= durable) {
+            let (to, vote) = self.node(me).waiting.pop_front().unwrap();
+            let vote = vote.release(durable);
             self.net.push((member(me), to, Wire::Vote(vote)));
         }
     }

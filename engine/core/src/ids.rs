@@ -150,6 +150,10 @@ impl fmt::Display for Ballot {
     }
 }
 
+/// Sequence number of a replica's records. Restarts at 1 with each new [`crate::Replica`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+pub struct RecordSeq(pub u64);
+
 #[cfg(test)]
 mod tests {
     use super::*;

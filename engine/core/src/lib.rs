@@ -10,7 +10,7 @@
 //! # Interface
 //! A [`Replica`] takes inputs through its methods ([`Replica::receive`], [`Replica::propose`], [`Replica::durable`],
 //! [`Replica::timeout`], ...) and appends [`Action`]s to a list that the caller owns. The caller executes them in
-//! order: it appends records to its WAL, sends messages, and defers each [`Action::SendAfter`] until the named record
+//! order: it appends records to its WAL, sends messages, and defers each [`Action::SendAfter`] until its vote's record
 //! and all earlier ones are durable. The core has no clock: the caller arms one timer per group, of the kind that
 //! [`Replica::timer`] returns, and calls [`Replica::timeout`] when it fires.
 //!
@@ -21,7 +21,7 @@
 //! - Apply side: [`epoch`] decides which chosen batches take effect.
 //!
 //! # Invariants
-//! - A [`Vote`] is sent only after its record is durable: only [`Action::SendAfter`] can carry one.
+//! - A [`Vote`] is sent only after its record is durable: a replica emits it only as a [`HeldVote`].
 //! - `promised` never decreases; every accepted ballot is at most `promised`.
 //! - A ballot proposes at most one value per slot, so (slot, origin) identifies a value.
 //! - The log is contiguous, `floor <= chosen <= last`, and a chosen value never changes.
@@ -35,6 +35,7 @@ extern crate alloc;
 pub mod action;
 pub mod configuration;
 pub mod epoch;
+mod held_vote;
 pub mod ids;
 pub mod log;
 pub mod marks;
@@ -43,10 +44,11 @@ pub mod queue;
 pub mod replica;
 pub mod value;
 
-pub use action::{Action, Record, RecordSeq};
+pub use action::{Action, Record};
 pub use configuration::{Configuration, Quorums, Voter};
 pub use epoch::EpochRun;
-pub use ids::{Ballot, MemberId, ReplicaId, Slot};
+pub use held_vote::{HeldVote, VoteKind};
+pub use ids::{Ballot, MemberId, RecordSeq, ReplicaId, Slot};
 pub use message::{Hint, Message, Vote};
 pub use queue::Queue;
 pub use replica::{Config, Recovered, Replica, Timer};

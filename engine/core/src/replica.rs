@@ -11,10 +11,11 @@
 use alloc::vec::Vec;
 
 use crate::acceptor::Acceptor;
-use crate::action::{Action, Record, RecordSeq};
+use crate::action::{Action, Record};
 use crate::configuration::{Configuration, Electorate, Quorums, Voter};
 use crate::election::Candidate;
-use crate::ids::{Ballot, MemberId, ReplicaId, Slot};
+use crate::held_vote::HeldVote;
+use crate::ids::{Ballot, MemberId, RecordSeq, ReplicaId, Slot};
 use crate::leader::Leader;
 use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
@@ -281,12 +282,12 @@ impl<P: Payload> Replica<P> {
             message
             && origin == ballot
             && !batch.is_stub()
-            && let Some(Acceptance { seq, vote, chosen }) =
+            && let Some(Acceptance { vote, chosen }) =
                 self.accept_next(from, AcceptHeader { ballot, first, slot, chosen }, |seq, record| {
                     record.persist_batch(seq, batch, out)
                 })
         {
-            out.push(Action::SendAfter { seq, to: from, vote });
+            out.push(Action::SendAfter { to: from, vote });
             return out.extend(chosen.map(|up_to| Action::Chosen { up_to }));
         }
         match message {
@@ -685,7 +686,7 @@ impl<P: Payload> Replica<P> {
         let (stable, seq) = (self.chosen_recorded, self.last_record());
         if let Some(Following { ballot, .. }) = self.following.filter(|_| self.low < stable) {
             let vote = Vote::Accepted { ballot, up_to: stable, stable };
-            out.push(Action::SendAfter { seq, to: ballot.member(), vote });
+            out.push(Action::SendAfter { to: ballot.member(), vote: HeldVote::new(seq, vote) });
         }
     }
 

@@ -1,5 +1,7 @@
 //! Replicas under scripted and seeded random schedules of messages and syncs.
 
+#![expect(clippy::disallowed_methods, reason = "this harness has a WAL of its own")]
+
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec;
 use alloc::vec::Vec;
@@ -45,7 +47,7 @@ pub(crate) struct Node {
     disk: Vec<(Slot, Record<u64>)>,
     /// The records that are not durable yet, and the votes that wait for them.
     cache: VecDeque<(RecordSeq, Slot, Record<u64>)>,
-    waiting: VecDeque<(RecordSeq, MemberId, Vote<u64>)>,
+    waiting: VecDeque<(MemberId, crate::HeldVote<u64>)>,
     durable: RecordSeq,
     log: Vec<(Slot, Value<u64>)>,
 }
@@ -149,11 +151,12 @@ impl World {
             match action {
                 Action::Persist { seq, chosen, record } => self.node(me).cache.push_back((seq, chosen, record)),
                 Action::Send { to, message } => self.send(me, to, Wire::Message(message)),
-                Action::SendAfter { seq, to, vote } => {
-                    if seq <= self.node(me).durable {
-                        self.send(me, to, Wire::Vote(vote));
+                Action::SendAfter { to, vote } => {
+                    let durable = self.node(me).durable;
+                    if vote.record() <= durable {
+                        self.send(me, to, Wire::Vote(vote.release(durable)));
                     } else {
-                        self.node(me).waiting.push_back((seq, to, vote));
+                        self.node(me).waiting.push_back((to, vote));
                     }
                 }
                 Action::Chosen { up_to } => self.deliver(me, up_to),
@@ -309,8 +312,9 @@ impl World {
             node.disk.push((chosen, record));
         }
         let durable = node.durable;
-        while self.node(me).waiting.front().is_some_and(|(seq, ..)| *seq <= durable) {
-            let (_, to, vote) = self.node(me).waiting.pop_front().unwrap();
+        while self.node(me).waiting.front().is_some_and(|(_, vote)| vote.record() <= durable) {
+            let (to, vote) = self.node(me).waiting.pop_front().unwrap();
+            let vote = vote.release(durable);
             self.send(me, to, Wire::Vote(vote));
         }
         self.act(me, |r, out| r.durable(durable, out));

@@ -26,6 +26,7 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::indexes::Indexes;
 use crate::state::kind::{BatchKind, is_session};
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::{Assignment, Stage};
 use crate::state::requests::table::RequestTable;
 use checkpoints::GroupCheckpoints;
@@ -85,17 +86,17 @@ pub(crate) struct ReplicaPlacement {
     /// The commit index that new voters must reach: this leader's, when it began to wait for them.
     pub(crate) goal: Option<Slot>,
     /// The peers that have reached the commit index in `goal`.
-    pub(crate) caught_up: Vec<usize>,
+    pub(crate) caught_up: Vec<PeerIdx>,
     /// This leader is being removed, and has already attempted a leadership transfer.
     pub(crate) transfer_attempted: bool,
     /// The leader that is waiting for this replica to catch up.
-    pub(crate) awaited_by: Option<usize>,
+    pub(crate) awaited_by: Option<PeerIdx>,
 }
 
 impl ReplicaPlacement {
     /// Whether a new replica may skip entries that the peers in `without` lack. During a move, the leader must be one
     /// of them: it may be about to delete the only copy.
-    pub(crate) fn may_skip(&self, without: &BTreeSet<usize>) -> bool {
+    pub(crate) fn may_skip(&self, without: &BTreeSet<PeerIdx>) -> bool {
         self.assignment.stage == Stage::Settled || self.awaited_by.is_some_and(|leader| without.contains(&leader))
     }
 }

@@ -18,6 +18,7 @@ pub(crate) mod steps;
 pub(crate) mod udp_heartbeats;
 
 use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use synod_core::{MemberId, Message};
@@ -35,6 +36,7 @@ use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
 use crate::data_dir::seen::{PeerWatermarks, Watermark};
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::varint;
 use counterparts::NodeTable;
 use grants::IssuedGrant;
@@ -50,7 +52,7 @@ pub(crate) const PEER_SILENT_NS: u64 = 3_000_000_000;
 /// A peer is considered down this long after its connection breaks.
 const PEER_BROKEN_NS: u64 = 100_000_000;
 
-/// The peers of a shard. Dereferences to a slice, by peer index.
+/// The peers of a shard.
 pub(crate) struct Peers {
     all: Vec<Peer>,
     nodes: NodeTable,
@@ -96,16 +98,38 @@ impl Peers {
         peers
     }
 
+    /// The number of peers, retired ones included.
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// The indexes of all peers. The iterator does not borrow the table.
+    pub(crate) fn indexes(&self) -> impl Iterator<Item = PeerIdx> + Clone + use<> {
+        (0..self.all.len()).map(PeerIdx::new)
+    }
+
+    pub(crate) fn iter(&self) -> std::slice::Iter<'_, Peer> {
+        self.all.iter()
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> std::slice::IterMut<'_, Peer> {
+        self.all.iter_mut()
+    }
+
     /// Notifies all replicas that a peer is unreachable.
-    pub(crate) fn pause_peer(&self, peer: usize, groups: &mut Groups) {
+    pub(crate) fn pause_peer(&self, peer: PeerIdx, groups: &mut Groups) {
         for idx in groups.indexes() {
             let member = self.member_id_of(&groups[idx], peer);
             groups[idx].replica.disconnected(member);
         }
     }
 
-    pub(crate) fn mark_peer_up(&mut self, peer: usize, cx: &Context) {
-        let peer = &mut self.all[peer];
+    pub(crate) fn mark_peer_up(&mut self, peer: PeerIdx, cx: &Context) {
+        let peer = &mut self[peer];
         let node = peer.node;
         let was_down = std::mem::take(&mut peer.lost) || !peer.has_connected;
         if was_down && self.peers_on(node).all(|peer| !peer.lost) {
@@ -114,8 +138,8 @@ impl Peers {
     }
 
     /// Queues a wire frame ahead of the queued replication traffic. Dropped if there is no connection.
-    pub(crate) fn push_wire_frame(&mut self, peer: usize, kind: u8, body: &[u8]) {
-        let peer = &mut self.all[peer];
+    pub(crate) fn push_wire_frame(&mut self, peer: PeerIdx, kind: u8, body: &[u8]) {
+        let peer = &mut self[peer];
         if peer.connection.is_some() {
             peer.send_stalled |= peer.outbox.push_control(encode_frame(kind, 0, body)).is_err();
         }
@@ -127,7 +151,7 @@ impl Peers {
         if let Some(peer) =
             self.peer_of(group, to).filter(|peer| to.learner_peer().is_none() || self.peer_has_replica(group, *peer))
         {
-            let peer = &mut self.all[peer];
+            let peer = &mut self[peer];
             // A Commit that overtook its Accepts would make the follower request their values a second time.
             if matches!(message, Message::Commit { stalled: false, .. }) && peer.has_long_backlog() {
                 let mut record = Vec::new();
@@ -148,32 +172,32 @@ impl Peers {
         self.seen.restore(stored);
     }
 
-    pub(crate) fn peer_by_connection(&self, connection: u64) -> Option<usize> {
-        self.all.iter().position(|peer| peer.connection == Some(connection))
+    pub(crate) fn peer_by_connection(&self, connection: u64) -> Option<PeerIdx> {
+        self.all.iter().position(|peer| peer.connection == Some(connection)).map(PeerIdx::new)
     }
 
     /// Records that a peer's votes depend on its WAL up to frame `log_end`: that WAL must never come back shorter.
-    pub(crate) fn record_peer_log_end(&mut self, peer: usize, log_end: u64) {
-        let peer = &mut self.all[peer];
+    pub(crate) fn record_peer_log_end(&mut self, peer: PeerIdx, log_end: u64) {
+        let peer = &mut self.all[peer.position()];
         if let Some(shard) = peer.shard.filter(|_| log_end > peer.log_end) {
             peer.log_end = log_end;
             self.seen.record((peer.node, shard), peer.log, log_end);
         }
     }
 
-    pub(crate) fn send_placement(&mut self, peer: usize, message: &PlacementMessage) {
+    pub(crate) fn send_placement(&mut self, peer: PeerIdx, message: &PlacementMessage) {
         self.push_wire_frame(peer, PLACEMENT, &varint::encode(message));
     }
 
     pub(crate) fn broadcast_placement(&mut self, message: &PlacementMessage) {
-        (0..self.all.len()).for_each(|peer| self.send_placement(peer, message));
+        self.indexes().for_each(|peer| self.send_placement(peer, message));
     }
 
     /// Records whether this shard needs a connection to a node, and notifies that node and the driver of a change.
     pub(crate) fn set_needed(&mut self, node_idx: usize, needed: bool) {
         for peer in self.nodes.peers(node_idx).to_vec() {
-            if std::mem::replace(&mut self.all[peer].needed, needed) != needed {
-                self.needed_changes.push((self.all[peer].node, needed));
+            if std::mem::replace(&mut self[peer].needed, needed) != needed {
+                self.needed_changes.push((self[peer].node, needed));
                 self.send_placement(peer, &PlacementMessage::Needs(needed));
             }
         }
@@ -184,9 +208,9 @@ impl Peers {
         node == cx.node || self.peers_on(node).any(|peer| peer.is_up() || !peer.needed)
     }
 
-    pub(crate) fn send_records(&mut self, peer: u16, records: Vec<u8>) {
+    pub(crate) fn send_records(&mut self, peer: PeerIdx, records: Vec<u8>) {
         // Safe to drop if the outbox is full: the replica retries.
-        self.all[peer as usize].push_bulk(RecordChunk::Owned(records));
+        self[peer].push_bulk(RecordChunk::Owned(records));
     }
 
     /// The boot id of a peer's process; 0 if unknown.
@@ -204,16 +228,16 @@ impl Peers {
     }
 }
 
-impl std::ops::Deref for Peers {
-    type Target = [Peer];
+impl Index<PeerIdx> for Peers {
+    type Output = Peer;
 
-    fn deref(&self) -> &[Peer] {
-        &self.all
+    fn index(&self, peer: PeerIdx) -> &Peer {
+        &self.all[peer.position()]
     }
 }
 
-impl std::ops::DerefMut for Peers {
-    fn deref_mut(&mut self) -> &mut [Peer] {
-        &mut self.all
+impl IndexMut<PeerIdx> for Peers {
+    fn index_mut(&mut self, peer: PeerIdx) -> &mut Peer {
+        &mut self.all[peer.position()]
     }
 }

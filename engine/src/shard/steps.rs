@@ -12,6 +12,7 @@ use crate::api::outcome::GroupId;
 use crate::codec::wire::{Ack, accept_header, decode_accept};
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
+use crate::state::peer_idx::PeerIdx;
 
 impl Shard {
     /// Like [`Groups::prefetch`](super::groups::Groups::prefetch), for a loop that also uses the parts' columns.
@@ -81,12 +82,18 @@ impl Shard {
     /// Handles a record of a live group if it is the leader's next Accept. The shard must be allowed to vote, and have
     /// room on its disk.
     #[inline(always)]
-    pub(super) fn accept_next(&mut self, idx: GroupIdx, peer: usize, header: &RecordHeader, body: &[u8]) -> Option<()> {
+    pub(super) fn accept_next(
+        &mut self,
+        idx: GroupIdx,
+        peer: PeerIdx,
+        header: &RecordHeader,
+        body: &[u8],
+    ) -> Option<()> {
         let Self { cx, groups, peers, storage, catch_up, writes, applier, reads, .. } = self;
         let accept = decode_accept(header, body).filter(|_| !storage.memory_full())?;
         let (group, batch) = (&mut groups[idx], BatchHeader::of(header));
         let leader = peers.voter_on(group, peer)?;
-        let Acceptance { seq, vote, chosen } = group.replica.accept_next(
+        let Acceptance { vote, chosen } = group.replica.accept_next(
             leader,
             accept,
             #[inline(always)]
@@ -98,7 +105,7 @@ impl Shard {
         )?;
         catch_up.record_live_traffic(cx);
         writes.on_accepted(group, batch, cx.now_ns);
-        storage.send_vote_after((idx, group), seq, (peer as u16, vote), peers);
+        storage.send_vote_when_durable(group, peer, vote, peers);
         if chosen.is_some() {
             applier.schedule(idx, group);
         }
@@ -108,7 +115,7 @@ impl Shard {
 
     /// Handles a vote in a live group.
     #[inline(always)]
-    pub(super) fn count_vote(&mut self, idx: GroupIdx, peer: usize, ack @ Ack { ballot, up_to, stable, .. }: Ack) {
+    pub(super) fn count_vote(&mut self, idx: GroupIdx, peer: PeerIdx, ack @ Ack { ballot, up_to, stable, .. }: Ack) {
         let group = &mut self.groups[idx];
         let member = self.peers.voter_on(group, peer).unwrap_or_else(|| self.peers.member_id_of(group, peer));
         if up_to > group.replica.log().chosen() {

@@ -40,6 +40,7 @@ pub(crate) mod steps;
 pub(crate) mod summaries;
 mod superblock;
 pub(crate) mod trim_requests;
+mod votes;
 pub(crate) mod wal_end;
 
 use std::collections::VecDeque;

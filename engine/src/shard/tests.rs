@@ -38,7 +38,10 @@ use crate::metrics::Datagrams;
 use crate::start::assemble::{ShardSpec, assemble};
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::SplitLimits;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::{Assignment, Holder, Stage};
+
+const FIRST_PEER: PeerIdx = PeerIdx::new(0);
 
 /// An empty data directory.
 struct EmptyDir;
@@ -167,10 +170,10 @@ fn a_restarted_replica_waits_for_unconnected_peers_before_it_skips_trimmed_entri
     connect(&mut shard, 2, 0);
     let mut state = shard.groups[idx].apply.clone();
     (state.slot, state.next_index) = (synod_core::Slot(9), 10);
-    shard.on_peer_state(idx, 0, state.clone());
+    shard.on_peer_state(idx, FIRST_PEER, state.clone());
     assert_eq!(shard.groups[idx].apply.next_index, 1, "node 3 may have the entries");
     shard.cx.now_ns += 60_000_000_000;
-    shard.on_peer_state(idx, 0, state);
+    shard.on_peer_state(idx, FIRST_PEER, state);
     assert_eq!(shard.groups[idx].apply.next_index, 10, "the wait is bounded");
 }
 
@@ -212,7 +215,7 @@ fn events_report_a_peer_that_is_lost_and_returns() {
     shard.tick();
     let heartbeat = Heartbeat { sent_ns: 1, condition: None, full: false, support: 0 };
     for _ in 0..2 {
-        shard.on_heartbeat(0, &heartbeat.encode(), HeartbeatPath::Connection).unwrap();
+        shard.on_heartbeat(FIRST_PEER, &heartbeat.encode(), HeartbeatPath::Connection).unwrap();
     }
     let (connected, lost) = (Event::PeerConnected { shard: 0, node: 2 }, Event::PeerLost { shard: 0, node: 2 });
     assert_eq!(*events.lock().unwrap(), [connected.clone(), lost, connected]);
@@ -223,9 +226,13 @@ fn events_report_a_peer_that_is_lost_and_returns() {
 fn a_leader_whose_directory_is_replaced_leads_no_longer() {
     let mut shard = started();
     shard.peer_connected(2, 2, hello(22));
-    shard.leadership.follow(GroupIdx::new(0), Some(0));
+    shard.leadership.follow(GroupIdx::new(0), Some(FIRST_PEER));
     shard.peer_connected(2, 4, hello(22));
-    assert_eq!(shard.leadership.followed_peer(GroupIdx::new(0)), Some(0), "only its connection is another one");
+    assert_eq!(
+        shard.leadership.followed_peer(GroupIdx::new(0)),
+        Some(FIRST_PEER),
+        "only its connection is another one"
+    );
     shard.peer_connected(2, 5, hello(23));
     assert_eq!(shard.leadership.followed_peer(GroupIdx::new(0)), None);
 }
@@ -273,15 +280,15 @@ fn heartbeat(sent_ns: u64, full: bool) -> [u8; 32] {
 fn a_stale_heartbeat_does_not_update_the_disk_state() {
     let mut shard = started();
     connect(&mut shard, 2, 0);
-    shard.on_heartbeat(0, &heartbeat(20, false), HeartbeatPath::Datagram).unwrap();
-    shard.on_heartbeat(0, &heartbeat(10, true), HeartbeatPath::Connection).unwrap();
-    assert!(!shard.peers[0].disk_full);
-    shard.on_heartbeat(0, &heartbeat(30, true), HeartbeatPath::Connection).unwrap();
-    assert!(shard.peers[0].disk_full);
+    shard.on_heartbeat(FIRST_PEER, &heartbeat(20, false), HeartbeatPath::Datagram).unwrap();
+    shard.on_heartbeat(FIRST_PEER, &heartbeat(10, true), HeartbeatPath::Connection).unwrap();
+    assert!(!shard.peers[FIRST_PEER].disk_full);
+    shard.on_heartbeat(FIRST_PEER, &heartbeat(30, true), HeartbeatPath::Connection).unwrap();
+    assert!(shard.peers[FIRST_PEER].disk_full);
     // A new connection may come from a host whose clock has restarted.
     connect(&mut shard, 2, 0);
-    shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
-    assert!(!shard.peers[0].disk_full);
+    shard.on_heartbeat(FIRST_PEER, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
+    assert!(!shard.peers[FIRST_PEER].disk_full);
 }
 
 /// A shard with a UDP socket and a connection to node 2, which has offered UDP heartbeats.
@@ -289,15 +296,15 @@ fn with_udp(own_token: u128) -> Shard {
     let mut shard = started();
     shard.peers.udp.open(7, Box::new(move || own_token));
     connect(&mut shard, 2, 0);
-    shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
-    shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
+    shard.on_heartbeat(FIRST_PEER, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
+    shard.peers.on_udp_offer(FIRST_PEER, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
     shard
 }
 
 /// Drains the outbox for node 2, and returns the kinds of its wire frames.
 fn sent(shard: &mut Shard) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let taken: Result<bool, ()> = shard.peers[0].outbox.flush_with(|slices| {
+    let taken: Result<bool, ()> = shard.peers[FIRST_PEER].outbox.flush_with(|slices| {
         slices.iter().for_each(|slice| bytes.extend_from_slice(slice));
         Ok(slices.iter().map(|slice| slice.len()).sum())
     });
@@ -329,7 +336,7 @@ fn a_heartbeat_goes_over_the_connection_once_a_second_although_datagrams_are_eno
         by_datagram += 1;
         let response = Datagram { kind: HEARTBEAT_ACK, sequence, token: 9, body: request.body };
         assert!(shard.on_datagram(&response.encode()) && !shard.on_datagram(&response.encode()));
-        assert_eq!(shard.peers[0].acked_ns, shard.cx.now_ns);
+        assert_eq!(shard.peers[FIRST_PEER].acked_ns, shard.cx.now_ns);
     }
     // The first heartbeat uses both TCP and UDP, since UDP is not yet known to work.
     assert_eq!((by_datagram, by_connection), (30, vec![HEARTBEAT; 3]));
@@ -345,23 +352,23 @@ fn a_datagram_counts_only_while_its_connection_lasts() {
     assert!(shard.on_datagram(&datagram(1)));
     assert_eq!(shard.peers.udp.outgoing.len(), 1, "it is answered by datagram");
     shard.disconnected(2);
-    let heartbeat_ns = shard.peers[0].heartbeat_ns;
+    let heartbeat_ns = shard.peers[FIRST_PEER].heartbeat_ns;
     shard.cx.now_ns += 1_000_000;
     assert!(!shard.on_datagram(&datagram(2)));
-    assert_eq!((shard.peers[0].heartbeat_ns, shard.peers.udp.outgoing.len()), (heartbeat_ns, 1));
+    assert_eq!((shard.peers[FIRST_PEER].heartbeat_ns, shard.peers.udp.outgoing.len()), (heartbeat_ns, 1));
 }
 
 #[test]
 fn a_shard_without_a_udp_socket_ignores_offers() {
     let mut shard = started();
     connect(&mut shard, 2, 0);
-    shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
-    shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
+    shard.on_heartbeat(FIRST_PEER, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
+    shard.peers.on_udp_offer(FIRST_PEER, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
     shard.cx.now_ns += HEARTBEAT_NS;
     shard.send_heartbeats();
     assert_eq!(sent(&mut shard), [HEARTBEAT_ACK, HEARTBEAT]);
     assert!(shard.peers.udp.outgoing.is_empty());
-    assert!(shard.peers.on_udp_offer(0, b"no offer").is_err());
+    assert!(shard.peers.on_udp_offer(FIRST_PEER, b"no offer").is_err());
 }
 
 /// A leader whose connections hang cannot commit, even if its datagrams arrive.
@@ -376,7 +383,7 @@ fn a_peer_whose_connection_is_silent_is_lost_although_its_datagrams_come() {
         assert!(shard.on_datagram(&Datagram { kind: HEARTBEAT, sequence, token: 9, body: &body }.encode()));
         shard.tick();
         let closed = shard.cx.notices.iter().any(|notice| matches!(notice, Notice::Close(2)));
-        assert_eq!((closed, shard.peers[0].lost), (shard.cx.now_ns > began + PEER_SILENT_NS, closed));
+        assert_eq!((closed, shard.peers[FIRST_PEER].lost), (shard.cx.now_ns > began + PEER_SILENT_NS, closed));
         if closed {
             return;
         }
@@ -460,11 +467,19 @@ fn the_maximum_number_of_registered_nodes_become_peers() {
     shard.cx.started = true;
     shard.cx.now_ns += QUORUM_LOST_NS + 1;
     shard.tick();
-    assert_eq!(shard.leadership.silent_peers(), Vec::from_iter(0..2 + INTRODUCED_MAX), "none of them was ever heard");
+    assert_eq!(
+        shard.leadership.silent_peers(),
+        Vec::from_iter((0..2 + INTRODUCED_MAX).map(PeerIdx::new)),
+        "none of them was ever heard"
+    );
     connect(&mut shard, 3 + INTRODUCED_MAX as u64, 0);
     shard.cx.now_ns += QUORUM_RECHECK_NS + MAINTENANCE_TICK_NS;
     shard.tick();
-    assert_eq!(shard.leadership.silent_peers(), Vec::from_iter(0..1 + INTRODUCED_MAX), "the last one was");
+    assert_eq!(
+        shard.leadership.silent_peers(),
+        Vec::from_iter((0..1 + INTRODUCED_MAX).map(PeerIdx::new)),
+        "the last one was"
+    );
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! One event at one voter, with the real replica. Its outcome depends on that voter alone, so it is computed once and
 //! remembered (see [`super::memo`]).
 
+#![expect(clippy::disallowed_methods, reason = "this harness has a WAL of its own")]
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -108,8 +110,9 @@ impl Turn {
             self.vote = Some((slot, ballot, value));
         }
         let durable = self.voter.durable;
-        while self.voter.waiting.front().is_some_and(|(seq, ..)| *seq <= durable) {
-            let (_, to, vote) = self.voter.waiting.pop_front().expect("it was seen");
+        while self.voter.waiting.front().is_some_and(|(_, vote)| vote.record() <= durable) {
+            let (to, vote) = self.voter.waiting.pop_front().expect("it was seen");
+            let vote = vote.release(durable);
             self.send_vote(to, vote);
         }
         self.act(|r, out| r.durable(durable, out));
@@ -170,12 +173,12 @@ impl Turn {
                 // Pre-votes are answered at once, as part of a campaign.
                 Action::Send { message: Message::PreVote { .. }, .. } => {}
                 Action::Send { to, message } => self.send(to, Wire::Message(message)),
-                Action::SendAfter { seq, to, vote } => {
-                    let waits = (seq, to, vote);
-                    if seq <= self.voter.durable || self.bug == Some(Bug::EarlyVotes) {
-                        self.send_vote(to, waits.2);
-                    } else if !self.voter.waiting.contains(&waits) {
-                        self.voter.waiting.push_back(waits);
+                Action::SendAfter { to, vote } => {
+                    let durable = if self.bug == Some(Bug::EarlyVotes) { vote.record() } else { self.voter.durable };
+                    if vote.record() <= durable {
+                        self.send_vote(to, vote.release(durable));
+                    } else if !self.voter.waiting.contains(&(to, vote.clone())) {
+                        self.voter.waiting.push_back((to, vote));
                     }
                 }
                 Action::Chosen { .. } => self.chosen_from = Some(chosen.next()),

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
 use synod_core::{
-    Ballot, Config, Configuration, MemberId, Record, RecordSeq, Recovered, Replica, ReplicaId, Slot, Value, Vote,
+    Ballot, Config, Configuration, MemberId, Record, RecordSeq, Recovered, Replica, ReplicaId, Slot, Value,
 };
 
 use super::oracle::{Effects, effects};
@@ -29,7 +29,7 @@ pub(super) struct Voter {
     pub(super) disk: Recovered<Batch>,
     pub(super) cache: VecDeque<Appended>,
     /// The votes that wait for their record, each once: the network is a set.
-    pub(super) waiting: VecDeque<(RecordSeq, MemberId, Vote<Batch>)>,
+    pub(super) waiting: VecDeque<(MemberId, synod_core::HeldVote<Batch>)>,
     pub(super) durable: RecordSeq,
 }
 

@@ -7,8 +7,9 @@
 //! - an acknowledgement covers an unbroken run of slots that are chosen or accepted at exactly its ballot;
 //! - a suffix accepted at an older ballot is overwritten slot by slot, never truncated: it may hold a chosen value.
 
-use crate::action::{Action, Record, RecordSeq};
-use crate::ids::{Ballot, MemberId, Slot};
+use crate::action::{Action, Record};
+use crate::held_vote::HeldVote;
+use crate::ids::{Ballot, MemberId, RecordSeq, Slot};
 use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
 use crate::message::{Message, Vote};
@@ -103,16 +104,18 @@ impl<P: Payload> Replica<P> {
         let chosen = self.log().chosen();
         let last = self.log().last();
         let reports = (last.0 - chosen.0) as u32;
-        out.push(Action::SendAfter { seq, to: from, vote: Vote::Promise { ballot, attempt, chosen, reports } });
+        out.push(Action::SendAfter {
+            to: from,
+            vote: HeldVote::new(seq, Vote::Promise { ballot, attempt, chosen, reports }),
+        });
         if reports > 0 {
             mark(Mark::PromiseReportsValues);
         }
         for slot in (chosen.0 + 1..=last.0).map(Slot) {
             let Entry { accepted, value } = self.log().get(slot).expect("the log is contiguous").clone();
             out.push(Action::SendAfter {
-                seq,
                 to: from,
-                vote: Vote::Report { ballot, attempt, slot, accepted, value },
+                vote: HeldVote::new(seq, Vote::Report { ballot, attempt, slot, accepted, value }),
             });
         }
         out.push(Action::RestartTimer);
@@ -201,7 +204,10 @@ impl<P: Payload> Replica<P> {
         let stable = self.chosen_recorded;
         debug_assert!(stable <= up_to, "the run covers the chosen prefix");
         debug_assert!(seq <= self.last_record(), "a vote waits for a record that exists");
-        out.push(Action::SendAfter { seq, to: ballot.member(), vote: Vote::Accepted { ballot, up_to, stable } });
+        out.push(Action::SendAfter {
+            to: ballot.member(),
+            vote: HeldVote::new(seq, Vote::Accepted { ballot, up_to, stable }),
+        });
     }
 
     /// Stops leading or campaigning below `ballot`, and stops following a lower leader.

@@ -9,8 +9,9 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::action::{Action, Record, RecordSeq};
-use crate::ids::{Ballot, MemberId, Slot};
+use crate::action::{Action, Record};
+use crate::held_vote::HeldVote;
+use crate::ids::{Ballot, MemberId, RecordSeq, Slot};
 use crate::leader::Leader;
 use crate::marks::{Mark, mark};
 use crate::message::{Message, Vote};
@@ -98,7 +99,7 @@ impl<P: Payload> Replica<P> {
             let (seq, vote) = (*own, Vote::Prepare { ballot, attempt: *attempt, version, order });
             self.learning = None;
             for to in self.electorate.peers() {
-                out.push(Action::SendAfter { seq, to, vote: vote.clone() });
+                out.push(Action::SendAfter { to, vote: HeldVote::new(seq, vote.clone()) });
             }
             out.push(Action::RestartTimer);
             return;
@@ -118,7 +119,7 @@ impl<P: Payload> Replica<P> {
             Stage::Phase1 { own, attempt, .. } => {
                 mark(Mark::PrepareOverNewConnection);
                 let vote = Vote::Prepare { ballot, attempt: *attempt, version, order: candidate.order };
-                out.push(Action::SendAfter { seq: *own, to: member, vote });
+                out.push(Action::SendAfter { to: member, vote: HeldVote::new(*own, vote) });
             }
         }
     }
@@ -200,7 +201,10 @@ impl<P: Payload> Replica<P> {
         });
         let version = self.configuration.version;
         for to in self.electorate.peers() {
-            out.push(Action::SendAfter { seq: own, to, vote: Vote::Prepare { ballot, attempt: 1, version, order } });
+            out.push(Action::SendAfter {
+                to,
+                vote: HeldVote::new(own, Vote::Prepare { ballot, attempt: 1, version, order }),
+            });
         }
         out.push(Action::RestartTimer);
     }

@@ -15,9 +15,9 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::{Deref, DerefMut};
 
-use crate::action::{Action, Record, RecordSeq};
+use crate::action::{Action, Record};
 use crate::configuration::{Configuration, Electorate};
-use crate::ids::{Ballot, MemberId, Slot};
+use crate::ids::{Ballot, MemberId, RecordSeq, Slot};
 use crate::log::Entry;
 use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message};

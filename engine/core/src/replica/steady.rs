@@ -8,8 +8,9 @@
 //! return a handle to that copy.
 
 use crate::acceptor::Run;
-use crate::action::{Action, Record, RecordSeq};
-use crate::ids::{Ballot, MemberId, Slot};
+use crate::action::{Action, Record};
+use crate::held_vote::HeldVote;
+use crate::ids::{Ballot, MemberId, RecordSeq, Slot};
 use crate::message::Vote;
 use crate::replica::{Following, Out, Replica, Role};
 use crate::value::{Body, Payload, Value};
@@ -63,10 +64,8 @@ impl Iterator for Recipients {
 /// The result of [`Replica::accept_next`].
 #[derive(Debug)]
 pub struct Acceptance<P> {
-    /// The record that was appended.
-    pub seq: RecordSeq,
-    /// To send to the leader once that record is durable; never earlier.
-    pub vote: Vote<P>,
+    /// The vote for the leader, as in [`Action::SendAfter`].
+    pub vote: HeldVote<P>,
     /// The chosen prefix, if it has grown.
     pub chosen: Option<Slot>,
 }
@@ -117,7 +116,8 @@ impl<P: Payload> Replica<P> {
         self.acceptor.run = Some(Run { ballot, up_to: slot, is_gap_reported: false });
         // The run shows that all unchosen slots are accepted at this ballot.
         let chosen = Some(chosen).filter(|chosen| *chosen > before).inspect(|up_to| self.acceptor.log.choose(*up_to));
-        Some(Acceptance { seq, vote: Vote::Accepted { ballot, up_to: slot, stable: before }, chosen })
+        let vote = HeldVote::new(seq, Vote::Accepted { ballot, up_to: slot, stable: before });
+        Some(Acceptance { vote, chosen })
     }
 
     /// Like [`Self::propose`], if all earlier slots were sent. The caller sends the record as an Accept to the returned

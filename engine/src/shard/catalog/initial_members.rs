@@ -16,6 +16,7 @@ use crate::shard::context::Context;
 use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
+use crate::state::peer_idx::PeerIdx;
 
 impl Catalog {
     /// Whether this shard has a group whose initial members it does not know.
@@ -27,7 +28,7 @@ impl Catalog {
     }
 
     /// Sends a peer all known initial members, if it has asked for them on this connection.
-    pub(crate) fn send_initial_members(&self, peer: usize, cx: &Context, peers: &mut Peers) {
+    pub(crate) fn send_initial_members(&self, peer: PeerIdx, cx: &Context, peers: &mut Peers) {
         if !peers[peer].lacks_initial_members || peers.own_release() < Release::INITIAL_MEMBERS {
             return;
         }

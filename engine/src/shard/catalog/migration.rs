@@ -60,6 +60,7 @@ use crate::shard::writes::forwarding::submitter::Submitter;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::InitialConfig;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::Assignment;
 use crate::state::requests::table::RequestTable;
 use arrive::Arriving;
@@ -294,7 +295,7 @@ impl Catalog {
     }
 
     /// Sends a peer this node's replica ids that do not follow from the handshake.
-    pub(crate) fn send_replica_ids(&self, peer: usize, peers: &mut Peers) {
+    pub(crate) fn send_replica_ids(&self, peer: PeerIdx, peers: &mut Peers) {
         for (uid, replica) in self.dynamic.factory.replica_ids.named() {
             peers.send_replica_id(peer, uid, replica);
         }
@@ -305,7 +306,7 @@ impl Catalog {
         let replica_ids = &mut self.dynamic.factory.replica_ids;
         if replica_ids.override_of(uid).is_some() {
             replica_ids.forget(uid);
-            (0..peers.len()).for_each(|peer| peers.send_replica_id(peer, uid, 0));
+            peers.indexes().for_each(|peer| peers.send_replica_id(peer, uid, 0));
         }
     }
 

@@ -28,6 +28,7 @@ use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::Command;
 use commands::PlacementCommands;
 use publisher::Publisher;
@@ -91,7 +92,7 @@ const GROUPS_PER_SEGMENT_MIB: u64 = 1024;
 
 impl Catalog {
     /// Sends the initial placement messages on a new connection.
-    pub(crate) fn greet(&self, peer: usize, cx: &Context, groups: &Groups, peers: &mut Peers) {
+    pub(crate) fn greet(&self, peer: PeerIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         (peers[peer].profile, peers[peer].profile_requested_ns) = (None, cx.now_ns);
         peers[peer].has_roster = None;
         peers.identity_mut(peer).incarnations.clear();
@@ -147,7 +148,7 @@ fn profile(cx: &Context) -> Profile {
 }
 
 /// Responds to a peer's first placement message with this node's placement profile.
-pub(crate) fn on_greeting(peer: usize, greeting: &RecordHeader, cx: &Context, peers: &mut Peers) {
+pub(crate) fn on_greeting(peer: PeerIdx, greeting: &RecordHeader, cx: &Context, peers: &mut Peers) {
     peers[peer].has_roster = Some(announces_roster(greeting));
     peers[peer].lacks_initial_members = lacks_initial_members(greeting);
     peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)));

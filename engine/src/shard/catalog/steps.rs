@@ -56,7 +56,7 @@ impl Shard {
     /// Gives the groups of one of the cluster's original shards their initial voters.
     pub(super) fn begin_groups_with(&mut self, first_shard: usize, genesis: &Configuration) {
         self.catalog.dynamic.set_initial_members(first_shard, genesis);
-        for peer in 0..self.peers.len() {
+        for peer in self.peers.indexes() {
             self.catalog.send_initial_members(peer, &self.cx, &mut self.peers);
         }
         let first_shards = self.cx.shard_map.first_shards;
@@ -194,7 +194,7 @@ impl Shard {
         self.remove_group(idx, TransferError::UnknownGroup(id), change, &ReadError::UnknownGroup(id));
         self.catalog.dynamic.unregister((home, slot));
         self.catalog.withdraw_replica_id(uid, &mut self.peers);
-        (0..self.peers.len()).for_each(|peer| self.peers.identity_mut(peer).replica_ids.forget(uid));
+        self.peers.indexes().for_each(|peer| self.peers.identity_mut(peer).replica_ids.forget(uid));
         self.writes.forwarding.forget_groups(|other| other == id);
         if has_migrated {
             self.catalog.schedule_meta_deletion(idx, id, slot);

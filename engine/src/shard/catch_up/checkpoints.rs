@@ -32,6 +32,7 @@ use crate::shard::storage::Storage;
 use crate::state::apply::ApplyState;
 use crate::state::formats::EXTENDED_CHECKPOINTS;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// The limit on concurrent writes of large checkpoints: each holds a state machine snapshot in memory.
 const LARGE_WRITES_MAX: usize = 2;
@@ -440,13 +441,13 @@ pub(super) fn checkpoint_failed(group: &mut Group, reason: &str, cx: &Context) {
 }
 
 /// Retains the checkpoint at `slot` for a peer that was offered it or is fetching it.
-pub(super) fn retain_for_peer(group: &mut Group, peer: usize, slot: Slot, cx: &Context) {
+pub(super) fn retain_for_peer(group: &mut Group, peer: PeerIdx, slot: Slot, cx: &Context) {
     let until_ns = cx.now_ns + SERVED_NS;
     group.checkpoints.served.insert(peer, PeerRetention { slot, until_ns });
 }
 
 /// Handles a peer's catch-up request: if the peer is catching up from a checkpoint, extends the log's retention.
-pub(super) fn extend_peer_retention(group: &mut Group, peer: usize, from: Slot, cx: &Context) {
+pub(super) fn extend_peer_retention(group: &mut Group, peer: PeerIdx, from: Slot, cx: &Context) {
     let now_ns = cx.now_ns;
     let served = group.checkpoints.served.get_mut(&peer);
     if let Some(served) = served.filter(|served| served.until_ns > now_ns) {

@@ -18,6 +18,7 @@ use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
+use crate::state::peer_idx::PeerIdx;
 
 const CHECKSUM_INTERVAL_SLOTS: u64 = 1024;
 /// Own checksums to retain: by the time a checksum arrives, this replica may have applied further slots.
@@ -33,7 +34,7 @@ struct SlotChecksum {
 /// A peer's checksum that has not been matched locally.
 #[derive(Clone, Copy, Debug)]
 struct PeerChecksum {
-    peer: usize,
+    peer: PeerIdx,
     sum: SlotChecksum,
     /// The mismatch has been logged.
     reported: bool,
@@ -123,7 +124,7 @@ impl CatchUp {
     pub(crate) fn on_peer_checksum(
         &mut self,
         group: &mut Group,
-        peer: usize,
+        peer: PeerIdx,
         slot: Slot,
         chain: u32,
         cx: &mut Context,

@@ -24,6 +24,7 @@ use crate::shard::peers::Peers;
 use crate::shard::peers::flow::Throughput;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// Chunks of one checkpoint that may be requested but not yet stored, depending on the link.
 const PULLS: std::ops::RangeInclusive<u64> = 4..=16;
@@ -39,7 +40,7 @@ const WANT_INTERVAL_NS: u64 = 500_000_000;
 /// A checkpoint that is being fetched.
 #[derive(Debug)]
 pub(crate) struct CheckpointFetch {
-    peer: usize,
+    peer: PeerIdx,
     offer: CheckpointInfo,
     part: FetchId,
     /// The checkpoint store has reported the offset to resume from.
@@ -60,7 +61,7 @@ pub(crate) struct CheckpointFetch {
 #[derive(Debug)]
 pub(crate) struct CheckpointTransfers {
     /// In-flight reads for peers, by request id: (peer, group, checkpoint, offset).
-    pub(super) reads: HashMap<u64, (usize, GroupIdx, FetchId, u64)>,
+    pub(super) reads: HashMap<u64, (PeerIdx, GroupIdx, FetchId, u64)>,
     pub(super) next_read: u64,
     /// Clients' operations in flight at the store.
     pub(super) streams: usize,
@@ -94,7 +95,7 @@ impl CatchUp {
     pub(super) fn fetch_offer(
         &mut self,
         idx: GroupIdx,
-        peer: usize,
+        peer: PeerIdx,
         offer: CheckpointInfo,
         cx: &Context,
         groups: &Groups,
@@ -201,7 +202,7 @@ impl CatchUp {
     pub(super) fn on_chunk(
         &mut self,
         idx: GroupIdx,
-        peer: usize,
+        peer: PeerIdx,
         (part, offset, bytes): (FetchId, u64, Vec<u8>),
         cx: &Context,
     ) {
@@ -310,7 +311,7 @@ impl CatchUp {
 }
 
 /// Sends a peer a checkpoint message. Returns whether it was queued.
-pub(super) fn send_checkpoint(group: &Group, peer: usize, message: &CheckpointMessage, peers: &mut Peers) -> bool {
+pub(super) fn send_checkpoint(group: &Group, peer: PeerIdx, message: &CheckpointMessage, peers: &mut Peers) -> bool {
     let mut record = Vec::new();
     message.append(group.ids.uid, &mut record);
     peers[peer].push_bulk(RecordChunk::Owned(record))
@@ -327,7 +328,7 @@ mod tests {
         let Shard { catch_up, cx, groups, peers, .. } = &mut started_with(1);
         let idx = GroupIdx::new(0);
         let offer = CheckpointInfo { state: groups[idx].apply.clone(), bytes: 100, id: 1, is_extended: false };
-        catch_up.fetch_offer(idx, 0, offer, cx, groups, peers);
+        catch_up.fetch_offer(idx, PeerIdx::new(0), offer, cx, groups, peers);
         let Some(StoreOp::Begin { part, .. }) = catch_up.store_ops().pop() else { panic!("the fetch has begun") };
         for stored in [50, 100] {
             catch_up.on_fetch_appended(idx, part, Ok(stored), cx, groups, peers);

@@ -7,6 +7,7 @@ use crate::checkpoint::StoreOp;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// How long a replica keeps requesting entries that some peers have trimmed, before it installs a peer's apply state
 /// and leaves a gap in its log.
@@ -20,14 +21,14 @@ pub(crate) struct MissingEntries {
     /// When a peer first reported the first missing entry as trimmed.
     pub(super) since_ns: u64,
     /// The peers that have trimmed `from`.
-    pub(super) trimmed_by: BTreeSet<usize>,
+    pub(super) trimmed_by: BTreeSet<PeerIdx>,
     /// The lowest first index in the logs of the peers in `trimmed_by`.
     pub(super) lowest_first_index: u64,
 }
 
 impl MissingEntries {
     /// Records that a peer's log begins at `first_index`, after the entry `from`. Returns whether that is news.
-    pub(super) fn on_trimmed(&mut self, from: u64, peer: usize, first_index: u64, now_ns: u64) -> bool {
+    pub(super) fn on_trimmed(&mut self, from: u64, peer: PeerIdx, first_index: u64, now_ns: u64) -> bool {
         if self.from != from {
             *self = Self { from, since_ns: now_ns, trimmed_by: BTreeSet::new(), lowest_first_index: u64::MAX };
         }
@@ -37,8 +38,8 @@ impl MissingEntries {
 
     /// Whether another of the `replicas` may still send the entries in time. After a restart, a peer that has not
     /// connected yet may be about to.
-    pub(super) fn may_arrive(&self, replicas: &[usize], peers: &Peers, now_ns: u64) -> bool {
-        let may_respond = |peer: usize| peers[peer].connection.is_some() || !peers[peer].has_connected;
+    pub(super) fn may_arrive(&self, replicas: &[PeerIdx], peers: &Peers, now_ns: u64) -> bool {
+        let may_respond = |peer: PeerIdx| peers[peer].connection.is_some() || !peers[peer].has_connected;
         now_ns < self.since_ns + ENTRY_FETCH_TIMEOUT_NS
             && replicas.iter().any(|peer| may_respond(*peer) && !self.trimmed_by.contains(peer))
     }

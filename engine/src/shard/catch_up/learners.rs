@@ -13,6 +13,7 @@ use super::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
+use crate::state::peer_idx::PeerIdx;
 
 /// A redirected learner asks another replica after this long without progress.
 const STALLED_NS: u64 = 1_000_000_000;
@@ -29,7 +30,7 @@ pub(super) struct Redirects {
 }
 
 /// The connected peers that may have a group's entries and checkpoints.
-pub(super) fn sources(group: &Group, peers: &Peers) -> Vec<usize> {
+pub(super) fn sources(group: &Group, peers: &Peers) -> Vec<PeerIdx> {
     let mut sources = peers.replica_peers(group);
     sources.retain(|peer| peers[*peer].connection.is_some() && !peers.replica_of(group, *peer).is_witness());
     sources
@@ -40,7 +41,7 @@ pub(crate) fn notify_learners(group: &Group, peers: &mut Peers) {
     if !group.replica.leads() {
         return;
     }
-    for peer in 0..peers.len() {
+    for peer in peers.indexes() {
         let to = peers.member_id_of(group, peer);
         if to.learner_peer().is_some() && peers[peer].connection.is_some() && peers.peer_has_replica(group, peer) {
             let message = group.replica.behind_message();

@@ -16,6 +16,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 impl CatchUp {
     /// Returns whether the newest checkpoint can serve a peer: it `is_recent` enough, and the log continues from it.
@@ -23,7 +24,7 @@ impl CatchUp {
     pub(super) fn demand_checkpoint(
         &mut self,
         idx: GroupIdx,
-        peer: usize,
+        peer: PeerIdx,
         is_recent: bool,
         cx: &Context,
         groups: &mut Groups,
@@ -65,7 +66,7 @@ impl CatchUp {
 /// it, and likewise past every later checkpoint.
 pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: &mut Peers) {
     if group.checkpoints.on_demand {
-        let waiting: Vec<usize> = group.checkpoints.served.keys().copied().collect();
+        let waiting: Vec<PeerIdx> = group.checkpoints.served.keys().copied().collect();
         waiting.into_iter().for_each(|peer| offer_newest(group, peer, cx, peers));
     }
 }

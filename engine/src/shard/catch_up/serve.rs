@@ -24,6 +24,7 @@ use crate::shard::storage::retention::retention_policy;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{Payload, PayloadLocation};
+use crate::state::peer_idx::PeerIdx;
 
 fn value_bytes(body: &Body<Payload>) -> usize {
     match body {
@@ -37,7 +38,7 @@ impl CatchUp {
     pub(super) fn on_pull(
         &mut self,
         idx: GroupIdx,
-        peer: usize,
+        peer: PeerIdx,
         (part, offset, bytes): (FetchId, u64, u32),
         cx: &Context,
         groups: &mut Groups,
@@ -81,13 +82,19 @@ impl CatchUp {
     }
 }
 
-pub(super) fn offer_newest(group: &mut Group, peer: usize, cx: &Context, peers: &mut Peers) {
+pub(super) fn offer_newest(group: &mut Group, peer: PeerIdx, cx: &Context, peers: &mut Peers) {
     if let Some(kept) = group.checkpoints.newest() {
         offer_checkpoint(group, peer, kept.clone(), cx, peers);
     }
 }
 
-pub(super) fn offer_checkpoint(group: &mut Group, peer: usize, kept: CheckpointInfo, cx: &Context, peers: &mut Peers) {
+pub(super) fn offer_checkpoint(
+    group: &mut Group,
+    peer: PeerIdx,
+    kept: CheckpointInfo,
+    cx: &Context,
+    peers: &mut Peers,
+) {
     mark(Mark::CheckpointOffered);
     if group.checkpoints.served_to(peer, cx.now_ns).is_none() {
         // Retain the checkpoint until the peer requests it.
@@ -100,14 +107,14 @@ pub(super) fn offer_checkpoint(group: &mut Group, peer: usize, kept: CheckpointI
 /// state at the start of the log, so that the peer can fetch the retained slots. Otherwise it is the newest state.
 pub(super) fn send_state(
     idx: GroupIdx,
-    peer: u16,
+    peer: PeerIdx,
     cx: &Context,
     groups: &Groups,
     peers: &mut Peers,
     storage: &mut Storage,
 ) {
     let group = &groups[idx];
-    let retains_entries = retention_policy(group, cx).is_some() && !peers.replica_of(group, peer as usize).is_witness();
+    let retains_entries = retention_policy(group, cx).is_some() && !peers.replica_of(group, peer).is_witness();
     let log_start = group
         .anchor_at(group.retention.reclaimed_to)
         .filter(|anchor| retains_entries && anchor.sequence <= storage.writer().durable_through());
@@ -122,7 +129,7 @@ pub(super) fn send_state(
 /// Completes [`send_state`] with the record read from the WAL.
 pub(crate) fn on_base_state_read(
     group: &Group,
-    peer: u16,
+    peer: PeerIdx,
     or_newest: bool,
     result: Vec<Result<Vec<u8>, DiskError>>,
     peers: &mut Peers,
@@ -136,20 +143,20 @@ pub(crate) fn on_base_state_read(
     }
 }
 
-fn send_newest_state(group: &Group, peer: u16, peers: &mut Peers) {
+fn send_newest_state(group: &Group, peer: PeerIdx, peers: &mut Peers) {
     push_state(group, peer, &group.apply.at_entry_boundary(), peers);
 }
 
-fn push_state(group: &Group, peer: u16, state: &ApplyState, peers: &mut Peers) {
+fn push_state(group: &Group, peer: PeerIdx, state: &ApplyState, peers: &mut Peers) {
     let mut record = Vec::new();
     wire::append_state(&mut record, group.ids.uid, state);
-    peers[peer as usize].push_bulk(RecordChunk::Owned(record));
+    peers[peer].push_bulk(RecordChunk::Owned(record));
 }
 
 /// Sends a peer the chosen values read from the WAL, and then the `cached` ones. Stops at an unreadable value.
 pub(crate) fn on_learn_read(
     group: &Group,
-    peer: u16,
+    peer: PeerIdx,
     result: Vec<Result<Vec<u8>, DiskError>>,
     cached: Vec<(Slot, Value<Payload>)>,
     peers: &mut Peers,
@@ -187,7 +194,7 @@ pub(super) fn cached_values(group: &Group, from: Slot, bytes_max: usize) -> Vec<
 }
 
 /// Queues a catch-up response, which may span several wire frames.
-pub(super) fn send_learned(group: &Group, peer: u16, values: &[(Slot, Value<Payload>)], peers: &mut Peers) {
+pub(super) fn send_learned(group: &Group, peer: PeerIdx, values: &[(Slot, Value<Payload>)], peers: &mut Peers) {
     let Some((through, _)) = values.last() else { return };
     for (slot, value) in values {
         let (value, mut record) = (peers.value_for_peer(group, peer, value), Vec::new());

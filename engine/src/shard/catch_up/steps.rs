@@ -26,16 +26,17 @@ use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::apply::ApplyState;
 use crate::state::backup::Phase;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 impl Shard {
     /// Responds to a replica that needs trimmed slots: offers a checkpoint, or sends just the apply state.
-    fn offer_checkpoint_or_state(&mut self, idx: GroupIdx, peer: u16, from: u64) {
+    fn offer_checkpoint_or_state(&mut self, idx: GroupIdx, peer: PeerIdx, from: u64) {
         let Self { cx, groups, peers, storage, catch_up, .. } = self;
         if cx.is_witness() {
             return; // A witness has neither values nor checkpoints.
         }
         let checkpoints = &groups[idx].checkpoints;
-        if !checkpoints.supported || peers.replica_of(&groups[idx], peer as usize).is_witness() {
+        if !checkpoints.supported || peers.replica_of(&groups[idx], peer).is_witness() {
             return send_state(idx, peer, cx, groups, peers, storage);
         }
         let group = &groups[idx];
@@ -46,19 +47,19 @@ impl Shard {
             return storage
                 .read_disk(vec![start.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
-        if !catch_up.demand_checkpoint(idx, peer as usize, checkpoints.slot().0 >= from, cx, groups) {
+        if !catch_up.demand_checkpoint(idx, peer, checkpoints.slot().0 >= from, cx, groups) {
             return;
         }
         // Do not make a peer restart its fetch with a newer checkpoint while the log still continues from the old one.
         let group = &mut groups[idx];
-        let served = group.checkpoints.served_to(peer as usize, cx.now_ns);
+        let served = group.checkpoints.served_to(peer, cx.now_ns);
         match served.filter(|kept| kept.slot().0 >= from && kept.slot() >= group.retention.reclaimed_to).cloned() {
-            Some(kept) => offer_checkpoint(group, peer as usize, kept, cx, peers),
-            None => offer_newest(group, peer as usize, cx, peers),
+            Some(kept) => offer_checkpoint(group, peer, kept, cx, peers),
+            None => offer_newest(group, peer, cx, peers),
         }
     }
 
-    pub(crate) fn on_checkpoint_message(&mut self, idx: GroupIdx, peer: usize, message: CheckpointMessage) {
+    pub(crate) fn on_checkpoint_message(&mut self, idx: GroupIdx, peer: PeerIdx, message: CheckpointMessage) {
         let Self { cx, groups, peers, catch_up, .. } = self;
         if cx.is_witness() || peers.replica_of(&groups[idx], peer).is_witness() {
             return; // A witness has no checkpoints and needs none.
@@ -78,7 +79,7 @@ impl Shard {
         }
     }
 
-    fn on_offer(&mut self, idx: GroupIdx, peer: usize, offer: CheckpointInfo) {
+    fn on_offer(&mut self, idx: GroupIdx, peer: PeerIdx, offer: CheckpointInfo) {
         self.groups[idx].record_offer(self.peers[peer].node, offer.index());
         let group = &self.groups[idx];
         let is_behind = group.replica.can_install(offer.slot());
@@ -102,7 +103,7 @@ impl Shard {
 
     /// Whether to try the other replicas' logs before a peer's checkpoint. Installing discards the log, so a gap in the
     /// entries that an archive has claimed would spread from one replica to all.
-    fn awaits_claimed_log(&mut self, idx: GroupIdx, peer: usize, offered: &ApplyState) -> bool {
+    fn awaits_claimed_log(&mut self, idx: GroupIdx, peer: PeerIdx, offered: &ApplyState) -> bool {
         let (group, now_ns) = (&mut self.groups[idx], self.cx.now_ns);
         let claimed = offered.backup().claim().map_or(u64::MAX, |claim| claim.next_index);
         if claimed >= offered.next_index || claimed > group.apply.next_index {
@@ -297,7 +298,7 @@ impl Shard {
     }
 
     /// Installs a peer's apply state in place of slots that the peer has trimmed and this replica lacks.
-    pub(crate) fn on_peer_state(&mut self, idx: GroupIdx, peer: usize, state: ApplyState) {
+    pub(crate) fn on_peer_state(&mut self, idx: GroupIdx, peer: PeerIdx, state: ApplyState) {
         let replica_peers = self.peers.replica_peers(&self.groups[idx]);
         // A lagging state machine still needs the current log. The replica will retry.
         let is_behind = self.applier.is_applying(idx, &self.groups)
@@ -315,7 +316,7 @@ impl Shard {
             let is_new_report = missing.on_trimmed(first_missing, peer, state.next_index, now_ns);
             let has_longest_log = missing.lowest_first_index == state.next_index;
             let (trimmed_by, since_ns) = (&missing.trimmed_by, missing.since_ns);
-            let has_trimmed = |peer: usize| trimmed_by.contains(&peer);
+            let has_trimmed = |peer: PeerIdx| trimmed_by.contains(&peer);
             if has_machine {
                 if !replica_peers.into_iter().all(has_trimmed) {
                     return;
@@ -410,20 +411,20 @@ impl Shard {
     }
 
     /// Sends a peer about `bytes` of chosen values starting at `from`: from memory, or from the WAL if evicted.
-    pub(crate) fn serve_learn(&mut self, idx: GroupIdx, peer: u16, from: Slot, bytes: usize) {
+    pub(crate) fn serve_learn(&mut self, idx: GroupIdx, peer: PeerIdx, from: Slot, bytes: usize) {
         if from <= self.groups[idx].replica.log().chosen() {
             self.storage.enable_full_cache(&self.cx);
         }
         // The rest of a long link's outbox holds a window of replication.
-        let outbox = &self.peers[peer as usize].outbox;
+        let outbox = &self.peers[peer].outbox;
         let room = (outbox.extra_bytes() / 3 * 2).saturating_sub(outbox.queued_bytes());
         let bytes_max = bytes.clamp(LEARN_BYTES, room.clamp(LEARN_BYTES_MAX, WINDOW_BYTES_MAX));
         let is_for_repair = bytes == wire::REPAIR_REQUEST_BYTES as usize;
         if !is_for_repair {
-            extend_peer_retention(&mut self.groups[idx], peer as usize, from, &self.cx);
+            extend_peer_retention(&mut self.groups[idx], peer, from, &self.cx);
         }
         let group = &self.groups[idx];
-        send_readers(group, peer as usize, &mut self.peers);
+        send_readers(group, peer, &mut self.peers);
         let log = group.replica.log();
         if from <= log.floor() {
             let records = self.storage.index().range(group.ids.uid, from.0, bytes_max as u64);

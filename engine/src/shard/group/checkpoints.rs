@@ -8,6 +8,7 @@ use crate::api::error::Error;
 use crate::api::machine::StateMachine;
 use crate::checkpoint::CheckpointInfo;
 use crate::shard::context::Context;
+use crate::state::peer_idx::PeerIdx;
 
 /// Receives the last index that a requested checkpoint covers, or an error.
 pub(crate) type CheckpointReply = Box<dyn FnOnce(Result<u64, Error>) + Send>;
@@ -52,7 +53,7 @@ pub(crate) struct GroupCheckpoints {
     pub(crate) durable_ns: u64,
     pub(crate) not_before_ns: u64,
     /// The checkpoint and log retained for each peer that is catching up, by peer index.
-    pub(crate) served: BTreeMap<usize, PeerRetention>,
+    pub(crate) served: BTreeMap<PeerIdx, PeerRetention>,
     /// The state machine needs trimmed entries that no local checkpoint covers: a peer must provide a checkpoint.
     pub(crate) needs_fetch: bool,
     pub(crate) streams: GroupStreams,
@@ -95,7 +96,7 @@ impl GroupCheckpoints {
     }
 
     /// The checkpoint that a peer is fetching or catching up from.
-    pub(crate) fn served_to(&self, peer: usize, now_ns: u64) -> Option<&CheckpointInfo> {
+    pub(crate) fn served_to(&self, peer: PeerIdx, now_ns: u64) -> Option<&CheckpointInfo> {
         let served = self.served.get(&peer).filter(|served| served.until_ns > now_ns)?;
         self.retained.iter().find(|kept| kept.slot() == served.slot)
     }

@@ -2,7 +2,9 @@
 
 use synod_core::replica::VOTERS_MAX;
 
-const NO_PEER: u16 = u16::MAX;
+use crate::state::peer_idx::PeerIdx;
+
+const NO_PEER: PeerIdx = PeerIdx::MAX;
 
 /// The voters' peers, in the order of the replica's members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -10,24 +12,24 @@ const NO_PEER: u16 = u16::MAX;
 pub(crate) struct VoterRoutes {
     /// Identifies the state from which the routes were derived; 0 for none.
     revision: u64,
-    peers: [u16; VOTERS_MAX],
+    peers: [PeerIdx; VOTERS_MAX],
 }
 
 impl VoterRoutes {
-    pub(crate) fn new(revision: u64, mut peers: impl Iterator<Item = Option<usize>>) -> Self {
-        Self { revision, peers: std::array::from_fn(|_| peers.next().flatten().map_or(NO_PEER, |peer| peer as u16)) }
+    pub(crate) fn new(revision: u64, mut peers: impl Iterator<Item = Option<PeerIdx>>) -> Self {
+        Self { revision, peers: std::array::from_fn(|_| peers.next().flatten().unwrap_or(NO_PEER)) }
     }
 
     pub(crate) fn revision(&self) -> u64 {
         self.revision
     }
 
-    pub(crate) fn peer_at(&self, position: usize) -> Option<u16> {
+    pub(crate) fn peer_at(&self, position: usize) -> Option<PeerIdx> {
         Some(self.peers[position]).filter(|peer| *peer != NO_PEER)
     }
 
     #[inline]
-    pub(crate) fn position_of(&self, peer: usize) -> Option<usize> {
-        self.peers.iter().position(|other| usize::from(*other) == peer)
+    pub(crate) fn position_of(&self, peer: PeerIdx) -> Option<usize> {
+        self.peers.iter().position(|other| *other == peer)
     }
 }

@@ -24,6 +24,7 @@ use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 
 /// Enough concurrent elections to share WAL frames and syncs, but few enough to finish within their timeouts.
 const ELECTIONS_MAX: usize = 1024;
@@ -76,7 +77,7 @@ pub(crate) struct Elections {
     /// How long the last WAL frame took to become durable.
     pub(super) sync_ns: u64,
     /// The unresponsive peers at the last quorum check, and when to repeat the check.
-    pub(super) silent_peers: (Vec<usize>, u64),
+    pub(super) silent_peers: (Vec<PeerIdx>, u64),
 }
 
 impl Default for Elections {
@@ -134,7 +135,7 @@ pub(crate) struct LeaderHistory {
     /// The number of elections won.
     won: u64,
     /// The peer that this replica follows as leader.
-    follows: Option<usize>,
+    follows: Option<PeerIdx>,
     /// The ballot at which this replica last led, unless it leads again.
     pub(super) resigned: Option<Ballot>,
 }
@@ -163,7 +164,7 @@ impl Leadership {
         self.timers[idx].early_tries = if is_early { PREFERRED_TRIES } else { 0 };
     }
 
-    pub(crate) fn followed_peer(&self, idx: GroupIdx) -> Option<usize> {
+    pub(crate) fn followed_peer(&self, idx: GroupIdx) -> Option<PeerIdx> {
         self.histories[idx].follows
     }
 
@@ -172,7 +173,7 @@ impl Leadership {
     }
 
     /// Follows another leader. This ends the effect of a manual leadership transfer to this node.
-    pub(crate) fn follow(&mut self, idx: GroupIdx, leader: Option<usize>) {
+    pub(crate) fn follow(&mut self, idx: GroupIdx, leader: Option<PeerIdx>) {
         (self.histories[idx].follows, self.preferences[idx].transferred_here) = (leader, None);
     }
 
@@ -304,7 +305,7 @@ impl Leadership {
     }
 
     #[cfg(test)]
-    pub(crate) fn silent_peers(&self) -> &[usize] {
+    pub(crate) fn silent_peers(&self) -> &[PeerIdx] {
         &self.elections.silent_peers.0
     }
 }
@@ -329,5 +330,5 @@ fn is_learn_peer_unreachable(group: &Group, peers: &Peers) -> bool {
         // A witness stores no entries to send to a learner.
         !peers[peer].is_up() || !votes && peers.replica_of(group, peer).is_witness()
     });
-    is_unreachable && (0..peers.len()).any(|peer| peers[peer].is_up() && peers.peer_has_replica(group, peer))
+    is_unreachable && peers.indexes().any(|peer| peers[peer].is_up() && peers.peer_has_replica(group, peer))
 }

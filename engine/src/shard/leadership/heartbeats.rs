@@ -9,6 +9,7 @@ use crate::codec::wire::Heartbeat;
 use crate::shard::context::Context;
 use crate::shard::peers::grants::LEASE_GRANT_NS;
 use crate::shard::peers::{PEER_LOST_NS, Peers};
+use crate::state::peer_idx::PeerIdx;
 
 /// The heartbeat interval. A lease grant spans several intervals, so a late or retransmitted heartbeat costs neither a
 /// lease nor a leader.
@@ -22,7 +23,7 @@ impl Leadership {
     /// Updates a peer's health. TCP and UDP heartbeats can be reordered, so the one sent last wins.
     pub(super) fn update_peer_health(
         &mut self,
-        peer_idx: usize,
+        peer_idx: PeerIdx,
         heartbeat: &Heartbeat,
         cx: &Context,
         peers: &mut Peers,

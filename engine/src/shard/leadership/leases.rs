@@ -26,6 +26,7 @@ use crate::shard::peers::{PEER_LOST_NS, Peers};
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 
 /// The duration of a lease promise; a leader that uses its lease renews it earlier. An unused lease therefore does not
 /// delay failover, even if the voters never hear that the leader stepped down.
@@ -59,7 +60,7 @@ impl ClockDrift {
 /// A voter's promise to elect nobody but `peer` in one group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeasePromise {
-    peer: usize,
+    peer: PeerIdx,
     ballot: Ballot,
     epoch: u64,
     until_ns: u64,
@@ -186,7 +187,7 @@ impl Leadership {
     pub(crate) fn withholds_message(
         &mut self,
         group: &Group,
-        peer: usize,
+        peer: PeerIdx,
         message: &Message<Payload>,
         cx: &Context,
         peers: &Peers,
@@ -223,7 +224,7 @@ impl Leadership {
     pub(crate) fn withholds_vote(
         &self,
         group: &Group,
-        peer: usize,
+        peer: PeerIdx,
         vote: &Vote<Payload>,
         cx: &Context,
         peers: &Peers,
@@ -258,13 +259,13 @@ impl Leadership {
         group: &Group,
         needed: usize,
         peers: &Peers,
-        value: impl Fn(usize, &PeerConfirmation) -> u64,
+        value: impl Fn(PeerIdx, &PeerConfirmation) -> u64,
     ) -> u64 {
         debug_assert!(needed > 0, "a leader that is a quorum by itself needs no confirmation");
         let confirmations = &self.leases[group.idx].state.peers;
-        let voters = confirmations
-            .iter()
-            .enumerate()
+        let voters = peers
+            .indexes()
+            .zip(confirmations)
             .filter(|(peer, _)| peers.member_id_of(group, *peer).learner_peer().is_none());
         let mut values: Vec<u64> = voters.map(|(peer, confirmed)| value(peer, confirmed)).collect();
         values.sort_unstable_by(|a, b| b.cmp(a));
@@ -300,7 +301,7 @@ impl Leadership {
     pub(crate) fn confirm_leader(
         &mut self,
         group: &Group,
-        (peer, ballot): (usize, Ballot),
+        (peer, ballot): (PeerIdx, Ballot),
         wants_promise: bool,
         cx: &Context,
         peers: &Peers,
@@ -326,7 +327,7 @@ impl Leadership {
     pub(crate) fn on_leader_confirmed(
         &mut self,
         group: &Group,
-        (peer, ballot): (usize, Ballot),
+        (peer, ballot): (PeerIdx, Ballot),
         (round, sent_ns): (u64, u64),
         promise_epoch: Option<u64>,
         cx: &Context,
@@ -336,7 +337,7 @@ impl Leadership {
         if state.ballot != ballot || sent_ns > cx.now_ns {
             return;
         }
-        let confirmed = &mut state.peers[peer];
+        let confirmed = &mut state.peers[peer.position()];
         confirmed.round = confirmed.round.max(round);
         if let Some(epoch) = promise_epoch {
             mark(Mark::VoterBound);
@@ -345,7 +346,7 @@ impl Leadership {
     }
 
     /// The peer and ballot of this voter's lease promise, while it holds.
-    fn lease_promised_to(&self, group: &Group, cx: &Context, peers: &Peers) -> Option<(usize, Ballot)> {
+    fn lease_promised_to(&self, group: &Group, cx: &Context, peers: &Peers) -> Option<(PeerIdx, Ballot)> {
         let promise = self.leases[group.idx].promise.as_ref()?;
         let lasts = promise.ballot == group.replica.promised()
             && cx.now_ns < promise.until_ns

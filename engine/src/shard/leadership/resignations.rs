@@ -16,6 +16,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// The successor's head start: a voter that received the resignation first might campaign against the successor.
 const DELAY_NS: u64 = 200_000_000;
@@ -37,12 +38,12 @@ impl Leadership {
             && due_ns <= cx.now_ns
         {
             self.resignations.0.pop_front();
-            (0..peers.len()).for_each(|peer| self.send_resignation(&groups[idx], peer, peers));
+            peers.indexes().for_each(|peer| self.send_resignation(&groups[idx], peer, peers));
         }
     }
 
     /// Sends a peer the group's last resignation, if any. A new connection needs it too: the old one may have lost it.
-    pub(crate) fn send_resignation(&self, group: &Group, peer: usize, peers: &mut Peers) {
+    pub(crate) fn send_resignation(&self, group: &Group, peer: PeerIdx, peers: &mut Peers) {
         if let Some(ballot) = self.histories[group.idx].resigned
             && !group.is_vacant()
             && !group.frozen

@@ -30,6 +30,7 @@ use crate::shard::writes::batches::OpenBatch;
 use crate::shard::writes::forwarding::locator;
 use crate::shard::{SHUTDOWN_TIMEOUT_NS, Shard};
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::{self, Assignment};
 
 impl Shard {
@@ -230,7 +231,7 @@ impl Shard {
         let is_silent = |peer: &Peer| {
             peer.needed && self.cx.now_ns >= peer.acked_ns + peer.timeouts(&self.cx).scaled(QUORUM_LOST_NS)
         };
-        let silent: Vec<usize> = (0..self.peers.len()).filter(|peer| is_silent(&self.peers[*peer])).collect();
+        let silent: Vec<PeerIdx> = self.peers.indexes().filter(|peer| is_silent(&self.peers[*peer])).collect();
         // Do not rescan all groups on every maintenance tick while the same peers stay down.
         let is_checked = silent == self.leadership.elections.silent_peers.0
             && self.cx.now_ns < self.leadership.elections.silent_peers.1;
@@ -344,7 +345,7 @@ impl Shard {
     }
 
     /// Proposes the group's waiting membership change, if possible. `caught_up` is a peer that has just caught up.
-    fn propose_change(&mut self, idx: GroupIdx, caught_up: Option<usize>) {
+    fn propose_change(&mut self, idx: GroupIdx, caught_up: Option<PeerIdx>) {
         let group = &self.groups[idx];
         let Some(pending) = self.leadership.changes.get(&idx) else { return };
         // The group may have been placed on specific nodes while the change waited.
@@ -414,14 +415,14 @@ impl Shard {
 
     /// Sends the heartbeats that are due.
     pub(crate) fn send_heartbeats(&mut self) {
-        for peer in 0..self.peers.len() {
+        for peer in self.peers.indexes() {
             if self.cx.now_ns >= self.peers[peer].heartbeat_due_ns {
                 self.send_heartbeat(peer);
             }
         }
     }
 
-    fn send_heartbeat(&mut self, peer: usize) {
+    fn send_heartbeat(&mut self, peer: PeerIdx) {
         self.peers[peer].heartbeat_due_ns = self.cx.now_ns + HEARTBEAT_NS;
         if self.storage.wal_stuck(&self.cx) {
             mark(Mark::LogStuck);
@@ -434,7 +435,7 @@ impl Shard {
 
     pub(crate) fn on_heartbeat(
         &mut self,
-        peer: usize,
+        peer: PeerIdx,
         body: &[u8],
         path: HeartbeatPath,
     ) -> Result<(), wire::Malformed> {
@@ -457,7 +458,7 @@ impl Shard {
         Ok(())
     }
 
-    fn heartbeat_for(&self, peer: usize, sent_ns: u64) -> Heartbeat {
+    fn heartbeat_for(&self, peer: PeerIdx, sent_ns: u64) -> Heartbeat {
         let Self { cx, groups, peers, storage, writes, leadership, .. } = self;
         let full = storage.writer().out_of_space().is_some();
         let condition = Some(leadership.condition_for(peer, cx, groups, peers, storage, writes));
@@ -578,7 +579,7 @@ impl Shard {
     pub(crate) fn begin_leaving(&mut self, on_left: OnLeft) {
         self.leadership.start_leaving(on_left, self.cx.now_ns);
         if self.cx.started {
-            (0..self.peers.len()).for_each(|peer| self.send_heartbeat(peer));
+            self.peers.indexes().for_each(|peer| self.send_heartbeat(peer));
         }
     }
 
@@ -587,7 +588,7 @@ impl Shard {
         if self.cx.now_ns >= self.leadership.transfers.peers_leave_until_ns {
             return;
         }
-        for peer in 0..self.peers.len() {
+        for peer in self.peers.indexes() {
             let fitness = &self.peers[peer].fitness;
             if !fitness.is_leaving() || fitness.is_released() || !self.peers[peer].is_up() {
                 continue;
@@ -625,7 +626,7 @@ impl Shard {
 
     /// Whether a submitter's attempt at this peer, or at this shard, might get no verdict because of a shutdown, and no
     /// later leader would give one in time.
-    pub(crate) fn withholds_attempts(&self, idx: Option<GroupIdx>, leader: Option<usize>) -> bool {
+    pub(crate) fn withholds_attempts(&self, idx: Option<GroupIdx>, leader: Option<PeerIdx>) -> bool {
         let Some(peer) = leader else { return self.cx.stopping };
         let quorum_is_leaving = |idx| self.leadership.quorum_is_leaving(&self.groups[idx], &self.cx, &self.peers);
         self.is_stop_half_over()

@@ -34,6 +34,7 @@ use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 use evacuation::Evacuation;
 use shutdown::Leaving;
 use slow_disk::SlowDiskDetector;
@@ -64,7 +65,7 @@ const FAILBACK_LAG_MAX: u64 = 64;
 
 /// A leadership transfer in progress.
 pub(crate) struct LeaderTransfer {
-    pub(super) peer: usize,
+    pub(super) peer: PeerIdx,
     pub(super) ballot: Ballot,
     pub(super) deadline_ns: u64,
     /// The last proposed slot at the start of the current check that the target keeps up, and that start time.
@@ -173,7 +174,7 @@ impl Leadership {
         if cx.config.is_witness(to) {
             return Err(TransferError::Witness(to));
         }
-        let is_ready = |peer_idx: &usize| {
+        let is_ready = |peer_idx: &PeerIdx| {
             let peer = &peers[*peer_idx];
             peer.connection.is_some()
                 && !peer.fitness.is_leaving()
@@ -196,7 +197,7 @@ impl Leadership {
     /// This shard's health report, for a heartbeat to `peer`.
     pub(super) fn condition_for(
         &self,
-        peer: usize,
+        peer: PeerIdx,
         cx: &Context,
         groups: &Groups,
         peers: &Peers,
@@ -269,7 +270,7 @@ impl Leadership {
             return;
         }
         self.transfers.failback_due_ns = cx.now_ns + FAILBACK_INTERVAL_NS;
-        if !(0..peers.len()).any(|peer| is_peer_healthy(peer, cx, peers)) {
+        if !peers.indexes().any(|peer| is_peer_healthy(peer, cx, peers)) {
             return;
         }
         self.transfers.failback_limit = self.transfers.failback_limit.max(FAILBACK_GROUPS_MIN);
@@ -348,7 +349,7 @@ fn can_take_over(group: &Group, node: NodeId, cx: &Context, peers: &Peers) -> bo
 }
 
 /// Whether a peer has been fit to lead for [`HEALTHY_NS`].
-fn is_peer_healthy(peer: usize, cx: &Context, peers: &Peers) -> bool {
+fn is_peer_healthy(peer: PeerIdx, cx: &Context, peers: &Peers) -> bool {
     let peer = &peers[peer];
     let has_good_disk = peer.fitness.disk() == DiskSpeed::Normal
         && cx.now_ns > peer.fitness.distrusted_until_ns().saturating_add(HEALTHY_NS);

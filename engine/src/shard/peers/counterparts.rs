@@ -20,8 +20,9 @@ use crate::api::shard_map::ShardOf;
 use crate::api::shard_table::ShardingKeys;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
+use crate::state::peer_idx::PeerIdx;
 
-/// Votes and reads store a peer index in 16 bits. This leaves headroom for nodes registered later.
+/// A [`PeerIdx`] has 16 bits. This leaves headroom for nodes registered later.
 pub(super) const PEERS_MAX: usize = 1 << 15;
 
 /// The other nodes. A node's index is stable for the life of the process, because the Paxos core addresses learners by
@@ -29,8 +30,8 @@ pub(super) const PEERS_MAX: usize = 1 << 15;
 #[derive(Default)]
 pub(crate) struct NodeTable {
     /// By node index: the node's active peers, and its retired peers, whose entries are reused.
-    pub(super) peers: Vec<Vec<usize>>,
-    pub(super) retired: Vec<Vec<usize>>,
+    pub(super) peers: Vec<Vec<PeerIdx>>,
+    pub(super) retired: Vec<Vec<PeerIdx>>,
     pub(super) by_id: FxHashMap<NodeId, usize>,
 }
 
@@ -44,7 +45,7 @@ impl NodeTable {
     }
 
     /// The active peers of the node with this index.
-    pub(crate) fn peers(&self, node_idx: usize) -> &[usize] {
+    pub(crate) fn peers(&self, node_idx: usize) -> &[PeerIdx] {
         self.peers.get(node_idx).map_or(&[], Vec::as_slice)
     }
 }
@@ -59,7 +60,7 @@ impl Peers {
         let node_idx = self.nodes.len();
         assert_eq!(node_idx, self.nodes.retired.len());
         self.nodes.by_id.insert(node, node_idx);
-        self.nodes.peers.push(vec![self.all.len()]);
+        self.nodes.peers.push(vec![PeerIdx::new(self.all.len())]);
         self.nodes.retired.push(Vec::new());
         self.revision += 1;
         self.all.push(Peer::new(node, node_idx, self.own_shard(), issued_grant));
@@ -67,11 +68,7 @@ impl Peers {
 
     /// The peers on a node; none if it is unknown.
     pub(crate) fn peers_on(&self, node: NodeId) -> impl Iterator<Item = &Peer> {
-        self.nodes
-            .index_of(node)
-            .into_iter()
-            .flat_map(|node_idx| self.nodes.peers(node_idx))
-            .map(|peer| &self.all[*peer])
+        self.nodes.index_of(node).into_iter().flat_map(|node_idx| self.nodes.peers(node_idx)).map(|peer| &self[*peer])
     }
 
     /// Whether a peer hosts a group on its node.
@@ -80,9 +77,9 @@ impl Peers {
     }
 
     /// Like [`Self::peer_on`], for a group without a replica on this node.
-    pub(crate) fn peer_for_absent(&self, id: GroupId, node: NodeId) -> Option<usize> {
+    pub(crate) fn peer_for_absent(&self, id: GroupId, node: NodeId) -> Option<PeerIdx> {
         let peers = self.nodes.peers(self.nodes.index_of(node)?);
-        peers.iter().copied().find(|peer| self.hosts(id, &self.keys, &self.all[*peer]))
+        peers.iter().copied().find(|peer| self.hosts(id, &self.keys, &self[*peer]))
     }
 
     fn hosts(&self, id: GroupId, keys: &ShardingKeys, peer: &Peer) -> bool {
@@ -113,12 +110,12 @@ impl Peers {
     }
 
     /// The peer that hosts a group on the node with this index.
-    pub(crate) fn counterpart(&self, group: &Group, node_idx: usize) -> Option<usize> {
-        self.nodes.peers(node_idx).iter().copied().find(|peer| self.is_counterpart(group, &self.all[*peer]))
+    pub(crate) fn counterpart(&self, group: &Group, node_idx: usize) -> Option<PeerIdx> {
+        self.nodes.peers(node_idx).iter().copied().find(|peer| self.is_counterpart(group, &self[*peer]))
     }
 
     /// The peer that hosts a group on a node.
-    pub(crate) fn peer_on(&self, group: &Group, node: NodeId) -> Option<usize> {
+    pub(crate) fn peer_on(&self, group: &Group, node: NodeId) -> Option<PeerIdx> {
         self.counterpart(group, self.nodes.index_of(node)?)
     }
 
@@ -146,9 +143,12 @@ impl Peers {
             let issued_grant = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
             let mut peer = Peer::new(node, node_idx, shard, issued_grant);
             peer.needed = needed;
-            let idx = self.nodes.retired[node_idx].pop().unwrap_or(self.all.len());
-            assert!(self.all.get(idx).is_none_or(|retired| retired.shard.is_none()), "only retired peers are reused");
-            match self.all.get_mut(idx) {
+            let idx = self.nodes.retired[node_idx].pop().unwrap_or(PeerIdx::new(self.all.len()));
+            assert!(
+                self.all.get(idx.position()).is_none_or(|retired| retired.shard.is_none()),
+                "only retired peers are reused"
+            );
+            match self.all.get_mut(idx.position()) {
                 Some(retired) => *retired = peer,
                 None => self.all.push(peer),
             }

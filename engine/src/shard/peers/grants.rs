@@ -3,6 +3,7 @@
 
 use super::Peers;
 use crate::shard::context::Context;
+use crate::state::peer_idx::PeerIdx;
 
 /// The duration of a lease grant. Shorter than the timeout after which a leader counts as failed.
 pub(crate) const LEASE_GRANT_NS: u64 = 500_000_000;
@@ -70,13 +71,13 @@ impl Peers {
     }
 
     /// Renews a peer's lease grant on its heartbeat. Returns the grant epoch.
-    pub(crate) fn renew_lease_grant(&mut self, peer: usize, cx: &Context) -> u64 {
-        self.all[peer].issued_grant.renew(cx.now_ns)
+    pub(crate) fn renew_lease_grant(&mut self, peer: PeerIdx, cx: &Context) -> u64 {
+        self[peer].issued_grant.renew(cx.now_ns)
     }
 
     /// Handles a heartbeat response.
-    pub(crate) fn on_heartbeat_response(&mut self, peer: usize, epoch: u64, sent_ns: u64, cx: &Context) {
-        let peer = &mut self.all[peer];
+    pub(crate) fn on_heartbeat_response(&mut self, peer: PeerIdx, epoch: u64, sent_ns: u64, cx: &Context) {
+        let peer = &mut self[peer];
         (peer.acked_ns, peer.round_trip_ns) = (cx.now_ns, cx.now_ns.checked_sub(sent_ns));
         if let Some(took_ns) = peer.round_trip_ns {
             peer.link.on_heartbeat_response(took_ns);
@@ -85,14 +86,14 @@ impl Peers {
     }
 
     /// Revokes the lease grants to and from a restarted peer, which no longer leads any group.
-    pub(super) fn revoke_lease_grants(&mut self, peer: usize) {
-        self.all[peer].issued_grant.revoke();
-        self.all[peer].received_grant = ReceivedGrant::default();
+    pub(super) fn revoke_lease_grants(&mut self, peer: PeerIdx) {
+        self[peer].issued_grant.revoke();
+        self[peer].received_grant = ReceivedGrant::default();
     }
 
     /// The epoch of this shard's lease grant to a peer; 0 if there is no valid grant.
-    pub(crate) fn issued_grant_epoch(&self, peer: usize, cx: &Context) -> u64 {
-        let grant = &self.all[peer].issued_grant;
+    pub(crate) fn issued_grant_epoch(&self, peer: PeerIdx, cx: &Context) -> u64 {
+        let grant = &self[peer].issued_grant;
         if grant.holds(grant.epoch, cx.now_ns) { grant.epoch } else { 0 }
     }
 }

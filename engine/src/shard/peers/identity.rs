@@ -16,6 +16,7 @@ use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::routes::VoterRoutes;
 use crate::shard::group::{Group, GroupIds};
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::replica_in;
 
 /// The replicas that a peer runs. Changes go through [`Peers::identity_mut`].
@@ -29,9 +30,9 @@ pub(crate) struct Identity {
 
 impl Peers {
     /// Outdates all groups' routes.
-    pub(crate) fn identity_mut(&mut self, peer: usize) -> &mut Identity {
+    pub(crate) fn identity_mut(&mut self, peer: PeerIdx) -> &mut Identity {
         self.revision += 1;
-        &mut self.all[peer].identity
+        &mut self[peer].identity
     }
 
     /// The results of [`Self::peer_of`] for all voters.
@@ -61,21 +62,21 @@ impl Peers {
 
     /// Like [`Self::member_id_of`], if the peer runs a voter.
     #[inline(always)]
-    pub(crate) fn voter_on(&self, group: &mut Group, peer: usize) -> Option<MemberId> {
+    pub(crate) fn voter_on(&self, group: &mut Group, peer: PeerIdx) -> Option<MemberId> {
         self.routes(group).position_of(peer).map(|position| group.replica.members()[position])
     }
 
     /// The member id by which a group addresses a peer's replica.
-    pub(crate) fn member_id_of(&self, group: &Group, peer: usize) -> MemberId {
+    pub(crate) fn member_id_of(&self, group: &Group, peer: PeerIdx) -> MemberId {
         let cached =
             self.cached_routes(group).and_then(|routes| Some(group.replica.members()[routes.position_of(peer)?]));
         let found = || group.replica.configuration().member_of(self.replica_of(group, peer));
-        cached.or_else(found).unwrap_or_else(|| MemberId::learner(self.all[peer].node_idx))
+        cached.or_else(found).unwrap_or_else(|| MemberId::learner(self[peer].node_idx))
     }
 
     /// The id of a group's replica on a peer.
-    pub(crate) fn replica_of(&self, group: &Group, peer: usize) -> ReplicaId {
-        self.replica_on(group, &self.all[peer])
+    pub(crate) fn replica_of(&self, group: &Group, peer: PeerIdx) -> ReplicaId {
+        self.replica_on(group, &self[peer])
     }
 
     /// Like [`Self::replica_of`]. For a migrated group the id is unknown until the peer announces it: the handshake's
@@ -94,14 +95,14 @@ impl Peers {
     }
 
     /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.
-    pub(crate) fn peer_of(&self, group: &Group, member: MemberId) -> Option<usize> {
+    pub(crate) fn peer_of(&self, group: &Group, member: MemberId) -> Option<PeerIdx> {
         match self.cached_routes(group).zip(group.replica.members().iter().position(|voter| *voter == member)) {
-            Some((routes, position)) => routes.peer_at(position).map(usize::from),
+            Some((routes, position)) => routes.peer_at(position),
             None => self.find_peer(group, member),
         }
     }
 
-    fn find_peer(&self, group: &Group, member: MemberId) -> Option<usize> {
+    fn find_peer(&self, group: &Group, member: MemberId) -> Option<PeerIdx> {
         if let Some(node_idx) = member.learner_peer() {
             return self.counterpart(group, node_idx);
         }
@@ -125,14 +126,14 @@ impl Peers {
     }
 
     /// Announces this node's replica id in a migrated group.
-    pub(crate) fn send_replica_id(&mut self, peer: usize, uid: u128, replica: u128) {
-        self.all[peer].push_control(|out| wire::append_replica_id(out, uid, replica));
+    pub(crate) fn send_replica_id(&mut self, peer: PeerIdx, uid: u128, replica: u128) {
+        self[peer].push_control(|out| wire::append_replica_id(out, uid, replica));
     }
 
     /// Whether a peer is known to have a replica of a group. Other peers get no messages for the group.
-    pub(crate) fn peer_has_replica(&self, group: &Group, peer: usize) -> bool {
-        let node = self.all[peer].node;
-        self.is_counterpart(group, &self.all[peer])
+    pub(crate) fn peer_has_replica(&self, group: &Group, peer: PeerIdx) -> bool {
+        let node = self[peer].node;
+        self.is_counterpart(group, &self[peer])
             && group.placed.as_ref().is_none_or(|placed| {
                 placed.assignment.incarnation_of(node).is_some()
                     || group.replica.configuration().voter_on(node).is_some()
@@ -140,13 +141,13 @@ impl Peers {
     }
 
     /// The peers that have a replica of a group.
-    pub(crate) fn replica_peers(&self, group: &Group) -> Vec<usize> {
-        (0..self.all.len()).filter(|peer| self.peer_has_replica(group, *peer)).collect()
+    pub(crate) fn replica_peers(&self, group: &Group) -> Vec<PeerIdx> {
+        self.indexes().filter(|peer| self.peer_has_replica(group, *peer)).collect()
     }
 
     /// Whether a peer's replica may be promoted: it is the incarnation in the catalog, and the catalog is not stale.
-    pub(crate) fn is_current_incarnation(&self, group: &Group, peer: usize) -> bool {
-        let peer = &self.all[peer];
+    pub(crate) fn is_current_incarnation(&self, group: &Group, peer: PeerIdx) -> bool {
+        let peer = &self[peer];
         let followed = group.apply.catalog.followed();
         group.placed.as_ref().map_or(followed == 0, |placed| {
             let assignment = &placed.assignment;
@@ -156,14 +157,14 @@ impl Peers {
     }
 
     /// The value to send to a peer: a witness gets no payload.
-    pub(crate) fn value_for_peer(&self, group: &Group, peer: u16, value: &Value<Payload>) -> Value<Payload> {
-        if self.replica_of(group, peer as usize).is_witness() { value.stub() } else { value.clone() }
+    pub(crate) fn value_for_peer(&self, group: &Group, peer: PeerIdx, value: &Value<Payload>) -> Value<Payload> {
+        if self.replica_of(group, peer).is_witness() { value.stub() } else { value.clone() }
     }
 
     /// A group's other voters that are up and have not announced a stop.
-    pub(crate) fn staying_voters(&self, group: &Group) -> impl Iterator<Item = usize> {
+    pub(crate) fn staying_voters(&self, group: &Group) -> impl Iterator<Item = PeerIdx> {
         let voters = group.replica.members().iter();
         let peers = voters.filter_map(move |member| self.peer_of(group, *member));
-        peers.filter(|peer| self.all[*peer].is_up() && !self.all[*peer].fitness.is_leaving())
+        peers.filter(|peer| self[*peer].is_up() && !self[*peer].fitness.is_leaving())
     }
 }

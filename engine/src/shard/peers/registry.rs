@@ -15,6 +15,7 @@ use crate::codec::wire::registrations::{self, REGISTRATIONS};
 use crate::config::Member;
 use crate::config::introductions::NodeRegistration;
 use crate::shard::context::{Context, Notice};
+use crate::state::peer_idx::PeerIdx;
 use fences::Fences;
 
 /// The nodes registered at run time.
@@ -58,7 +59,7 @@ impl Peers {
     }
 
     /// Sends a peer all node registrations. Shard 0 does this for the whole node.
-    pub(super) fn send_registrations(&mut self, peer: usize) {
+    pub(super) fn send_registrations(&mut self, peer: PeerIdx) {
         if self.shard == 0 && !self.registry.list.is_empty() {
             self.push_wire_frame(peer, REGISTRATIONS, &registrations::encode(&self.registry.list));
         }

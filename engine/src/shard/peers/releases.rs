@@ -7,22 +7,23 @@ use super::Peers;
 use super::peer::Peer;
 use crate::api::outcome::NodeId;
 use crate::codec::wire::condition::{Condition, Release};
+use crate::state::peer_idx::PeerIdx;
 
 impl Peers {
     /// Whether a peer runs `release` or a later one. `None` until its first heartbeat on the connection.
-    pub(crate) fn runs(&self, peer: usize, release: Release) -> Option<bool> {
-        let peer = &self.all[peer];
+    pub(crate) fn runs(&self, peer: PeerIdx, release: Release) -> Option<bool> {
+        let peer = &self[peer];
         let is_known = peer.fitness.running_release() > Release::Early || peer.is_up() && peer.heartbeat_sent_ns > 0;
         is_known.then(|| peer.fitness.running_release() >= release)
     }
 
     /// Like [`Self::runs`], but also true of a peer that is down and had reached `release`.
-    pub(crate) fn has_reached(&self, peer: usize, release: Release) -> Option<bool> {
-        self.runs(peer, release).or_else(|| (self.last_release(self.all[peer].node) >= release).then_some(true))
+    pub(crate) fn has_reached(&self, peer: PeerIdx, release: Release) -> Option<bool> {
+        self.runs(peer, release).or_else(|| (self.last_release(self[peer].node) >= release).then_some(true))
     }
 
     /// Whether this shard and a peer can use the messages of a release.
-    pub(crate) fn both_run(&self, peer: usize, release: Release) -> bool {
+    pub(crate) fn both_run(&self, peer: PeerIdx, release: Release) -> bool {
         self.own_release >= release && self.runs(peer, release) == Some(true)
     }
 
@@ -38,11 +39,9 @@ impl Peers {
 
     /// Whether all peers that this shard works with have reached a release. Any may get a replica later.
     fn all_have_reached(&self, release: Release) -> bool {
-        let mut peers = self
-            .iter()
-            .enumerate()
-            .filter(|(_, peer)| peer.shard.is_some() && (peer.needed || peer.connection.is_some()));
-        self.own_release >= release && peers.all(|(peer, _)| self.has_reached(peer, release) == Some(true))
+        let is_in_use = |peer: &Peer| peer.shard.is_some() && (peer.needed || peer.connection.is_some());
+        let mut peers = self.indexes().filter(|peer| is_in_use(&self[*peer]));
+        self.own_release >= release && peers.all(|peer| self.has_reached(peer, release) == Some(true))
     }
 
     pub(crate) fn support_compression(&self) -> bool {
@@ -62,7 +61,7 @@ impl Peers {
         if self.iter().all(|peer| peer.shard.is_none()) {
             return Some(false);
         }
-        let connected = (0..self.len()).filter(|peer| self.all[*peer].connection.is_some());
+        let connected = self.indexes().filter(|peer| self[*peer].connection.is_some());
         connected.filter_map(|peer| self.runs(peer, Release::SHARDING_KEYS)).map(|has_keys| !has_keys).max()
     }
 
@@ -78,8 +77,8 @@ impl Peers {
     }
 
     /// Learns from a peer's heartbeat. Hearsay never overrides a node's own report.
-    pub(crate) fn record_release(&mut self, peer: usize, condition: Condition) {
-        self.releases.insert(self.all[peer].node, condition.release());
+    pub(crate) fn record_release(&mut self, peer: PeerIdx, condition: Condition) {
+        self.releases.insert(self[peer].node, condition.release());
         if condition.cluster_release > Release::Early {
             for other in self.all.iter().filter(|other| !other.has_connected) {
                 self.releases.entry(other.node).or_insert(condition.cluster_release);

@@ -19,10 +19,11 @@ use crate::shard::context::Notice;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 impl Shard {
     /// The peer index for a shard that has just connected.
-    fn peer_for(&mut self, node: NodeId, shard: ShardOf) -> Option<usize> {
+    fn peer_for(&mut self, node: NodeId, shard: ShardOf) -> Option<PeerIdx> {
         let node_idx = self.peers.nodes.index_of(node)?;
         if self.peers.peers_on(node).any(|peer| peer.shard.is_some_and(|known| known.shards != shard.shards)) {
             if self.peers.len() + shard.shards > PEERS_MAX {
@@ -74,7 +75,7 @@ impl Shard {
             self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
             self.cx.due.mark(Part::Catalog);
         }
-        (0..self.peers.len()).for_each(|peer| self.peers.send_registrations(peer));
+        self.peers.indexes().for_each(|peer| self.peers.send_registrations(peer));
     }
 
     /// Updates all groups after the set of nodes changed: learners may query new nodes, and preferred leaders may
@@ -143,7 +144,7 @@ impl Shard {
     /// Returns `None` if the token is unknown or the datagram is malformed, and `Some(false)` if it is stale.
     fn accept_datagram(&mut self, datagram: &Datagram<'_>) -> Option<bool> {
         let has_token = |peer: &Peer| peer.udp.as_ref().is_some_and(|udp| udp.lane.token() == datagram.token);
-        let peer = self.peers.iter().position(has_token)?;
+        let peer = self.peers.indexes().find(|peer| has_token(&self.peers[*peer]))?;
         debug_assert!(self.peers[peer].connection.is_some(), "a UDP channel ends with its connection");
         let udp = self.peers[peer].udp.as_mut().expect("the peer was found by its token");
         if !udp.lane.take(datagram.sequence) {
@@ -203,7 +204,7 @@ impl Shard {
     }
 
     /// Notifies a group's replica that a peer is reachable.
-    pub(crate) fn notify_connected(&mut self, idx: GroupIdx, peer: usize) {
+    pub(crate) fn notify_connected(&mut self, idx: GroupIdx, peer: PeerIdx) {
         if self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             self.step_replica(idx, &[], |r, out| r.connected(member, out));
@@ -213,7 +214,7 @@ impl Shard {
 
     /// Notifies a new group, or one that resumes after a migration attempt, of all connected peers.
     pub(crate) fn connect_group(&mut self, idx: GroupIdx) {
-        for peer in 0..self.peers.len() {
+        for peer in self.peers.indexes() {
             if self.peers[peer].connection.is_some() {
                 self.notify_connected(idx, peer);
             }
@@ -237,7 +238,7 @@ impl Shard {
     }
 
     /// Marks a peer as down.
-    fn mark_peer_down(&mut self, peer: usize) {
+    fn mark_peer_down(&mut self, peer: PeerIdx) {
         assert!(!self.peers[peer].lost, "a peer is marked down once per outage");
         mark(Mark::PeerLost);
         let node_was_up = self.peers.peers_on(self.peers[peer].node).all(|peer| !peer.lost);
@@ -250,7 +251,7 @@ impl Shard {
     }
 
     /// Notifies the groups that follow a leader on this peer that the leader is gone.
-    fn on_leader_peer_lost(&mut self, peer: usize) {
+    fn on_leader_peer_lost(&mut self, peer: PeerIdx) {
         for idx in self.groups.indexes() {
             if self.leadership.followed_peer(idx) == Some(peer) {
                 self.leadership.forget_leader(idx);
@@ -261,7 +262,7 @@ impl Shard {
 
     /// Applies the heartbeat and connection timeouts.
     pub(crate) fn check_peer_timeouts(&mut self) {
-        for peer in 0..self.peers.len() {
+        for peer in self.peers.indexes() {
             let lost_ns = self.peers[peer].timeouts(&self.cx).scaled(PEER_LOST_NS);
             if !self.peers[peer].lost && self.cx.now_ns > self.peers[peer].heartbeat_ns + lost_ns {
                 self.mark_peer_down(peer);

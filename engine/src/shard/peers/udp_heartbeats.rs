@@ -18,6 +18,7 @@ use crate::codec::wire::{ACCEPTS_DATAGRAMS, HEARTBEAT, HEARTBEAT_ACK, Malformed,
 use crate::marks::{Mark, mark};
 use crate::metrics::Datagrams;
 use crate::shard::context::Context;
+use crate::state::peer_idx::PeerIdx;
 
 /// The interval of TCP heartbeats while UDP works. They detect a half-open connection.
 const TCP_HEARTBEAT_NS: u64 = 1_000_000_000;
@@ -82,31 +83,32 @@ impl Peers {
     }
 
     /// Sends a peer this shard's UDP port and a token, once per connection.
-    pub(crate) fn offer_udp(&mut self, peer: usize) {
-        let Some((port, new_token)) = &mut self.udp.socket else { return };
-        if self.all[peer].udp.is_none() {
-            assert!(self.all[peer].connection.is_some(), "a UDP channel needs a connection");
+    pub(crate) fn offer_udp(&mut self, peer: PeerIdx) {
+        if self[peer].udp.is_none()
+            && let Some((port, new_token)) = &mut self.udp.socket
+        {
             let offer = LaneOffer { port: *port, token: new_token() };
-            self.all[peer].udp = Some(UdpChannel { lane: Lane::new(offer.token), tcp_sent_ns: 0, warned: false });
+            assert!(self[peer].connection.is_some(), "a UDP channel needs a connection");
+            self[peer].udp = Some(UdpChannel { lane: Lane::new(offer.token), tcp_sent_ns: 0, warned: false });
             self.push_wire_frame(peer, UDP_OFFER, &offer.encode());
         }
     }
 
     /// Handles a peer's offer of a UDP port and token.
-    pub(crate) fn on_udp_offer(&mut self, peer: usize, body: &[u8]) -> Result<(), Malformed> {
+    pub(crate) fn on_udp_offer(&mut self, peer: PeerIdx, body: &[u8]) -> Result<(), Malformed> {
         let offer = LaneOffer::decode(body).ok_or(Malformed("a UDP heartbeat offer"))?;
         self.offer_udp(peer);
-        if let Some(udp) = &mut self.all[peer].udp {
+        if let Some(udp) = &mut self[peer].udp {
             udp.lane.open(offer);
         }
         Ok(())
     }
 
     /// Sends a heartbeat by UDP if possible, and by TCP unless UDP alone suffices.
-    pub(crate) fn push_heartbeat(&mut self, peer: usize, body: &[u8], cx: &Context) {
+    pub(crate) fn push_heartbeat(&mut self, peer: PeerIdx, body: &[u8], cx: &Context) {
         let sent = self.push_datagram(peer, HEARTBEAT, body);
 
-        if let Some(udp) = &mut self.all[peer].udp {
+        if let Some(udp) = &mut self[peer].udp {
             let was_working = udp.lane.is_working();
             let suffices = sent && udp.lane.ask();
             if was_working && !suffices {
@@ -121,15 +123,15 @@ impl Peers {
     }
 
     /// Acknowledges a heartbeat over the transport on which it arrived.
-    pub(crate) fn push_heartbeat_ack(&mut self, peer: usize, body: &[u8], path: HeartbeatPath) {
+    pub(crate) fn push_heartbeat_ack(&mut self, peer: PeerIdx, body: &[u8], path: HeartbeatPath) {
         if path == HeartbeatPath::Connection || !self.push_datagram(peer, HEARTBEAT_ACK, body) {
             self.push_wire_frame(peer, HEARTBEAT_ACK, body);
         }
     }
 
     /// Queues a datagram. Returns false if the peer has no UDP channel.
-    fn push_datagram(&mut self, peer: usize, kind: u8, body: &[u8]) -> bool {
-        let peer = &mut self.all[peer];
+    fn push_datagram(&mut self, peer: PeerIdx, kind: u8, body: &[u8]) -> bool {
+        let peer = &mut self[peer];
         let (Some(connection), Some(udp)) = (peer.connection, &mut peer.udp) else { return false };
         let Some((port, bytes)) = udp.lane.next(kind, body) else { return false };
         self.udp.counts.sent += 1;
@@ -139,8 +141,8 @@ impl Peers {
 
     /// Called on a TCP acknowledgement, which shows that the peer is up. Warns once if its datagrams are not getting
     /// through.
-    pub(crate) fn warn_if_udp_blocked(&mut self, peer: usize) {
-        let peer = &mut self.all[peer];
+    pub(crate) fn warn_if_udp_blocked(&mut self, peer: PeerIdx) {
+        let peer = &mut self[peer];
         if let Some(udp) = &mut peer.udp
             && udp.lane.is_silent()
             && !std::mem::replace(&mut udp.warned, true)

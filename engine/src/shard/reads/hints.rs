@@ -18,12 +18,13 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::writes::forwarding::send_forwarding;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// The duration of a subscription to commit notifications. A follower renews it after half this time.
 const SUBSCRIPTION_NS: u64 = 1_000_000_000;
 
 /// Expiry times of subscriptions to commit notifications, by group and peer.
-type Expiries = BTreeMap<(GroupIdx, usize), u64>;
+type Expiries = BTreeMap<(GroupIdx, PeerIdx), u64>;
 
 #[derive(Default)]
 pub(crate) struct HintSubscriptions {
@@ -64,26 +65,25 @@ impl Reads {
     }
 
     /// Subscribes a peer to a group's commit notifications.
-    pub(crate) fn add_hint_subscriber(&mut self, idx: GroupIdx, peer: usize, cx: &Context) {
+    pub(crate) fn add_hint_subscriber(&mut self, idx: GroupIdx, peer: PeerIdx, cx: &Context) {
         self.hints.followers.insert((idx, peer), cx.now_ns + SUBSCRIPTION_NS);
     }
 
     /// Sends commit notifications to a group's subscribers after its commit index has advanced.
     pub(crate) fn hint_subscribers(&self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        let mut from = 0;
-        while !self.hints.followers.is_empty()
-            && let Some((&(_, peer), &until_ns)) = self.hints.followers.range((idx, from)..=(idx, usize::MAX)).next()
-        {
+        if self.hints.followers.is_empty() {
+            return;
+        }
+        for (&(_, peer), &until_ns) in self.hints.followers.range((idx, PeerIdx::MIN)..=(idx, PeerIdx::MAX)) {
             if until_ns > cx.now_ns {
                 send_hint_now(&groups[idx], peer, peers);
             }
-            from = peer + 1;
         }
     }
 }
 
 /// Sends a voter the commit index, if this replica leads.
-pub(crate) fn send_hint_now(group: &Group, peer: usize, peers: &mut Peers) {
+pub(crate) fn send_hint_now(group: &Group, peer: PeerIdx, peers: &mut Peers) {
     let votes = peers.member_id_of(group, peer).learner_peer().is_none();
     if let Some(hint) = group.replica.hint_in_flight().filter(|_| votes && !group.frozen) {
         mark(Mark::HintAwaited);

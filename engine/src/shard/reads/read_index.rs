@@ -29,6 +29,7 @@ use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// A ReadIndex or confirmation request without a response is resent after this long.
 const RESEND_NS: u64 = 50_000_000;
@@ -87,7 +88,7 @@ pub(crate) struct IndexReads {
     /// The groups in the next confirmation round, and whether each also requests a lease promise.
     pub(super) round: Vec<(GroupIdx, bool)>,
     /// ReadIndex requests to send: the peer, the group, and whether the leader must confirm with a quorum.
-    pub(super) forward: Vec<(usize, GroupIdx, bool)>,
+    pub(super) forward: Vec<(PeerIdx, GroupIdx, bool)>,
 }
 
 impl Default for IndexReads {
@@ -226,15 +227,15 @@ impl Reads {
             Some((*idx, ListEntry { uid: group.ids.uid, ballot, number: u64::from(*wants_promise) }))
         };
         let round: Vec<(GroupIdx, ListEntry)> = round.iter().filter_map(entry).collect();
-        for peer in 0..peers.len() {
+        for peer in peers.indexes() {
             let shared = round.iter().filter(|(idx, _)| peers.peer_has_replica(&groups[*idx], peer));
             let entries: Vec<ListEntry> = shared.map(|(_, entry)| *entry).collect();
             push_list(peer, read_index::ROUND, &header, &entries, peers);
         }
         let forward = std::mem::take(&mut self.read_index.forward);
-        for peer in 0..peers.len() {
+        for peer in peers.indexes() {
             let requests = forward.iter().filter(|(to, ..)| *to == peer);
-            let entry = |(_, idx, quorum): &(usize, GroupIdx, bool)| ListEntry {
+            let entry = |(_, idx, quorum): &(PeerIdx, GroupIdx, bool)| ListEntry {
                 uid: groups[*idx].ids.uid,
                 ballot: Ballot::ZERO,
                 number: u64::from(*quorum),
@@ -247,7 +248,7 @@ impl Reads {
     /// Handles a follower's ReadIndex requests.
     pub(super) fn on_read_index_request(
         &mut self,
-        peer: usize,
+        peer: PeerIdx,
         header: ListHeader,
         entries: impl Iterator<Item = ListEntry>,
         cx: &Context,
@@ -310,7 +311,7 @@ pub(super) fn assign_read_indexes(
 
 /// The peers to send a ReadIndex request to. A voter uses its leader. A non-voter follows no leader and asks all
 /// replicas; only the leader responds.
-pub(crate) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
+pub(crate) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<PeerIdx> {
     let replica = &group.replica;
     if replica.votes() {
         return replica.leader().and_then(|ballot| peers.peer_of(group, ballot.member())).into_iter().collect();
@@ -319,7 +320,7 @@ pub(crate) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
 }
 
 /// Queues ReadIndex or confirmation items for a peer, in as many wire frames as needed: none if there are no items.
-pub(super) fn push_list(peer: usize, kind: u8, header: &ListHeader, entries: &[ListEntry], peers: &mut Peers) {
+pub(super) fn push_list(peer: PeerIdx, kind: u8, header: &ListHeader, entries: &[ListEntry], peers: &mut Peers) {
     for entries in entries.chunks(LIST_ENTRIES_MAX) {
         peers.push_wire_frame(peer, kind, &read_index::encode(header, entries));
     }

@@ -25,6 +25,7 @@ use crate::shard::clients::ClientLiveness;
 use crate::shard::clients::replies::{ReadRequest, ReplyTo};
 use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 impl Shard {
     /// Reads one part of the large entry at an index.
@@ -191,7 +192,7 @@ impl Shard {
     }
 
     /// Handles a confirmation or ReadIndex message from a peer.
-    pub(crate) fn on_read_index_message(&mut self, peer: usize, kind: u8, body: &[u8]) -> Result<(), Malformed> {
+    pub(crate) fn on_read_index_message(&mut self, peer: PeerIdx, kind: u8, body: &[u8]) -> Result<(), Malformed> {
         let (header, entries) = read_index::decode(body)?;
         match kind {
             read_index::ROUND => self.on_round(peer, header, entries),
@@ -206,7 +207,7 @@ impl Shard {
     }
 
     /// Handles a voter's confirmations of this node's ballots.
-    fn on_round_response(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
+    fn on_round_response(&mut self, peer: PeerIdx, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
         let Self { cx, groups, peers, leadership, reads, .. } = self;
         for entry in entries {
             let Some(idx) = groups.find_uid(entry.uid) else { continue };
@@ -220,7 +221,7 @@ impl Shard {
     }
 
     /// Confirms to a leader which of its ballots this node still has promised.
-    fn on_round(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
+    fn on_round(&mut self, peer: PeerIdx, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
         let Self { cx, groups, peers, leadership, storage, .. } = self;
         if !storage.may_vote(cx, peers) {
             return;
@@ -239,7 +240,7 @@ impl Shard {
     }
 
     /// Handles a ReadIndex response, which serves all reads that were waiting when the request was sent.
-    fn on_read_index_response(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
+    fn on_read_index_response(&mut self, peer: PeerIdx, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
         if header.number >= self.reads.read_index.next {
             return;
         }

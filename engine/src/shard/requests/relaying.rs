@@ -11,6 +11,7 @@ use crate::shard::Shard;
 use crate::shard::clients::replies::ReadRequest;
 use crate::shard::writes::forwarding::relay::{CallRequest, Relayed, RemoteRead, Waiter};
 use crate::shard::writes::forwarding::send_forwarding;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::Stage;
 
 /// How long a read waits for the leader's response, even if it does not wait for new entries.
@@ -49,7 +50,7 @@ impl Shard {
     }
 
     /// Sends a call under the relay's next number. Returns the peer and the connection.
-    fn send_to_leader(&mut self, id: GroupId, call: LogCall, entries: &Entries) -> Result<(usize, u64), LogOutcome> {
+    fn send_to_leader(&mut self, id: GroupId, call: LogCall, entries: &Entries) -> Result<(PeerIdx, u64), LogOutcome> {
         let route = self.writes.forwarding.locator.leader(id, self.cx.now_ns, &self.groups, &mut self.peers);
         let ((peer, _), _) = route.ok_or(LogOutcome::NotLeader(None))?;
         self.send_call(peer, id, call, entries)
@@ -58,11 +59,11 @@ impl Shard {
     /// Like [`Self::send_to_leader`], to this peer.
     pub(super) fn send_call(
         &mut self,
-        peer: usize,
+        peer: PeerIdx,
         id: GroupId,
         call: LogCall,
         entries: &Entries,
-    ) -> Result<(usize, u64), LogOutcome> {
+    ) -> Result<(PeerIdx, u64), LogOutcome> {
         let (forwarding, peers) = (&mut self.writes.forwarding, &mut self.peers);
         let connection = peers[peer].connection.ok_or(LogOutcome::NotLeader(None))?;
         let message = ForwardMessage::Call { number: forwarding.relay.next_number(), call };
@@ -118,7 +119,7 @@ impl Shard {
         self.clients.send_response(read.request.reply, response, &mut self.cx);
     }
 
-    fn keep_read(&mut self, group: GroupId, read: RemoteRead, sent_to: Option<(usize, u64)>) {
+    fn keep_read(&mut self, group: GroupId, read: RemoteRead, sent_to: Option<(PeerIdx, u64)>) {
         let deadline_ns = read.deadline_ns.min(self.cx.now_ns + READ_TIMEOUT_NS);
         self.writes.forwarding.relay.add(Relayed { group, sent_to, deadline_ns, waiter: Waiter::Read(read.into()) });
     }

@@ -13,6 +13,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::cursors::{CursorVersion, NamedVersion};
+use crate::state::peer_idx::PeerIdx;
 
 const EXCHANGE_INTERVAL_NS: u64 = 5_000_000_000;
 
@@ -75,7 +76,7 @@ fn merge(group: &mut Group, name: &str, update: CursorVersion) -> bool {
 }
 
 /// Sends all readers and sole copies to a replica that catches up, and so may be new.
-pub(crate) fn send_readers(group: &Group, peer: usize, peers: &mut Peers) {
+pub(crate) fn send_readers(group: &Group, peer: PeerIdx, peers: &mut Peers) {
     send(group, peer, &group.retention.pins.shared.current(), peers);
     sole_copies::send(group, peer, peers);
 }
@@ -83,7 +84,7 @@ pub(crate) fn send_readers(group: &Group, peer: usize, peers: &mut Peers) {
 /// Takes a peer's updates, and responds to the outdated ones.
 pub(crate) fn on_updates(
     group: &mut Group,
-    peer: usize,
+    peer: PeerIdx,
     updates: Vec<NamedVersion>,
     cx: &mut Context,
     peers: &mut Peers,
@@ -115,7 +116,7 @@ fn broadcast(group: &Group, updates: &[NamedVersion], peers: &mut Peers) {
     }
 }
 
-fn send(group: &Group, peer: usize, updates: &[NamedVersion], peers: &mut Peers) {
+fn send(group: &Group, peer: PeerIdx, updates: &[NamedVersion], peers: &mut Peers) {
     if updates.is_empty() {
         return;
     }
@@ -124,6 +125,6 @@ fn send(group: &Group, peer: usize, updates: &[NamedVersion], peers: &mut Peers)
     }
 }
 
-pub(super) fn shares_with(group: &Group, peer: usize, peers: &Peers) -> bool {
+pub(super) fn shares_with(group: &Group, peer: PeerIdx, peers: &Peers) -> bool {
     peers.both_run(peer, Release::SHARED_CURSORS) && !peers.replica_of(group, peer).is_witness()
 }

@@ -17,11 +17,12 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 
 /// Why a disk read was issued.
 pub(crate) enum ReadPurpose {
     /// Chosen values for a lagging replica. The response continues with the `cached` values.
-    Learn { group: GroupIdx, peer: u16, cached: Vec<(Slot, Value<Payload>)> },
+    Learn { group: GroupIdx, peer: PeerIdx, cached: Vec<(Slot, Value<Payload>)> },
     /// Entries for a reader, which has not requested the first `skip` entries of the first batch.
     Entries { group: GroupIdx, request: ReadRequest, skip: usize },
     /// Entries that a reader is expected to request next.
@@ -36,9 +37,9 @@ pub(crate) enum ReadPurpose {
     Compaction,
     /// The apply state at the start of a group's log, for a lagging replica.
     /// With `or_newest`, the newest state stands in for an unusable record.
-    BaseState { group: GroupIdx, peer: u16, or_newest: bool },
+    BaseState { group: GroupIdx, peer: PeerIdx, or_newest: bool },
     /// A value that may not be chosen, for a peer's repair.
-    Doubtful { group: GroupIdx, peer: u16 },
+    Doubtful { group: GroupIdx, peer: PeerIdx },
     /// Records that are only verified.
     Scrub,
     /// A damaged record, in case the fault was transient.

@@ -1,31 +1,27 @@
-//! WAL frames (write batches) that are not yet durable, and the votes that wait for them.
+//! WAL frames (write batches) that are not yet durable, and the work that waits for them.
 //!
 //! Invariants:
 //! - Frame ids are consecutive, and frames are submitted and become durable in id order.
 //! - Only the newest frame accepts records.
-//! - A vote is sent only after the frame with its group's last record, and thus every earlier frame, is durable.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 use synod_core::replica::VOTERS_MAX;
-use synod_core::{Ballot, RecordSeq, Slot, Vote};
+use synod_core::{Ballot, RecordSeq, Slot};
 use synod_wal::buf::BufPool;
 use synod_wal::frame::{FRAME_HEADER_BYTES, Frame, RecordSpan, SharedFrame};
 use synod_wal::index::RowHint;
 use synod_wal::record::{RecordHeader, record_bytes};
 
-use crate::marks::{Mark, mark};
+use super::votes::VoteQueue;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::group_idx::GroupIdx;
-use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 
 /// The minimum initial size of a WAL frame's buffer, which grows on demand.
 const FRAME_BYTES_MIN: usize = 4 << 10;
-/// Superseded votes are dropped only once the votes outnumber [`FrameWaiters::last_records`] by this many.
-const VOTES_MIN: usize = 256;
 pub(super) const SPARE_WAITERS_MAX: usize = 3;
 /// Large buffers that were not needed for this long are returned to the system.
 const RELEASE_EVERY_NS: u64 = 5_000_000_000;
@@ -66,7 +62,7 @@ pub(super) struct OpenFrame {
     pub(super) values: Vec<FramedValue>,
     pub(super) tracked: Vec<(GroupIdx, TrackedRecord, RecordSpan)>,
     /// Records to send once the frame is sealed: (peer, records).
-    pub(super) sends: Vec<(u16, RecordChunk)>,
+    pub(super) sends: Vec<(PeerIdx, RecordChunk)>,
     /// False for a marker frame, and for one with only interim summaries.
     pub(super) is_essential: bool,
 }
@@ -74,7 +70,7 @@ pub(super) struct OpenFrame {
 impl OpenFrame {
     /// Queues records for a peer. Adjacent records of a WAL frame become one range.
     #[inline(always)]
-    pub(super) fn send(&mut self, peer: u16, chunk: RecordChunk) {
+    pub(super) fn send(&mut self, peer: PeerIdx, chunk: RecordChunk) {
         let last = self.sends.iter_mut().rev().take(VOTERS_MAX).find(|(other, _)| *other == peer);
         if !last.is_some_and(|(_, last)| last.extend(&chunk)) {
             self.sends.push((peer, chunk));
@@ -98,49 +94,14 @@ pub(super) struct SpareLists {
     /// At most one for each frame that may be in flight or open meanwhile.
     pub(super) waiters: SmallVec<[FrameWaiters; SPARE_WAITERS_MAX]>,
     pub(super) values: Vec<FramedValue>,
-    pub(super) sends: Vec<(u16, RecordChunk)>,
+    pub(super) sends: Vec<(PeerIdx, RecordChunk)>,
 }
 
 /// Work that waits for a WAL frame to become durable.
 #[derive(Debug, Default)]
 pub(crate) struct FrameWaiters {
     pub(crate) last_records: Vec<LastRecord>,
-    /// The votes to send once the WAL frame is durable: (peer, group, vote).
-    pub(crate) votes: Vec<(u16, GroupIdx, Vote<Payload>)>,
-}
-
-impl FrameWaiters {
-    /// Queues a vote. While the disk is stalled, candidates and leaders keep retrying, so superseded votes are dropped
-    /// before the list reallocates.
-    #[inline(always)]
-    pub(super) fn push_vote(&mut self, peer: u16, group: GroupIdx, vote: Vote<Payload>) {
-        if self.votes.len() == self.votes.capacity() && self.votes.len() >= VOTES_MIN + self.last_records.len() {
-            self.drop_superseded();
-        }
-        self.votes.push((peer, group, vote));
-    }
-
-    /// Keeps, per group and peer, the last promise with its reports, the last acknowledgement and the last Prepare.
-    #[cold]
-    fn drop_superseded(&mut self) {
-        let before = self.votes.len();
-        let mut seen = FxHashSet::default();
-        let mut kept: Vec<_> = std::mem::take(&mut self.votes).into_iter().rev().collect();
-        kept.retain(|(peer, group, vote)| match vote {
-            Vote::Promise { .. } => seen.insert((*peer, *group, 0)),
-            // Reports follow their promise, so in reverse order the newest reports precede any promise.
-            Vote::Report { .. } => !seen.contains(&(*peer, *group, 0)),
-            Vote::Accepted { .. } => seen.insert((*peer, *group, 1)),
-            Vote::Prepare { .. } => seen.insert((*peer, *group, 2)),
-        });
-        kept.reverse();
-        if kept.len() < before {
-            mark(Mark::VotesReplaced);
-        }
-        // Double the capacity to amortize this scan.
-        kept.reserve(kept.len());
-        self.votes = kept;
-    }
+    pub(super) votes: VoteQueue,
 }
 
 /// A submitted WAL frame that is not yet durable.
@@ -275,7 +236,7 @@ impl WalFrames {
             self.open.iter_mut().map(|f| &mut f.waiters).chain(self.in_flight.iter_mut().map(|f| &mut f.waiters));
         for waiters in waiters {
             waiters.last_records.retain(|record| record.group != idx);
-            waiters.votes.retain(|(_, group, _)| *group != idx);
+            waiters.votes.remove_group(idx);
         }
     }
 
@@ -320,33 +281,5 @@ impl WalFrames {
     /// How many WAL frames are open: not yet submitted.
     pub(crate) fn open(&self) -> usize {
         self.open.len()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use synod_core::{Ballot, MemberId};
-
-    use super::*;
-
-    #[test]
-    fn votes_waiting_on_a_stalled_disk_are_bounded() {
-        let mut waiters = FrameWaiters::default();
-        let ballot = |round| Ballot::new(round, MemberId(2));
-        let report = |round| Vote::Report {
-            ballot: ballot(round),
-            attempt: 1,
-            slot: Slot(1),
-            accepted: ballot(1),
-            value: synod_core::Value { origin: ballot(1), body: synod_core::Body::Noop },
-        };
-        let accepted = |slot| Vote::Accepted { ballot: ballot(1), up_to: Slot(slot), stable: Slot(0) };
-        let promise = |round| Vote::Promise { ballot: ballot(round), attempt: 1, chosen: Slot(0), reports: 1 };
-        let votes = |round| [accepted(round), promise(round), report(round)];
-        (2..5000).flat_map(votes).for_each(|vote| waiters.push_vote(0, GroupIdx::new(7), vote));
-        assert!(waiters.votes.len() <= 2 * VOTES_MIN, "{} votes wait", waiters.votes.len());
-        waiters.drop_superseded();
-        let left: Vec<String> = waiters.votes.iter().map(|(.., vote)| format!("{vote:?}")).collect();
-        assert_eq!(left, votes(4999).map(|vote: Vote<Payload>| format!("{vote:?}")));
     }
 }

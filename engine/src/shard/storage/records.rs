@@ -4,19 +4,17 @@
 
 use std::rc::Rc;
 
-use synod_core::{Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
+use synod_core::{Body, MemberId, Message, Record, RecordSeq, Slot};
 use synod_wal::frame::RecordSpan;
 use synod_wal::index::SlotLocation;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
 use super::cache::CachedFrame;
-use super::frames::{
-    FrameWaiters, FramedValue, InFlightFrame, LastRecord, OpenFrame, SPARE_WAITERS_MAX, TrackedRecord,
-};
+use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, TrackedRecord};
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
-use crate::codec::wire::{Ack, kind};
+use crate::codec::wire::kind;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::group::stored::GroupRecords;
@@ -30,6 +28,7 @@ use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::has_user_entries;
 use crate::state::payload::{Payload, header_at};
+use crate::state::peer_idx::PeerIdx;
 
 /// Splits a record read from the WAL into its header and body.
 pub(crate) fn split_record(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
@@ -119,7 +118,7 @@ impl Storage {
 
     /// Sends the record that was appended last.
     #[inline]
-    pub(crate) fn send_appended(&mut self, peer: u16, span: RecordSpan) {
+    pub(crate) fn send_appended(&mut self, peer: PeerIdx, span: RecordSpan) {
         let open = self.frames.open.back_mut().expect("a frame has the record");
         open.send(peer, RecordChunk::Shared(Rc::clone(&open.frame), span.start, span.end));
     }
@@ -153,7 +152,7 @@ impl Storage {
         };
         // An open WAL frame cannot be sent yet, and later Accepts must not overtake it.
         if let Some(open) = self.frames.open.back_mut() {
-            open.send(peer as u16, chunk);
+            open.send(peer, chunk);
         } else if !peers[peer].push_bulk(chunk) {
             group.replica.disconnected(to);
         }
@@ -164,21 +163,6 @@ impl Storage {
         for open in &mut self.frames.open {
             let copies = open.sends.drain(..).map(|(peer, chunk)| (peer, chunk.into_owned()));
             send_accepts(copies, &open.values, groups, peers);
-        }
-    }
-
-    /// Sends a vote whose record is durable. `wal_us` is how long the record's frame took to sync.
-    #[inline(always)]
-    fn send_vote(&self, group: &Group, peer: u16, vote: &Vote<Payload>, wal_us: u32, peers: &mut Peers) {
-        let uid = group.ids.uid;
-        let log_end = self.essential_end();
-        let peer = &mut peers[peer as usize];
-        match vote {
-            Vote::Accepted { ballot, up_to, stable } => {
-                let ack = Ack { uid, ballot: *ballot, up_to: *up_to, stable: *stable, wal_us };
-                peer.push_ack(&ack, log_end);
-            }
-            vote => peer.push_control(|out| wire::append_vote(out, uid, vote, log_end)),
         }
     }
 
@@ -245,24 +229,6 @@ impl Storage {
         used as usize
     }
 
-    /// Sends a vote once the group's record `seq` is durable. Every vote takes this path.
-    #[inline(always)]
-    pub(crate) fn send_vote_after(
-        &mut self,
-        (idx, group): (GroupIdx, &Group),
-        seq: RecordSeq,
-        (peer, vote): (u16, Vote<Payload>),
-        peers: &mut Peers,
-    ) {
-        if seq > group.records.durable
-            && let Some(waiters) = self.frames.waiters(group.records.last_frame)
-        {
-            waiters.push_vote(peer, idx, vote);
-        } else {
-            self.send_vote(group, peer, &vote, 0, peers);
-        }
-    }
-
     /// Removes the oldest frame in flight, if the WAL is durable up to it.
     pub(crate) fn pop_durable(&mut self, through: u64) -> Option<InFlightFrame> {
         assert!(through <= self.writer.durable_through(), "votes are released only by durable frames");
@@ -277,18 +243,6 @@ impl Storage {
             self.superblock.schedule();
         }
         Some(frame)
-    }
-
-    /// Sends the votes that waited for a durable frame, whose sync took `wal_us`.
-    pub(crate) fn release_votes(&mut self, mut waiters: FrameWaiters, wal_us: u32, groups: &Groups, peers: &mut Peers) {
-        for (peer, idx, vote) in &waiters.votes {
-            self.send_vote(&groups[*idx], *peer, vote, wal_us, peers);
-        }
-        waiters.votes.clear();
-        waiters.last_records.clear();
-        if self.frames.spare.waiters.len() < SPARE_WAITERS_MAX {
-            self.frames.spare.waiters.push(waiters);
-        }
     }
 
     /// Appends a record of a group that migrates to this shard. Returns the id of its frame.
@@ -322,16 +276,16 @@ impl Storage {
 
 /// Queues the Accepts of a WAL frame with these `values`.
 fn send_accepts(
-    sends: impl Iterator<Item = (u16, RecordChunk)>,
+    sends: impl Iterator<Item = (PeerIdx, RecordChunk)>,
     values: &[FramedValue],
     groups: &mut Groups,
     peers: &mut Peers,
 ) {
     for (peer, chunk) in sends {
-        if !peers[peer as usize].push_bulk(chunk) {
+        if !peers[peer].push_bulk(chunk) {
             // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
             for FramedValue { group, .. } in values {
-                let member = peers.member_id_of(&groups[*group], peer as usize);
+                let member = peers.member_id_of(&groups[*group], peer);
                 groups[*group].replica.disconnected(member);
             }
         }

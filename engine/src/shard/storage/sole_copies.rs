@@ -8,6 +8,7 @@ use crate::config::Retention;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::sole_copies::SoleCopies;
 
 impl Group {
@@ -55,7 +56,7 @@ fn broadcast(group: &Group, peers: &mut Peers) {
     }
 }
 
-pub(super) fn send(group: &Group, peer: usize, peers: &mut Peers) {
+pub(super) fn send(group: &Group, peer: PeerIdx, peers: &mut Peers) {
     let copies = &group.retention.pins.shared.sole_copies;
     if !copies.is_empty() && shares_with(group, peer, peers) {
         peers.send_placement(peer, &PlacementMessage::SoleCopies { uid: group.ids.uid, copies: copies.clone() });

@@ -12,6 +12,7 @@ use super::Storage;
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
 use crate::state::payload::Payload;
+use crate::state::peer_idx::PeerIdx;
 
 /// How long votes are withheld after startup, unless all peers connect sooner.
 pub(crate) const VOTE_WAIT_NS: u64 = 1_000_000_000;
@@ -67,7 +68,7 @@ impl Storage {
     pub(crate) fn defer_announcement(
         &mut self,
         uid: u128,
-        peer: usize,
+        peer: PeerIdx,
         message: Message<Payload>,
         cx: &Context,
         peers: &Peers,

@@ -38,6 +38,7 @@ use crate::shard::group::GroupIds;
 use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::fetch_one;
 use crate::shard::peers::Peers;
+use crate::state::peer_idx::PeerIdx;
 use fragments::Fragments;
 use locator::Locator;
 use relay::Relay;
@@ -61,7 +62,7 @@ pub(crate) enum SubmitterOrigin {
 }
 
 impl SubmitterOrigin {
-    fn peer(self, peers: &Peers) -> Option<usize> {
+    fn peer(self, peers: &Peers) -> Option<PeerIdx> {
         if let Self::Peer(connection) = self { peers.peer_by_connection(connection) } else { None }
     }
 }
@@ -290,7 +291,7 @@ impl Writes {
 }
 
 /// The peers that have a replica of a group, whether this node has one or not.
-fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
+fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<PeerIdx> {
     match groups.find(group) {
         Some(idx) => peers.replica_peers(&groups[idx]),
         None => groups.assigned_nodes(group).filter_map(|node| peers.peer_for_absent(group, node)).collect(),
@@ -300,11 +301,12 @@ fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
 /// Asks the connected replicas to report the responses for a submitter's session.
 fn request_watches(group: GroupId, submitter: &mut SessionSubmitter, groups: &Groups, peers: &mut Peers) {
     let Some(session) = submitter.session else { return };
-    let connection = |peer: usize| {
+    let connection = |peer: PeerIdx| {
         let state = &peers[peer];
         Some((peer, state.connection.filter(|_| state.fitness.supports_forwarding())?))
     };
-    let connected: Vec<(usize, u64)> = replica_peers(group, groups, peers).into_iter().filter_map(connection).collect();
+    let connected: Vec<(PeerIdx, u64)> =
+        replica_peers(group, groups, peers).into_iter().filter_map(connection).collect();
     for (peer, _) in connected.iter().filter(|(_, connection)| !submitter.watching.contains(connection)) {
         send_forwarding(*peer, group, &ForwardMessage::Watch { session }, peers);
     }
@@ -328,7 +330,7 @@ fn route(
 }
 
 /// Sends a forwarding message without payload, if the peer supports forwarding.
-pub(crate) fn send_forwarding(peer: usize, group: GroupId, message: &ForwardMessage, peers: &mut Peers) {
+pub(crate) fn send_forwarding(peer: PeerIdx, group: GroupId, message: &ForwardMessage, peers: &mut Peers) {
     if peers[peer].fitness.supports_forwarding() {
         let mut body = Vec::new();
         message.append((group, None), &Entries::new(), &mut body);
@@ -338,7 +340,7 @@ pub(crate) fn send_forwarding(peer: usize, group: GroupId, message: &ForwardMess
 
 /// Queues a message with entries or responses as bulk data. Drops the message if the outbox is full.
 fn send_forwarding_with(
-    peer: usize,
+    peer: PeerIdx,
     (id, uid): (GroupId, u128),
     message: &ForwardMessage,
     tail: &Entries,

@@ -33,6 +33,7 @@ use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::peers::identity::Identity;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::replica_in;
 
 impl Shard {
@@ -47,7 +48,7 @@ impl Shard {
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
         self.recall_migrated_groups();
         self.publish_room();
-        for peer in 0..self.peers.len() {
+        for peer in self.peers.indexes() {
             if self.peers[peer].identity().replica_ids.override_count() > 0 {
                 let is_connected = self.peers[peer].connection.is_some();
                 self.peers
@@ -192,7 +193,7 @@ impl Shard {
     }
 
     /// Records a peer's replica id in a group.
-    pub(crate) fn on_replica_id(&mut self, peer: usize, uid: u128, replica: u128) -> Result<(), wire::Malformed> {
+    pub(crate) fn on_replica_id(&mut self, peer: PeerIdx, uid: u128, replica: u128) -> Result<(), wire::Malformed> {
         let replica_ids = &self.peers[peer].identity().replica_ids;
         if replica_ids.override_of(uid) == Some(replica) {
             return Ok(());
@@ -205,7 +206,7 @@ impl Shard {
     }
 
     /// Changes a peer's replica id in a group, and reconnects the local replica to it.
-    pub(crate) fn change_peer_replica(&mut self, peer: usize, uid: u128, change: impl FnOnce(&mut Identity)) {
+    pub(crate) fn change_peer_replica(&mut self, peer: PeerIdx, uid: u128, change: impl FnOnce(&mut Identity)) {
         let idx = self.groups.find_uid(uid);
         let before = idx.map(|idx| self.peers.member_id_of(&self.groups[idx], peer));
         change(self.peers.identity_mut(peer));
@@ -310,7 +311,7 @@ impl Shard {
         if incarnation > 0 {
             self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]));
         }
-        for peer in 0..self.peers.len() {
+        for peer in self.peers.indexes() {
             self.peers.send_replica_id(peer, uid, replica_id);
         }
         self.connect_group(idx);
@@ -373,7 +374,7 @@ impl Shard {
         // The checkpoint's sender may already have migrated.
         self.catch_up.cancel_fetch(idx);
         // The replica misses its peers' messages from now on.
-        for peer in 0..self.peers.len() {
+        for peer in self.peers.indexes() {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             self.groups[idx].replica.disconnected(member);
         }

@@ -35,6 +35,7 @@ use crate::shard::storage::pins::PINS_MAX;
 use crate::shard::storage::{cursor_sharing, sole_copies};
 use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::{Assignment, Command, Holder, Stage};
 
 impl Shard {
@@ -60,7 +61,7 @@ impl Shard {
         self.on_catalog_message(message);
     }
 
-    pub(crate) fn on_placement(&mut self, peer: usize, body: &[u8]) -> Result<(), Malformed> {
+    pub(crate) fn on_placement(&mut self, peer: PeerIdx, body: &[u8]) -> Result<(), Malformed> {
         match PlacementMessage::decode(body)? {
             PlacementMessage::Profile(profile) => self.peers[peer].profile = Some(profile),
             PlacementMessage::Stays(_) if self.peers[peer].identity().incarnations.len() > INCARNATIONS_MAX => {
@@ -145,7 +146,7 @@ impl Shard {
         let configuration = self.groups[idx].replica.configuration();
         let voters = configuration.voters.iter().filter_map(|voter| self.peers.peer_on(&self.groups[idx], voter.node));
         // A peer that needs a connection to this node may be a newer voter.
-        let dialers = (0..self.peers.len()).filter(|peer| {
+        let dialers = self.peers.indexes().filter(|peer| {
             let peer = &self.peers[*peer];
             peer.is_up() && peer.needed_by_peer && !peer.needed
         });
@@ -604,7 +605,7 @@ impl Shard {
 
     /// Handles a leader's request to catch up. Reports this replica's commit index once it has its state and all
     /// readers' cursors.
-    fn on_awaited(&mut self, peer: usize, uid: u128, mut cursors: Vec<(String, u64)>) {
+    fn on_awaited(&mut self, peer: PeerIdx, uid: u128, mut cursors: Vec<(String, u64)>) {
         let Some(idx) = self.groups.find_uid(uid) else { return };
         let group = &self.groups[idx];
         let (id, chosen) = (group.ids.id, group.replica.log().chosen());

@@ -12,6 +12,7 @@ use crate::shard::context::Context;
 use crate::shard::group::{Group, ReplicaPlacement};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
+use crate::state::peer_idx::PeerIdx;
 
 /// The retry interval for a replica move's messages and proposals.
 pub(super) const RETRY_NS: u64 = 50_000_000;
@@ -26,7 +27,7 @@ impl Group {
 }
 
 /// Asks a new voter to catch up and report its commit index, and sends it the cursors of the group's readers.
-pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &mut Peers) {
+pub(super) fn await_peer(group: &mut Group, peer: PeerIdx, cx: &Context, peers: &mut Peers) {
     let (uid, chosen) = (group.ids.uid, group.replica.log().chosen());
     group.placed().goal.get_or_insert(chosen);
     group.placed().due_ns = cx.now_ns + RETRY_NS;
@@ -35,7 +36,7 @@ pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &m
 }
 
 /// Handles the response to [`await_peer`].
-pub(super) fn on_reached(peer: usize, uid: u128, reached: Slot, groups: &mut Groups, peers: &Peers) {
+pub(super) fn on_reached(peer: PeerIdx, uid: u128, reached: Slot, groups: &mut Groups, peers: &Peers) {
     let Some(idx) = groups.find_uid(uid).filter(|idx| peers.is_current_incarnation(&groups[*idx], peer)) else {
         return;
     };

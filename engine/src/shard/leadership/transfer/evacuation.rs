@@ -12,6 +12,7 @@ use crate::shard::leadership::heartbeats::HEARTBEAT_NS;
 use crate::shard::peers::Peers;
 use crate::shard::peers::grants::LEASE_GRANT_NS;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// Enough concurrent transfers to share syncs, but few enough to finish before other voters time out.
 const TRANSFERS_MAX: usize = 256;
@@ -84,7 +85,7 @@ impl Leadership {
     }
 
     /// The best transfer target for a group, if any peer would be a better leader than this shard.
-    fn successor(&self, idx: GroupIdx, groups: &Groups, cx: &Context, peers: &Peers) -> Option<usize> {
+    fn successor(&self, idx: GroupIdx, groups: &Groups, cx: &Context, peers: &Peers) -> Option<PeerIdx> {
         let (group, delays, now_ns) = (&groups[idx], &self.transfers.apply_delays, cx.now_ns);
         let configuration = group.replica.configuration();
         // If no quorum remains after this node stops, the successor's proposals would only get unknown outcomes.
@@ -94,10 +95,10 @@ impl Leadership {
         {
             return None;
         }
-        let lags = |peer: usize| {
+        let lags = |peer: PeerIdx| {
             group.replica.lag_of(peers.member_id_of(group, peer)).is_some_and(|lag| lag > FAILBACK_LAG_MAX)
         };
-        let is_eligible = |peer_idx: &usize| {
+        let is_eligible = |peer_idx: &PeerIdx| {
             let peer = &peers[*peer_idx];
             let has_faster_disk =
                 self.transfers.disk.is_outpaced_by(peer.fitness.sync_us()) && peer.fitness.disk() == DiskSpeed::Normal;
@@ -108,7 +109,7 @@ impl Leadership {
             };
             !peers.replica_of(group, *peer_idx).is_witness() && (self.is_leaving() || is_faster && !peer.disk_full)
         };
-        let rank = |peer_idx: &usize| {
+        let rank = |peer_idx: &PeerIdx| {
             let peer = &peers[*peer_idx];
             // A node that has just started refuses to campaign. After a failed transfer, `healthy_since_ns` is
             // in the future.

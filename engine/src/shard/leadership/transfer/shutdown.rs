@@ -14,6 +14,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::leadership::Leadership;
 use crate::shard::peers::Peers;
+use crate::state::peer_idx::PeerIdx;
 
 /// Shutdown proceeds after this long without a successful leadership transfer: enough to try a second successor.
 const STALL_NS: u64 = 5 * TRANSFER_TIMEOUT_NS / 2;
@@ -73,7 +74,13 @@ impl Leadership {
     }
 
     /// Handles the health report in a peer's heartbeat.
-    pub(crate) fn on_condition(&mut self, peer: usize, condition: Option<Condition>, cx: &Context, peers: &mut Peers) {
+    pub(crate) fn on_condition(
+        &mut self,
+        peer: PeerIdx,
+        condition: Option<Condition>,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
         let fitness = &mut peers[peer].fitness;
         let was_leaving = fitness.is_leaving();
         fitness.update(condition, cx.now_ns);

@@ -21,6 +21,7 @@ use crate::shard::leadership::Leadership;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// A state machine with this apply delay is stalled.
 const STALLED_NS: u64 = 2_000_000_000;
@@ -134,7 +135,7 @@ impl Leadership {
         }
         let start = delays.cursor;
         delays.cursor += groups.len().div_ceil(SWEEP_TICKS).clamp(SWEEP_GROUPS_MIN, LIST_ENTRIES_MAX);
-        let mut lists: BTreeMap<usize, Vec<ListEntry>> = BTreeMap::new();
+        let mut lists: BTreeMap<PeerIdx, Vec<ListEntry>> = BTreeMap::new();
         for position in start..delays.cursor.min(groups.len()) {
             let idx = groups.index_at(position);
             let (delays, group) = (&mut self.transfers.apply_delays, &groups[idx]);

@@ -14,6 +14,7 @@ use crate::shard::storage::retention::{TrimBlocker, retention_policy};
 use crate::shard::storage::sole_copies;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 
 /// How many groups send requests in one tick. Each response can take a MiB of a peer's outbox.
 const SEARCHES_PER_TICK: usize = 4;
@@ -127,12 +128,12 @@ impl Shard {
     pub(crate) fn on_repair_record(
         &mut self,
         idx: GroupIdx,
-        peer: usize,
+        peer: PeerIdx,
         incoming: &Incoming,
         (header, body): (&RecordHeader, &[u8]),
     ) -> bool {
         if let Incoming::Message(Message::LearnRequest { from, bytes: REPAIR_REQUEST_BYTES }) = incoming {
-            self.serve_repair(idx, peer as u16, *from);
+            self.serve_repair(idx, peer, *from);
             return true;
         }
         if !self.storage.repairs.groups.contains_key(&idx)
@@ -158,7 +159,7 @@ impl Shard {
 
     /// Responds to a repair's request. An unchosen value is sent too: the peer may be the only replica that knows it to
     /// be chosen.
-    fn serve_repair(&mut self, idx: GroupIdx, peer: u16, slot: Slot) {
+    fn serve_repair(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) {
         let group = &self.groups[idx];
         if slot == Slot::ZERO || self.cx.is_witness() {
             return;
@@ -178,7 +179,7 @@ impl Shard {
     }
 
     /// Responds to a repair's request for a slot that this replica has trimmed, or must repair too.
-    pub(crate) fn decline_repair(&mut self, idx: GroupIdx, peer: u16, slot: Slot) {
+    pub(crate) fn decline_repair(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) {
         let Self { cx, groups, peers, storage, .. } = self;
         let (group, start) = (&groups[idx], groups[idx].retention.reclaimed_to);
         let damage = storage.repairs.groups.get(&idx).map(|repair| &repair.damage);
@@ -188,7 +189,7 @@ impl Shard {
             wire::append_damaged(&mut record, group.ids.uid, slot, body);
             peers.send_records(peer, record);
         } else if let Some(doubtful) =
-            doubtful.filter(|value| !value.is_chosen && !peers.replica_of(group, peer.into()).is_witness())
+            doubtful.filter(|value| !value.is_chosen && !peers.replica_of(group, peer).is_witness())
         {
             storage.read_disk(vec![doubtful.location.record()], ReadPurpose::Doubtful { group: idx, peer });
         } else if slot <= start
@@ -203,7 +204,7 @@ impl Shard {
 
     /// Handles a lagging replica's request for a slot that awaits repair. Returns false if the slot does not, or if the
     /// peer should be served as if the slot were trimmed. A peer that gets no response asks another replica.
-    pub(crate) fn withholds_damaged_slot(&mut self, idx: GroupIdx, peer: u16, slot: Slot) -> bool {
+    pub(crate) fn withholds_damaged_slot(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) -> bool {
         let Self { cx, groups, peers, storage, .. } = self;
         let group = &groups[idx];
         let Some(state) = storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) else { return false };

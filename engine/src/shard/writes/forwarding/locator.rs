@@ -9,6 +9,7 @@ use crate::codec::wire::forwarding::ForwardMessage;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
+use crate::state::peer_idx::PeerIdx;
 
 /// How long a lookup, and the connections to the group's nodes, outlive the last call.
 const IDLE_NS: u64 = 10_000_000_000;
@@ -35,7 +36,7 @@ impl Locator {
         now_ns: u64,
         groups: &Groups,
         peers: &mut Peers,
-    ) -> Option<((usize, u64), u64)> {
+    ) -> Option<((PeerIdx, u64), u64)> {
         let (peer, epoch) = match groups.find(id).map(|idx| &groups[idx]).filter(|group| group.replica.votes()) {
             Some(group) => {
                 group.replica.leader().and_then(|of| Some((peers.peer_of(group, of.member())?, of.pack())))?
@@ -45,7 +46,7 @@ impl Locator {
         Some(((peer, peers[peer].connection.filter(|_| peers[peer].is_up())?), epoch))
     }
 
-    fn look_up(&mut self, id: GroupId, now_ns: u64, groups: &Groups, peers: &mut Peers) -> Option<(usize, u64)> {
+    fn look_up(&mut self, id: GroupId, now_ns: u64, groups: &Groups, peers: &mut Peers) -> Option<(PeerIdx, u64)> {
         let (lookup, replicas) = (self.lookups.entry(id).or_default(), replica_peers(id, groups, peers));
         lookup.used_ns = now_ns;
         if let Some((node, epoch)) = lookup.leader

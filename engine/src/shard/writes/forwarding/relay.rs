@@ -17,6 +17,7 @@ use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::clients::replies::{Callback, ReadRequest};
 use crate::shard::peers::Peers;
 use crate::state::large::LargePermit;
+use crate::state::peer_idx::PeerIdx;
 
 /// The interval between checks of all relayed calls, and so between a read's attempts.
 const CHECK_NS: u64 = 20_000_000;
@@ -61,7 +62,7 @@ pub(crate) enum Waiter {
 pub(crate) struct Relayed {
     pub(crate) group: GroupId,
     /// The peer and the connection; `None` for a read between two attempts.
-    pub(crate) sent_to: Option<(usize, u64)>,
+    pub(crate) sent_to: Option<(PeerIdx, u64)>,
     pub(crate) deadline_ns: u64,
     pub(crate) waiter: Waiter,
 }
@@ -131,7 +132,7 @@ impl Relay {
         }
         self.check_ns = now_ns + CHECK_NS;
         let is_open =
-            |(peer, connection): (usize, u64)| peers[peer].connection == Some(connection) && peers[peer].is_up();
+            |(peer, connection): (PeerIdx, u64)| peers[peer].connection == Some(connection) && peers[peer].is_up();
         let overdue =
             self.relayed.iter().filter(|(_, call)| call.deadline_ns <= now_ns || !call.sent_to.is_some_and(is_open));
         let numbers = Vec::from_iter(overdue.map(|(number, _)| *number));

@@ -23,6 +23,7 @@ use crate::shard::reads::hints::send_hint_now;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::requests::RequestKey;
 
 impl Shard {
@@ -171,7 +172,7 @@ impl Shard {
 
     pub(super) fn send_attempt(
         &mut self,
-        (peer, connection): (usize, u64),
+        (peer, connection): (PeerIdx, u64),
         (group, uid): (GroupId, u128),
         message: &ForwardMessage,
         entries: &Entries,
@@ -199,7 +200,7 @@ impl Shard {
     }
 
     /// Handles a forwarding message from a peer.
-    pub(crate) fn on_forwarding(&mut self, peer: usize, connection: u64, body: &[u8]) -> Result<(), Malformed> {
+    pub(crate) fn on_forwarding(&mut self, peer: PeerIdx, connection: u64, body: &[u8]) -> Result<(), Malformed> {
         let ((group, uid), message, tail) = ForwardMessage::decode(body)?;
         let (now_ns, node) = (self.cx.now_ns, self.peers[peer].node);
         let idx =

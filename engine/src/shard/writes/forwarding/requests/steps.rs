@@ -24,6 +24,7 @@ use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::deferred::awaits_rewrite_hook;
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::LargePermit;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::requests::block::{self, OpenBlock};
 use crate::state::requests::pages::Page;
 use crate::state::requests::{RequestKey, RequestStatus};
@@ -291,7 +292,7 @@ impl Shard {
         });
     }
 
-    pub(in crate::shard::writes) fn on_page_wanted(&mut self, idx: GroupIdx, peer: usize, indexes: Range<u64>) {
+    pub(in crate::shard::writes) fn on_page_wanted(&mut self, idx: GroupIdx, peer: PeerIdx, indexes: Range<u64>) {
         serve_page(&self.groups[idx], peer, indexes, &mut self.peers);
     }
 

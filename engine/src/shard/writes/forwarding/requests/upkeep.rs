@@ -17,6 +17,7 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
+use crate::state::peer_idx::PeerIdx;
 use crate::state::ranges::intersection;
 use crate::state::requests::pages::{self, Page};
 
@@ -112,7 +113,7 @@ impl Fetch {
 }
 
 /// Sends a peer the first page that this replica has of some indexes.
-pub(super) fn serve_page(group: &Group, peer: usize, indexes: Range<u64>, peers: &mut Peers) {
+pub(super) fn serve_page(group: &Group, peer: PeerIdx, indexes: Range<u64>, peers: &mut Peers) {
     let Some(page) = group.requests.page(indexes, pages::REQUESTS_MAX) else { return };
     let body = Entries::one(&page.encode_requests()).expect("a page is small");
     let message = ForwardMessage::Page { indexes: page.indexes };
