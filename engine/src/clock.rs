@@ -70,7 +70,9 @@ impl PauseDetector {
 /// Formats a duration for messages, rounded: `350 ms`, `1.5 s`, `31 s`, `4 min`, `2 h 30 min`, `3 days`.
 pub fn time_text(time: Duration) -> String {
     let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 2);
-    let (tenths, seconds, minutes) = ((ms + 50) / 100, (ms + 500) / 1000, (ms + 30_000) / 60_000);
+    let tenths = (ms + 50) / 100;
+    let seconds = (ms + 500) / 1000;
+    let minutes = (ms + 30_000) / 60_000;
     let two = |whole: u64, unit: &str, rest: u64, small: &str| {
         if rest == 0 { format!("{whole} {unit}") } else { format!("{whole} {unit} {rest} {small}") }
     };

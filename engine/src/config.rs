@@ -299,7 +299,9 @@ impl Config {
         for dir in [&mut config.dir].into_iter().chain(&mut config.wal_dirs).chain(&mut config.checkpoint_dir) {
             *dir = path.with_file_name("").join(&*dir);
         }
-        config.tls.iter_mut().for_each(|tls| tls.beside(path));
+        for tls in config.tls.iter_mut() {
+            tls.beside(path);
+        }
         config.validate()?;
         Ok(config)
     }

@@ -76,7 +76,9 @@ pub fn recode_messages(body: &[u8]) -> Option<Vec<u8>> {
 pub fn recode_acks(body: &[u8]) -> Option<Vec<u8>> {
     let (log_end, acks) = Ack::decode_all(body).ok()?;
     let mut out = log_end.to_le_bytes().to_vec();
-    acks.for_each(|ack| ack.append(&mut out));
+    for ack in acks {
+        ack.append(&mut out);
+    }
     Some(out)
 }
 
@@ -87,7 +89,8 @@ pub fn recode_heartbeat(body: &[u8]) -> Option<Vec<u8>> {
 
 /// The body of a forwarding frame.
 pub fn recode_forwarding(body: &[u8]) -> Option<Vec<u8>> {
-    let (mut out, (group, message, tail)) = (Vec::new(), ForwardMessage::decode(body).ok()?);
+    let mut out = Vec::new();
+    let (group, message, tail) = ForwardMessage::decode(body).ok()?;
     message.append(group, &tail, &mut out);
     Some(out)
 }
@@ -103,7 +106,8 @@ const APPEND: LogCall =
 
 /// Valid submissions, and responses to them.
 pub fn submission_specimens() -> Vec<Vec<u8>> {
-    let (id, committed) = (RequestId { client: 7, sequence: 1 }, Committed { slot: 5, first_index: 6, count: 3 });
+    let id = RequestId { client: 7, sequence: 1 };
+    let committed = Committed { slot: 5, first_index: 6, count: 3 };
     let entries = Entries::one(b"an entry").expect("it is small");
     let requests = [
         SubmitRequest::Bundle(
@@ -317,7 +321,8 @@ fn part(round: u64, number: u16, sequence: u64) -> Value<Payload> {
 
 /// One valid wire frame body for each kind of message and vote.
 pub fn message_specimens() -> Vec<Vec<u8>> {
-    let (b, p) = (ballot(7), ballot(8));
+    let b = ballot(7);
+    let p = ballot(8);
     let messages = [
         Message::Accept { ballot: b, first: Slot(1), slot: Slot(5), chosen: Slot(3), value: batch(7, 4) },
         Message::Learned { slot: Slot(5), through: Slot(6), value: batch(6, 0) },

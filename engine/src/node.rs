@@ -285,7 +285,8 @@ impl Node {
     fn new_identity(config: &Config, origin: Origin) -> Result<(MetaV8, Vec<NodeId>), StartError> {
         config.validate()?;
         let cluster = config.cluster_id().expect("validated");
-        let (shards, groups) = ((config.shards, config.first_shards()), (config.groups, config.phase_2));
+        let shards = (config.shards, config.first_shards());
+        let groups = (config.groups, config.phase_2);
         let witness = config.is_witness(config.node);
         if origin == Origin::Founder {
             config.check_initial_voters(&config.nodes())?;
@@ -448,8 +449,10 @@ impl Node {
         node.threads.push(spawn("synod-places", move || handle.run_cursor_writer()));
         shared.start_dialers(&node.dialers, &node.senders);
         // No connection is accepted before the shards have recovered.
-        let (senders, dialers) = (node.senders.clone(), Arc::clone(&node.dialers));
-        let (guard, calls) = (Arc::clone(&shared), Arc::clone(&node.handle.calls));
+        let senders = node.senders.clone();
+        let dialers = Arc::clone(&node.dialers);
+        let guard = Arc::clone(&shared);
+        let calls = Arc::clone(&node.handle.calls);
         calls.start(Arc::<Shared>::downgrade(&shared));
         let listener = listener.guarded(shared.tls.clone(), move |from, reason| {
             if guard.count_rejection(reason) {
@@ -493,8 +496,11 @@ impl Node {
         let mut ready = Vec::new();
         for (shard, mailbox) in mailboxes.into_iter().enumerate() {
             let (tx, rx) = mpsc::channel();
-            let (shared, options, dialers) = (Arc::clone(&self.shared), options.clone(), Arc::clone(&self.dialers));
-            let (on_fatal, senders) = (options.on_fatal.clone(), self.senders.clone());
+            let shared = Arc::clone(&self.shared);
+            let options = options.clone();
+            let dialers = Arc::clone(&self.dialers);
+            let on_fatal = options.on_fatal.clone();
+            let senders = self.senders.clone();
             let large = large.clone();
             let events = self.event_logger.listener(options.events.clone());
             let setup = Setup {
@@ -521,7 +527,8 @@ impl Node {
                 jobs: self.apply_threads.as_ref().map(ApplyThreads::sender),
                 ready: tx,
             };
-            let (name, pinning) = (format!("synod-shard-{shard}"), pinning.clone());
+            let name = format!("synod-shard-{shard}");
+            let pinning = pinning.clone();
             let run = move |setup| {
                 if let Some(pinning) = &pinning {
                     Arc::clone(pinning).pin_shard(shard);
@@ -549,16 +556,17 @@ impl Node {
 
     /// Starts the watchdog, which wakes stuck shard threads and detects jumps of the host's clock.
     fn start_watchdog(&mut self) {
-        let (shared, senders) = (Arc::clone(&self.shared), self.senders.clone());
+        let shared = Arc::clone(&self.shared);
+        let senders = self.senders.clone();
         self.threads.push(spawn("synod-watch", move || {
             let mut turns = vec![0; senders.len()];
             let mut standstill = PauseDetector::new();
             while !shared.ended.load(Ordering::Relaxed) {
                 std::thread::park_timeout(WATCHDOG_INTERVAL);
                 if let Some(time) = standstill.check() {
-                    senders.iter().for_each(|sender| {
+                    for sender in senders.iter() {
                         drop(sender.send(Mail::Run(Box::new(|local| local.shard.on_host_paused()))))
-                    });
+                    }
                     tracing::warn!(
                         "the wall clock jumped ahead by {}: if this host was paused along with its clock, \
                          linearizable reads on this node may have been stale (see `quorum_reads`)",
@@ -628,7 +636,9 @@ impl Node {
     #[cfg(feature = "testing")]
     pub(crate) fn kill(self) {
         self.shared.leaving.store(true, Ordering::Relaxed);
-        self.senders.iter().for_each(|sender| sender.send_wait(Mail::Failed("the node was killed".into())));
+        for sender in self.senders.iter() {
+            sender.send_wait(Mail::Failed("the node was killed".into()));
+        }
     }
 
     fn stop(&mut self) {
@@ -661,20 +671,35 @@ impl Node {
     /// Stops the threads that use the data directory. A state machine can block any of them, so a helper thread joins
     /// them, and keeps the directory locked for as long as that takes.
     fn stop_threads(&mut self, lock: DataDirLock) {
-        let (shared, dialers, senders) = (Arc::clone(&self.shared), Arc::clone(&self.dialers), self.senders.clone());
-        let (shards, threads) = (std::mem::take(&mut self.shards), std::mem::take(&mut self.threads));
-        let (apply_threads, registrar) = (self.apply_threads.take(), self.registrar.clone());
-        let (deadline, (running, ended)) = (Instant::now() + STOP_TIMEOUT, mpsc::channel::<()>());
+        let shared = Arc::clone(&self.shared);
+        let dialers = Arc::clone(&self.dialers);
+        let senders = self.senders.clone();
+        let shards = std::mem::take(&mut self.shards);
+        let threads = std::mem::take(&mut self.threads);
+        let apply_threads = self.apply_threads.take();
+        let registrar = self.registrar.clone();
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        let (running, ended) = mpsc::channel::<()>();
         let helper = spawn("synod-stop", move || {
             let full = Vec::from_iter(senders.iter().filter(|sender| sender.send(Mail::Stop).is_err()));
-            full.into_iter().for_each(|sender| sender.send_wait(Mail::Stop));
-            shards.into_iter().for_each(|thread| drop(thread.join()));
-            apply_threads.into_iter().for_each(|threads| threads.stop(deadline));
+            for sender in full {
+                sender.send_wait(Mail::Stop);
+            }
+            for thread in shards {
+                drop(thread.join());
+            }
+            if let Some(threads) = apply_threads {
+                threads.stop(deadline);
+            }
             // The watchdog runs until the shards have exited.
             shared.ended.store(true, Ordering::Relaxed);
             registrar.stop();
-            threads.iter().for_each(|thread| thread.thread().unpark());
-            threads.into_iter().for_each(|thread| drop(thread.join()));
+            for thread in threads.iter() {
+                thread.thread().unpark();
+            }
+            for thread in threads {
+                drop(thread.join());
+            }
             dialers.join();
             drop((lock, running));
         });
@@ -721,7 +746,8 @@ fn listen(config: &Config, transport: Option<&dyn Transport>, dns_timeout: Durat
         Err(failure.unwrap_or_else(|| hosts::plaintext(address)))
     });
     taken.map_err(|error| {
-        let (kind, has_name) = (error.kind(), hosts::is_name(address));
+        let kind = error.kind();
+        let has_name = hosts::is_name(address);
         if config.listen.is_some() || !has_name && kind != io::ErrorKind::AddrNotAvailable {
             return error;
         }

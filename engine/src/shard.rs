@@ -152,9 +152,11 @@ impl Shard {
         let cx = Context::new(parts.config, parts.shard, parts.shard_table, parts.seed);
         let dynamic = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, (cx.shard_map, cx.shard));
         let retention = RetentionState::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
-        let (groups, mut leadership) =
-            (Groups::new(parts.groups, cx.shard_map, cx.shard), Leadership::new(parts.clock_drift_percent));
-        groups.iter().for_each(|group| leadership.add_group(group, &cx.config));
+        let groups = Groups::new(parts.groups, cx.shard_map, cx.shard);
+        let mut leadership = Leadership::new(parts.clock_drift_percent);
+        for group in groups.iter() {
+            leadership.add_group(group, &cx.config);
+        }
         Self {
             groups,
             clients: Clients::new(cx.config.connection_bytes()),
@@ -300,7 +302,9 @@ impl Shard {
         // Send: one batch of messages per peer.
         self.reads.send_read_index_requests(&self.cx, &self.groups, &mut self.peers);
         self.writes.send_fragments(&mut self.peers);
-        self.peers.indexes().for_each(|peer| self.flush_peer(peer));
+        for peer in self.peers.indexes() {
+            self.flush_peer(peer);
+        }
     }
 
     /// Packs the messages for a peer into wire frames. Replication to the peer pauses while its outbox is full.
@@ -316,7 +320,9 @@ impl Shard {
         } else if self.peers[peer].outbox_full && self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2 {
             mark(Mark::OutboxDrained);
             self.peers[peer].outbox_full = false;
-            self.groups.indexes().for_each(|idx| self.notify_connected(idx, peer));
+            for idx in self.groups.indexes() {
+                self.notify_connected(idx, peer);
+            }
             self.peers[peer].flush(log_end);
         }
     }
@@ -550,7 +556,9 @@ impl Shard {
         let resolved = self.groups.resolve(unchecked_uids(body).map(|uid| self.groups.find_uid(uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, record) in Records::new(body).enumerate() {
-            idx_at(step + FAR).into_iter().for_each(|idx| self.groups.prefetch(PrefetchFor::Accept, idx));
+            if let Some(idx) = idx_at(step + FAR) {
+                self.groups.prefetch(PrefetchFor::Accept, idx);
+            }
             let Ok((header, record_body, range)) = record else { return Err(wire::Malformed("a record")) };
             let idx = self.groups.find_uid_again(header.uid, idx_at(step));
             if idx.filter(|_| takes_accepts).and_then(|idx| self.accept_next(idx, peer, &header, record_body)).is_none()
@@ -572,7 +580,8 @@ impl Shard {
         body: &[u8],
         range: Range<usize>,
     ) -> Result<(), wire::Malformed> {
-        let (header, start) = (RecordHeader::decode_unchecked(&body[range.start..]), range.start + RECORD_HEADER_BYTES);
+        let header = RecordHeader::decode_unchecked(&body[range.start..]);
+        let start = range.start + RECORD_HEADER_BYTES;
         let record_body = &body[start..][..header.body_len as usize];
         let incoming = wire::decode_record(&header, body, start..start + record_body.len())?;
         if let Incoming::ReplicaId(replica) = incoming {

@@ -141,7 +141,9 @@ pub fn configuration_of(header: &RecordHeader, body: &[u8]) -> Option<ProposedCo
     let [slot, _, origin, ..] = header.numbers;
     let configuration = configuration::decode(body)?;
     let replicas = configuration.voters.iter().map(|voter| voter.replica.0).collect();
-    let (uid, crc, phase_2) = (header.uid, header.body_crc, configuration.phase_2);
+    let uid = header.uid;
+    let crc = header.body_crc;
+    let phase_2 = configuration.phase_2;
     Some(ProposedConfiguration { uid, slot, origin, crc, replicas, phase_2 })
 }
 
@@ -418,7 +420,8 @@ impl SimShard {
         entries: Entries,
         reply: impl FnOnce(Result<Executed, ProposeError>) + Send + 'static,
     ) {
-        let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Executed(Box::new(reply)));
+        let submitted_ns = self.shard.probe().cx.now_ns;
+        let reply = ProposalReply::Executed(Box::new(reply));
         self.shard.on_request(
             group,
             ShardRequest::Write(WriteRequest::Propose {
@@ -455,7 +458,8 @@ impl SimShard {
 
     /// Sets a group's retention policy.
     pub fn keep_log(&mut self, group: GroupId, keep: crate::config::Retention) {
-        let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Callback(Box::new(|_| ())));
+        let submitted_ns = self.shard.probe().cx.now_ns;
+        let reply = ProposalReply::Callback(Box::new(|_| ()));
         self.shard.on_request(
             group,
             ShardRequest::Write(WriteRequest::Session { request: SessionRequest::Keep(keep), submitted_ns, reply }),
@@ -499,7 +503,9 @@ impl SimShard {
         from_index: u64,
         reply: impl FnOnce(Result<CommittedEntries, ReadError>) + Send + 'static,
     ) {
-        let (bytes_max, client, reply) = (1 << 10, ClientLiveness::default(), ReplyTo::Callback(Box::new(reply)));
+        let bytes_max = 1 << 10;
+        let client = ClientLiveness::default();
+        let reply = ReplyTo::Callback(Box::new(reply));
         let request = ReadRequest { from_index, bytes_max, wait_until_ns: 0, whole: true, client, reply };
         self.shard.read(group, &Binding::default(), request);
     }
@@ -752,8 +758,11 @@ impl SimShard {
     /// The progress of a group's state machine, for failure reports.
     pub fn machine_state(&self, group: GroupId) -> Option<String> {
         let group = &self.shard.probe().groups[self.shard.probe().groups.find(group)?];
-        let (next, feeding, of) = (group.delivery.machine_next, group.delivery.replaying, &group.checkpoints);
-        let (first, last) = (group.first_index(), group.replica.log().last());
+        let next = group.delivery.machine_next;
+        let feeding = group.delivery.replaying;
+        let of = &group.checkpoints;
+        let first = group.first_index();
+        let last = group.replica.log().last();
         Some(format!("log from index {first} to slot {last} machine next {next} feeding {feeding} {of:?}"))
     }
 

@@ -110,7 +110,8 @@ impl<'a> Datagram<'a> {
             return Err(DatagramError::Version(version));
         }
         let (summed, crc) = bytes.split_at(bytes.len() - CRC_BYTES);
-        let (found, computed) = (get_u32(crc, 0), crc32c::crc32c(summed));
+        let found = get_u32(crc, 0);
+        let computed = crc32c::crc32c(summed);
         if found != computed {
             return Err(DatagramError::Crc { found, computed });
         }

@@ -303,7 +303,8 @@ impl Hello {
         let at = HELLO_BYTES + usize::from(get_u16(bytes, AT_RULES)) * RULE_BYTES;
         let len = usize::from(get_u16(bytes, AT_ADDRESS_LEN));
         let address = bytes.get(at..at + len).filter(|_| len <= ADDRESS_BYTES_MAX);
-        let (shard, shard_count) = (get_u32(bytes, AT_TARGET_SHARD), get_u32(bytes, AT_TARGET_SHARD_COUNT));
+        let shard = get_u32(bytes, AT_TARGET_SHARD);
+        let shard_count = get_u32(bytes, AT_TARGET_SHARD_COUNT);
         Extension {
             address: address.and_then(|address| std::str::from_utf8(address).ok()).unwrap_or(""),
             target: (shard < shard_count).then_some((shard, shard_count)),
@@ -350,11 +351,13 @@ impl Hello {
             groups: get_u32(bytes, AT_GROUPS),
             rules: get_rules(bytes, HELLO_BYTES, get_u16(bytes, AT_RULES))?,
         };
-        let (min, max) = (hello.version_min, hello.version_max);
+        let min = hello.version_min;
+        let max = hello.version_max;
         if max < min {
             return Err(HelloError::VersionRange { min, max });
         }
-        let (shard, shard_count) = (hello.shard, hello.shard_count);
+        let shard = hello.shard;
+        let shard_count = hello.shard_count;
         if role == Role::Peer && shard_count <= shard {
             return Err(HelloError::Shard { shard, shard_count });
         }
@@ -582,7 +585,9 @@ fn get_rules(bytes: &[u8], at: usize, count: u16) -> Result<Vec<ReplicaRule>, He
     let count = usize::from(count);
     let rules = bytes.get(at..at + count * RULE_BYTES).filter(|_| count <= REPLICA_RULES_MAX);
     let rule = |bytes: &[u8]| {
-        let (shards, shard, replica) = (get_u32(bytes, 0), get_u32(bytes, 4), get_u128(bytes, 8));
+        let shards = get_u32(bytes, 0);
+        let shard = get_u32(bytes, 4);
+        let replica = get_u128(bytes, 8);
         (shard < shards).then_some(ReplicaRule { shards, shard, replica })
     };
     rules.and_then(|rules| rules.chunks_exact(RULE_BYTES).map(rule).collect()).ok_or(HelloError::Rules)

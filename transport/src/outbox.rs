@@ -175,13 +175,13 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     pub fn push_bulk(&mut self, parts: impl IntoIterator<Item = Chunk<S>>) -> Result<(), Full> {
         let chunks_before = self.bulk.len();
         let mut bytes = 0;
-        parts.into_iter().for_each(|part| {
+        for part in parts {
             let len = part.as_slice().len();
             if len > 0 {
                 bytes += len;
                 self.bulk.push_back(part);
             }
-        });
+        }
         assert_whole_frames(bytes);
         if let Err(full) = check_room(self.bulk_bytes, bytes, self.bulk_bytes_max + self.extra_bytes) {
             self.bulk.truncate(chunks_before);
@@ -262,9 +262,13 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         &self,
         send: impl FnOnce(&[IoSlice<'_>]) -> Result<usize, E>,
     ) -> Result<(usize, usize), E> {
-        let (mut slices, mut count, mut bytes) = ([IoSlice::new(&[]); N], 0, 0);
+        let mut slices = [IoSlice::new(&[]); N];
+        let mut count = 0;
+        let mut bytes = 0;
         for (place, slice) in slices.iter_mut().zip(self.slices()) {
-            (*place, count, bytes) = (IoSlice::new(slice), count + 1, bytes + slice.len());
+            *place = IoSlice::new(slice);
+            count += 1;
+            bytes += slice.len();
         }
         Ok((send(&slices[..count])?, bytes))
     }
@@ -294,7 +298,8 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
 
     /// Everything queued, in sending order.
     fn slices(&self) -> impl Iterator<Item = &[u8]> {
-        let (begun, control) = (self.begun_chunks(), self.control.len());
+        let begun = self.begun_chunks();
+        let control = self.control.len();
         (0..control + self.bulk.len()).map(move |position| match position.checked_sub(begun) {
             None => self.bulk_slice(position),
             Some(piece) if piece < control => self.control[piece].unsent(),

@@ -71,7 +71,8 @@ impl Tls {
 
     /// Reloads the files, and returns whether anything changed. [`Tls::errors`] lists the files that were rejected.
     pub fn reload(&self) -> bool {
-        let (contents, revoked) = (Contents::read(&self.settings), credentials::read_revoked(&self.settings));
+        let contents = Contents::read(&self.settings);
+        let revoked = credentials::read_revoked(&self.settings);
         let mut state = self.state();
         let renewed = contents.and_then(|contents| {
             let is_new = contents != state.contents;

@@ -58,7 +58,8 @@ impl AlignedBuf {
     pub fn resize(&mut self, len: usize) {
         assert!(len <= self.capacity(), "{len} bytes in a buffer of {}", self.capacity());
         // Most of a small frame is padding, which its predecessor has left zero.
-        let (old, zeros_from) = (self.len, self.block().zeros_from);
+        let old = self.len;
+        let zeros_from = self.block().zeros_from;
         self.len = len.min(zeros_from);
         if old < self.len {
             self[old..].fill(0);

@@ -138,7 +138,8 @@ impl Frame {
         let body_len: usize = body.iter().map(|part| part.len()).sum();
         assert!(body_len == header.body_len as usize, "the header states another body length");
         let start = self.buf.len();
-        let (body_end, end) = (start + RECORD_HEADER_BYTES + body_len, start + header.record_bytes());
+        let body_end = start + RECORD_HEADER_BYTES + body_len;
+        let end = start + header.record_bytes();
         let record = self.buf.extend_by(header.record_bytes());
         // The padding is the part of these zeros that is not overwritten.
         *record.last_chunk_mut().expect("a record has a header") = [0; RECORD_ALIGN];

@@ -21,7 +21,8 @@ impl HugePages {
     }
 
     pub(crate) fn bytes(&mut self) -> &mut [u8] {
-        let (start, len) = (self.0.as_ptr().align_offset(HUGE_PAGE_BYTES), self.0.len() - HUGE_PAGE_BYTES);
+        let start = self.0.as_ptr().align_offset(HUGE_PAGE_BYTES);
+        let len = self.0.len() - HUGE_PAGE_BYTES;
         &mut self.0[start..start + len]
     }
 }

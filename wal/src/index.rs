@@ -297,7 +297,8 @@ impl GroupSlots {
 
     /// Stores a slot's location. Returns how many chunks were allocated.
     fn insert(&mut self, slot: u64, place: PackedLoc) -> usize {
-        let (key, mut added) = (slot / CHUNK_SLOTS, 0);
+        let key = slot / CHUNK_SLOTS;
+        let mut added = 0;
         self.chunks.extend(self.open.take_if(|(open, _)| *open != key));
         let vacant = || {
             added = 1;
@@ -365,7 +366,9 @@ impl GroupSlots {
                 empty.push(*key);
             }
         }
-        empty.iter().for_each(|key| drop(self.chunks.remove(key)));
+        for key in empty.iter() {
+            drop(self.chunks.remove(key));
+        }
         before - self.chunks.len()
     }
 }

@@ -224,12 +224,14 @@ impl Writer {
 
     /// Continues the newest segment, so that a start on a full disk uses no space.
     fn resume(&mut self, ops: &mut Vec<DiskOp>) {
-        let (segment_bytes, frame_bytes) = (self.config.segment_bytes, self.frame_bytes_max() as u64);
+        let segment_bytes = self.config.segment_bytes;
+        let frame_bytes = self.frame_bytes_max() as u64;
         let newest = self.segments.back_mut().expect("the segment was recovered");
         mark(Mark::Resumed);
         self.bytes_live += segment_bytes - disk_usage(newest);
         newest.sealed = false;
-        let (generation, offset) = (newest.generation, newest.bytes_used);
+        let generation = newest.generation;
+        let offset = newest.bytes_used;
         // A frame that was in flight at the crash could otherwise reappear behind a new one.
         let torn_bytes = (FRAMES_IN_FLIGHT_MAX as u64 * frame_bytes).min(segment_bytes - offset) as usize;
         let mut zeros = AlignedBuf::new(torn_bytes);
@@ -310,7 +312,8 @@ impl Writer {
         let frame_bytes_max = self.frame_bytes_max();
         let segment_bytes = self.config.segment_bytes;
         let segment = self.segments.back_mut().expect("an open log has a segment");
-        let (generation, offset) = (segment.generation, segment.bytes_used);
+        let generation = segment.generation;
+        let offset = segment.bytes_used;
         self.last_crc = frame.seal(FrameMeta {
             generation,
             sequence,
@@ -613,7 +616,8 @@ impl Writer {
         if self.state == (State::Resuming { ticket }) {
             let has_room = |open: &SegmentInfo| open.bytes_used + self.frame_bytes_max() as u64 <= open.segment_bytes;
             let is_open = self.is_packing || self.segments.back().is_some_and(has_room);
-            (self.state, self.opened) = (if is_open { State::Open } else { State::Rolling }, true);
+            self.state = if is_open { State::Open } else { State::Rolling };
+            self.opened = true;
             return events.push(WalEvent::Rolled { generation: self.newest_generation() });
         }
         let frame = self.in_flight.iter_mut().find(|frame| frame.ticket == ticket).expect("a write in flight");

@@ -34,7 +34,8 @@ fn run<T: Send>(
     at_node: impl FnOnce(&Handle, Duration) -> Fallible<T>,
     by_client: impl FnOnce(&mut Client, Duration) -> Fallible<T> + Send,
 ) -> Fallible<T> {
-    let (handle, timeout) = (may_block().and(required(handle, "handle"))?, timeout(timeout_ms));
+    let handle = may_block().and(required(handle, "handle"))?;
+    let timeout = timeout(timeout_ms);
     drop(handle.executor.permit()?);
     match &handle.target {
         Target::Node(node) => at_node(node, timeout),

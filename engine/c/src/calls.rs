@@ -86,7 +86,8 @@ fn submit(
     timeout_ms: u32,
     completion: synod_completion,
 ) -> Fallible<Option<Value>> {
-    let (handle, timeout) = (required(handle, "handle")?, timeout(timeout_ms));
+    let handle = required(handle, "handle")?;
+    let timeout = timeout(timeout_ms);
     let permit = handle.executor.permit()?;
     match &handle.target {
         Target::Node(node) => {
@@ -97,7 +98,8 @@ fn submit(
             if !MAY_REFUSE.load(Ordering::Relaxed) {
                 return permit.run_submission(completion, || submit(node, entry));
             }
-            let (node, entry) = (node.clone(), entry.to_vec());
+            let node = node.clone();
+            let entry = entry.to_vec();
             permit.run_with_data(entry.len(), completion, async move {
                 let outcome = submit(&node, &entry).await;
                 if outcome == Err(SubmitError::Rejected(Rejection::Refused))
@@ -110,7 +112,8 @@ fn submit(
             })
         }
         Target::Client(client, _) => {
-            let (client, entry) = (client.with_timeout(timeout), entry.to_vec());
+            let client = client.with_timeout(timeout);
+            let entry = entry.to_vec();
             permit.run_with_data(entry.len(), completion, async move {
                 Ok(Value::Executed(match id {
                     None => client.submit(group, &entry).await?,
@@ -135,9 +138,11 @@ pub unsafe extern "C" fn synod_query(
     completion: synod_completion,
 ) -> *mut synod_error {
     completion.enter(|| {
+        let handle = required(handle, "handle")?;
         // SAFETY: the caller lends the bytes.
-        let (handle, request) = (required(handle, "handle")?, unsafe { bytes(data, size) }?.to_vec());
-        let (permit, consistency) = (handle.executor.permit()?, consistency_of(consistency)?);
+        let request = unsafe { bytes(data, size) }?.to_vec();
+        let permit = handle.executor.permit()?;
+        let consistency = consistency_of(consistency)?;
         match &handle.target {
             Target::Node(node) => {
                 let response = query_at(node.clone(), group, consistency, timeout(timeout_ms), request.into());
@@ -161,7 +166,8 @@ fn query_at(
     timeout: Duration,
     request: Arc<[u8]>,
 ) -> impl Future<Output = Fallible<Option<Vec<u8>>>> {
-    let (began, own) = (Instant::now(), Arc::clone(&request));
+    let began = Instant::now();
+    let own = Arc::clone(&request);
     let local = node.query(group, consistency, timeout, move |machine: &Machine| machine.query(&own));
     async move {
         match local.await {
@@ -184,7 +190,8 @@ pub extern "C" fn synod_read_index(
     completion: synod_completion,
 ) -> *mut synod_error {
     completion.enter(|| {
-        let (handle, consistency) = (required(handle, "handle")?, consistency_of(consistency)?);
+        let handle = required(handle, "handle")?;
+        let consistency = consistency_of(consistency)?;
         let permit = handle.executor.permit()?;
         match &handle.target {
             Target::Node(node) => {

@@ -55,9 +55,11 @@ pub(crate) struct Permit<'a> {
 impl Executor {
     pub(crate) fn start() -> Fallible<Self> {
         let runtime = Builder::new_current_thread().enable_time().build().map_err(io_error)?;
-        let (handle, (cancel, mut cancelled)) = (runtime.handle().clone(), watch::channel(()));
+        let handle = runtime.handle().clone();
+        let (cancel, mut cancelled) = watch::channel(());
         let task = Submissions::default();
-        let (submissions, task) = (task.inbox(), runtime.spawn(task));
+        let submissions = task.inbox();
+        let task = runtime.spawn(task);
         // Dropping the runtime runs the remaining callbacks.
         let run = move || {
             runtime.block_on(async {
@@ -186,7 +188,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
             self.0.unpark();
         }
     }
-    let (_timers, waker) = (TIMERS.get().enter(), Waker::from(Arc::new(Unpark(thread::current()))));
+    let _timers = TIMERS.get().enter();
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut future = pin!(future);
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {

@@ -73,8 +73,9 @@ impl synod_handle {
             return Ok(());
         }
         may_block()?;
-        let (executor, node, (running, ended)) =
-            (Arc::clone(&self.executor), Arc::clone(&self.node), mpsc::channel::<()>());
+        let executor = Arc::clone(&self.executor);
+        let node = Arc::clone(&self.node);
+        let (running, ended) = mpsc::channel::<()>();
         let stop = move || {
             executor.stop(|| {
                 let Some((node, hooks)) = lock(&node).take() else { return };

@@ -48,8 +48,9 @@ impl synod_writer {
 
     fn append(&self, expected_index: u64, entry: &[u8], completion: synod_completion) -> Fallible<Option<Value>> {
         loop {
-            let (progress, permit, mut writer) =
-                (self.progress.0.notified(), self.executor.permit()?, lock(&self.writer));
+            let progress = self.progress.0.notified();
+            let permit = self.executor.permit()?;
+            let mut writer = lock(&self.writer);
             let queued = match expected_index {
                 0 => self.poll(writer.append(entry)),
                 index => self.poll(writer.append_at(index, entry)),
@@ -108,7 +109,8 @@ pub extern "C" fn synod_writer_open(
 ) -> *mut synod_error {
     create(out, || {
         let handle = may_block().and(required(handle, "handle"))?;
-        let (log, executor) = (log_of(handle, group, timeout_ms), Arc::clone(&handle.executor));
+        let log = log_of(handle, group, timeout_ms);
+        let executor = Arc::clone(&handle.executor);
         let open = async { Ok(if is_exclusive { log.exclusive_writer().await? } else { log.writer().await? }) };
         let writer = executor.permit()?.block_on(open)?.into();
         let (commits, mut queue) = mpsc::unbounded_channel::<(Commit, Callback)>();
@@ -159,7 +161,8 @@ pub extern "C" fn synod_writer_settle(
     count: Option<&mut MaybeUninit<u64>>,
 ) -> *mut synod_error {
     enter(|| {
-        let (writer, count) = (may_block().and(required(writer, "writer"))?, required(count, "count")?);
+        let writer = may_block().and(required(writer, "writer"))?;
+        let count = required(count, "count")?;
         count.write(writer.executor.permit()?.block_on(async { Ok(writer.settle().await?) })?);
         Ok(())
     })

@@ -95,8 +95,8 @@ pub unsafe extern "C" fn synod_set_logger(
     context: *mut c_void,
 ) -> *mut synod_error {
     enter(|| {
-        let (logger, level) =
-            (Logger { log: required(log, "log")?, context, level }, choose(level, "synod_level", LEVELS)?);
+        let logger = Logger { log: required(log, "log")?, context, level };
+        let level = choose(level, "synod_level", LEVELS)?;
         let builder = tracing_subscriber::fmt().with_ansi(false).without_time().with_level(false).with_target(false);
         let installed = builder.with_max_level(level).with_writer(logger).try_init();
         installed.map_err(|_| invalid("the process has a logger already: set it once, before the first node or client"))

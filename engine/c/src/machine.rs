@@ -248,7 +248,8 @@ impl StateMachine for Machine {
     }
 
     fn apply_batches(&mut self, batches: &[CommittedBatch<'_>]) -> Result<(), MachineError> {
-        let (apply, Self { table, entries, .. }) = (self.table.apply.expect("checked by `new`"), self);
+        let apply = self.table.apply.expect("checked by `new`");
+        let Self { table, entries, .. } = self;
         let first_index = batches[0].first_index;
         entries.clear();
         for batch in batches {
@@ -290,8 +291,10 @@ impl StateMachine for Machine {
     }
 
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
-        let (path, mut view) = (self.staging.new_path(), std::ptr::null_mut());
-        let (name, files) = (c_string(path.as_os_str().as_bytes()), CheckpointFiles::new(path));
+        let path = self.staging.new_path();
+        let mut view = std::ptr::null_mut();
+        let name = c_string(path.as_os_str().as_bytes());
+        let files = CheckpointFiles::new(path);
         if let Some(snapshot) = self.table.snapshot {
             // SAFETY: see the invariant; `view` outlives the call.
             call_back(|| unsafe { synod_error::take(snapshot(self.table.state, &mut view)) }).map_err(machine_error)?;
@@ -313,9 +316,10 @@ impl StateMachine for Machine {
     }
 
     fn restore_files(&mut self, index: u64, files: ReceivedFiles<'_>) -> Result<(), MachineError> {
-        let (restore, path) =
-            (self.table.restore.ok_or("the synod_machine has no `restore`")?, self.staging.new_path());
-        let (name, _deletes_the_rest) = (c_string(path.as_os_str().as_bytes()), CheckpointFiles::new(&path));
+        let restore = self.table.restore.ok_or("the synod_machine has no `restore`")?;
+        let path = self.staging.new_path();
+        let name = c_string(path.as_os_str().as_bytes());
+        let _deletes_the_rest = CheckpointFiles::new(&path);
         files.install(&path)?;
         // SAFETY: see the invariant; the name outlives the call.
         call_back(|| unsafe { synod_error::take(restore(self.table.state, index, name.as_ptr())) })

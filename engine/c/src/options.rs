@@ -108,7 +108,8 @@ impl Hooks {
     }
 
     pub(crate) fn options(self: &Arc<Self>) -> Options {
-        let ([machines, events, hooks], set) = (std::array::from_fn(|_| Arc::clone(self)), &self.options);
+        let [machines, events, hooks] = std::array::from_fn(|_| Arc::clone(self));
+        let set = &self.options;
         Options {
             machines: set.open_machine.map(|_| Arc::new(move |group| machines.open_machine(group)) as _),
             events: set.on_event.map(|_| Arc::new(move |event: &Event| events.on_event(event)) as _),

@@ -90,9 +90,11 @@ pub(crate) fn array<T>(items: &[T]) -> (*const T, usize) {
 
 impl OwnedResult {
     pub(crate) fn new(value: Value) -> Self {
-        let (mut view, mut entries) = (synod_result::default(), Vec::new());
+        let mut view = synod_result::default();
+        let mut entries = Vec::new();
         if let Value::Executed(Executed { answer: Some(bytes), .. }) | Value::Response(Some(bytes)) = &value {
-            (view.response, view.has_response) = (bytes[..].into(), true);
+            view.response = bytes[..].into();
+            view.has_response = true;
         }
         match &value {
             Value::Index(index) => view.index = *index,
@@ -100,15 +102,22 @@ impl OwnedResult {
             Value::Response(_) => {}
             Value::Entries(read) => {
                 entries.extend(read.entries.iter().map(synod_bytes::from));
-                (view.index, (view.entries, view.entry_count)) = (read.first_index, array(&entries));
+                view.index = read.first_index;
+                (view.entries, view.entry_count) = array(&entries);
             }
-            Value::End(index) => (view.index, view.is_sealed) = (*index, true),
+            Value::End(index) => {
+                view.index = *index;
+                view.is_sealed = true;
+            }
             Value::Bounds(bounds) => {
-                (view.first_index, view.next_index) = (bounds.first_index, bounds.next_index);
-                (view.writer_epoch, view.is_sealed) = (bounds.writer_epoch, bounds.is_sealed);
+                view.first_index = bounds.first_index;
+                view.next_index = bounds.next_index;
+                view.writer_epoch = bounds.writer_epoch;
+                view.is_sealed = bounds.is_sealed;
             }
             Value::Members(members) => {
-                (view.version, (view.voters, view.voter_count)) = (members.version, array(&members.voters))
+                view.version = members.version;
+                (view.voters, view.voter_count) = array(&members.voters);
             }
             Value::Text(text) => view.text = text.as_ptr(),
             Value::Groups(groups) => (view.groups, view.group_count) = groups.view(),

@@ -44,7 +44,8 @@ pub(crate) fn intercept<T>(callback: impl FnOnce() -> T) -> T {
             std::thread::park();
         }
     }
-    let (mut callback, mut value) = (Some(callback), None);
+    let mut callback = Some(callback);
+    let mut value = None;
     let mut body: &mut dyn FnMut() = &mut || value = callback.take().map(|callback| callback());
     // SAFETY: `body` outlives the call. The frames that an exit skips belong to a thread that never continues.
     unsafe { call_with_exit_handler(run, (&raw mut body).cast(), park) };

@@ -194,7 +194,8 @@ impl Configuration {
     #[must_use]
     pub fn follows(&self, before: &Self) -> bool {
         let missing = |of: &Self, other: &Self| of.voters.iter().filter(|voter| !other.voters.contains(voter)).count();
-        let (removed, added) = (missing(before, self), missing(self, before));
+        let removed = missing(before, self);
+        let added = missing(self, before);
         let one_change = if self.phase_2 == before.phase_2 { removed <= 1 && added <= 1 } else { removed + added == 0 };
         self.version == before.version + 1 && (self.voters.is_empty() || one_change)
     }
@@ -274,7 +275,8 @@ const _: () = assert!(VOTERS_MAX <= u16::BITS as usize);
 
 impl Electorate {
     pub(crate) fn new(configuration: &Configuration, replica: ReplicaId) -> Self {
-        let (mut voters, mut witnesses) = (MemberIds::default(), 0);
+        let mut voters = MemberIds::default();
+        let mut witnesses = 0;
         for voter in &configuration.voters {
             voters.ids[usize::from(voters.len)] = voter.member;
             witnesses |= u16::from(voter.is_witness()) << voters.len;

@@ -102,7 +102,9 @@ impl<P: Payload> Log<P> {
     fn drop_front(&mut self, up_to: Slot) {
         if up_to > self.floor {
             let held = (up_to.0 - self.floor.0).min(self.entries.len() as u64);
-            (0..held).for_each(|_| drop(self.entries.pop_front()));
+            for _ in 0..held {
+                drop(self.entries.pop_front());
+            }
             self.floor = up_to;
         }
     }

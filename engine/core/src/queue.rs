@@ -92,7 +92,9 @@ impl<T, const N: usize> Queue<T, N> {
     pub fn pop_front(&mut self) -> Option<T> {
         self.len = self.len.checked_sub(1)?;
         let front = self.inline[0].take();
-        (1..N).for_each(|position| self.inline.swap(position - 1, position));
+        for position in 1..N {
+            self.inline.swap(position - 1, position);
+        }
         if self.len >= N {
             core::mem::forget(core::mem::replace(&mut self.inline[N - 1], self.rest.as_mut()?.pop_front()));
         }
@@ -116,7 +118,9 @@ impl<T, const N: usize> Queue<T, N> {
     /// Lends the elements as a `VecDeque`, for all other operations. Only the inline elements are moved.
     pub fn edit<R>(&mut self, edit: impl FnOnce(&mut VecDeque<T>) -> R) -> R {
         let mut all = self.rest.as_deref_mut().map(core::mem::take).unwrap_or_default();
-        self.inline.iter_mut().rev().filter_map(Option::take).for_each(|element| all.push_front(element));
+        for element in self.inline.iter_mut().rev().filter_map(Option::take) {
+            all.push_front(element);
+        }
         self.len = 0;
         let result = edit(&mut all);
         self.len = all.len();
@@ -155,7 +159,9 @@ impl<T: Eq, const N: usize> Eq for Queue<T, N> {}
 impl<T: Hash, const N: usize> Hash for Queue<T, N> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.len.hash(state);
-        self.iter().for_each(|element| element.hash(state));
+        for element in self.iter() {
+            element.hash(state);
+        }
     }
 }
 

@@ -683,7 +683,8 @@ impl<P: Payload> Replica<P> {
     /// Tells the leader the persisted chosen prefix of a follower whose catch-up stalls. Its disk may be full of slots
     /// that it keeps until the low watermark passes them.
     fn report_stable(&self, out: Out<'_, P>) {
-        let (stable, seq) = (self.chosen_recorded, self.last_record());
+        let stable = self.chosen_recorded;
+        let seq = self.last_record();
         if let Some(Following { ballot, .. }) = self.following.filter(|_| self.low < stable) {
             let vote = Vote::Accepted { ballot, up_to: stable, stable };
             out.push(Action::SendAfter { to: ballot.member(), vote: HeldVote::new(seq, vote) });

@@ -55,7 +55,9 @@ impl Answers {
     /// Registers a waiter for these entries. Must be called in ascending index order.
     pub(crate) fn expect(&self, first_index: u64, count: u32) {
         let all = &mut self.lock().awaited;
-        (first_index..first_index + u64::from(count)).for_each(|index| all.push_back(Awaited { index, answer: None }));
+        for index in first_index..first_index + u64::from(count) {
+            all.push_back(Awaited { index, answer: None });
+        }
     }
 
     /// Computes and stores an entry's result if a proposer awaits it, or if it should be cached for retries.
@@ -92,7 +94,9 @@ impl Answers {
     /// Starts caching the state machine's results for requests that are about to be applied: first index and entries.
     pub(crate) fn keep(&self, requests: impl Iterator<Item = (u64, usize)>) {
         let kept = &mut self.lock().kept;
-        requests.for_each(|(first_index, count)| kept.expect(first_index, count));
+        for (first_index, count) in requests {
+            kept.expect(first_index, count);
+        }
     }
 
     /// The cached state machine results of the applied request that starts at `first_index`.

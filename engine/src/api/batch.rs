@@ -97,7 +97,9 @@ impl Entries {
     pub(crate) fn append(&mut self, more: &Self) {
         let base = self.bytes.len() as u32;
         self.bytes.extend_from_slice(&more.bytes);
-        more.ends.iter().for_each(|end| self.ends.push(base + end));
+        for end in more.ends.iter() {
+            self.ends.push(base + end);
+        }
     }
 
     /// Appends one entry; the caller has checked that there is room.
@@ -109,17 +111,20 @@ impl Entries {
     /// Appends a batch's entries, except for the first `skip`; the caller has checked that there is room.
     pub(crate) fn append_batch(&mut self, batch: Batch<'_>, skip: usize) {
         let skip = skip.min(batch.len());
-        let (base, start) = (self.bytes.len(), batch.start(skip));
+        let base = self.bytes.len();
+        let start = batch.start(skip);
         self.bytes.extend_from_slice(&batch.bytes[start..]);
         self.ends.extend((skip..batch.len()).map(|at| (base + batch.end(at) - start) as u32));
     }
 
     /// A copy of some entries; at least one.
     pub(crate) fn slice(&self, positions: std::ops::Range<usize>) -> Self {
-        let (start, end) =
-            (positions.start.checked_sub(1).map_or(0, |last| self.ends[last]), self.ends[positions.end - 1]);
+        let start = positions.start.checked_sub(1).map_or(0, |last| self.ends[last]);
+        let end = self.ends[positions.end - 1];
         let mut ends = SmallVec::with_capacity(positions.len());
-        self.ends[positions].iter().for_each(|end| ends.push(end - start));
+        for end in self.ends[positions].iter() {
+            ends.push(end - start);
+        }
         Self { ends, bytes: self.bytes[start as usize..end as usize].to_vec() }
     }
 
@@ -134,7 +139,9 @@ impl Entries {
         scratch.resize(4 + 4 * self.ends.len(), 0);
         let (words, _) = scratch.as_chunks_mut();
         words[0] = (self.ends.len() as u32).to_le_bytes();
-        words[1..].iter_mut().zip(&self.ends).for_each(|(word, end)| *word = end.to_le_bytes());
+        for (word, end) in words[1..].iter_mut().zip(&self.ends) {
+            *word = end.to_le_bytes();
+        }
         [scratch, &self.bytes]
     }
 

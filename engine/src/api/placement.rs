@@ -259,10 +259,12 @@ impl Layout {
     /// Assembles a layout from pages. `part(catalog, from)` returns the catalog's next page, starting at group `from`.
     pub(crate) fn gather<E>(mut part: impl FnMut(u64, GroupId) -> Result<Self, E>) -> Result<Self, E> {
         let mut all = Self { directories: 1, ..Self::default() };
-        let (mut directory, mut from) = (0, 0);
+        let mut directory = 0;
+        let mut from = 0;
         while directory < all.directories {
             let page = part(directory, from)?;
-            let (next, Self { directories, mut nodes, groups }) = (page.next_page(from), page);
+            let next = page.next_page(from);
+            let Self { directories, mut nodes, groups } = page;
             for node in &mut nodes {
                 let Some(known) = all.node(node.node) else { continue };
                 // A drain may not have reached all catalogs, and some may not know the zone of an unreachable node.
@@ -271,7 +273,8 @@ impl Layout {
                 node.zone = node.zone.take().or_else(|| known.zone.clone());
             }
             (directory, from) = next.map_or((directory + 1, 0), |next| (directory, next));
-            (all.directories, all.nodes) = (directories, nodes);
+            all.directories = directories;
+            all.nodes = nodes;
             all.groups.extend(groups);
         }
         all.groups.sort_unstable_by_key(|of| of.group);

@@ -91,7 +91,9 @@ impl<T> Wake for Expiry<T> {
         let waiter_of = |call: &mut Call<T>| if let Call::Waiting(waiter) = call { waiter.take() } else { None };
         let waiters = Vec::from_iter(state.calls.iter_mut().filter_map(waiter_of));
         finish_chain(state);
-        waiters.into_iter().for_each(|(waker, _)| waker.wake());
+        for (waker, _) in waiters {
+            waker.wake();
+        }
     }
 }
 
@@ -183,7 +185,8 @@ impl<T: Send + 'static> Responder<T> {
 
     fn finish(&mut self, mut response: impl FnMut(u32) -> T) {
         let numbers = std::mem::take(&mut self.numbers);
-        let (first, mut waiters) = (numbers.start as usize, SmallVec::<[_; 4]>::with_capacity(numbers.len()));
+        let first = numbers.start as usize;
+        let mut waiters = SmallVec::<[_; 4]>::with_capacity(numbers.len());
         let mut state = self.responses.lock();
         for (position, call) in (0..).zip(state.calls(first..numbers.end as usize)) {
             let (value, Call::Waiting(waiter)) = (response(position), &mut *call) else { continue };

@@ -116,7 +116,9 @@ impl Router {
         let skipped = (routed.applied + 1).saturating_sub(first) as usize;
         let Some(entries) = entries.get(skipped..).filter(|entries| !entries.is_empty()) else { return Ok(()) };
         let mut own = Entries::new();
-        entries.iter().for_each(|entry| own.append_one(entry));
+        for entry in entries.iter() {
+            own.append_one(entry);
+        }
         let body = own.parts(&mut Vec::new()).concat();
         let entries_of = Batch::decode(&body).map_err(|error| error.to_string())?;
         let first_index = first + skipped as u64;
@@ -216,7 +218,8 @@ impl StateMachine for Router {
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         let mut own = self.machines.iter_mut();
         for _ in 0..read_number(input)? {
-            let (of, applied) = (read_number(input)?, read_number(input)?);
+            let of = read_number(input)?;
+            let applied = read_number(input)?;
             let mut section = SectionReader { input, left: 0, ended: false };
             if !u32::try_from(of).is_ok_and(|of| self.without.contains(&of)) {
                 let Some((_, routed)) = own.next().filter(|(number, _)| u64::from(**number) == of) else {
@@ -227,7 +230,8 @@ impl StateMachine for Router {
                     .into());
                 };
                 routed.machine.restore(applied, &mut section)?;
-                (routed.applied, routed.last_delivered) = (applied, applied);
+                routed.applied = applied;
+                routed.last_delivered = applied;
             }
             // A state machine need not read its checkpoint section to the end.
             io::copy(&mut section, &mut io::sink())?;
@@ -242,7 +246,9 @@ impl StateMachine for Router {
     }
 
     fn dropped(&mut self) {
-        self.machines.values_mut().for_each(|routed| routed.machine.dropped());
+        for routed in self.machines.values_mut() {
+            routed.machine.dropped();
+        }
     }
 
     fn skips_what_it_holds(&self) -> bool {

@@ -99,7 +99,8 @@ impl Contents {
         if let Location::Packed { pack, bytes, .. } = location {
             let pack = self.packs.get_mut(pack).expect("a pack is there before its members");
             let change = |number: u64, by: u64| if is_added { number + by } else { number - by };
-            (pack.live_bytes, pack.live) = (change(pack.live_bytes, *bytes), change(pack.live, 1));
+            pack.live_bytes = change(pack.live_bytes, *bytes);
+            pack.live = change(pack.live, 1);
         }
     }
 

@@ -54,7 +54,8 @@ pub(crate) struct Extension {
 /// The size of the head that begins with `bytes`. `Ok(None)` if it has no extension; `Err` if the header is incomplete.
 pub(super) fn extended_head_bytes(bytes: &[u8]) -> Result<Option<usize>, ()> {
     let header = bytes.get(..HEADER_BYTES).ok_or(())?;
-    let (state, extension) = (u32_at(header, 64) as usize, u32_at(header, 68) as usize);
+    let state = u32_at(header, 64) as usize;
+    let extension = u32_at(header, 68) as usize;
     let is_extended = u32_at(header, 8) == EXTENDED_VERSION && state <= STATE_BYTES_MAX;
     Ok((is_extended && extension <= EXTENSION_BYTES_MAX).then_some(HEADER_BYTES + state + extension))
 }
@@ -267,7 +268,8 @@ impl Chunker {
     fn flush_chunk(&mut self, out: Output<'_>) -> io::Result<()> {
         if self.chunk.len() > CHUNK_HEADER_BYTES {
             let data = &self.chunk[CHUNK_HEADER_BYTES..];
-            let (len, crc) = (data.len() as u32, chunk_crc(self.totals.chunks, data));
+            let len = data.len() as u32;
+            let crc = chunk_crc(self.totals.chunks, data);
             self.totals.add(data);
             self.chunk[..4].copy_from_slice(&len.to_le_bytes());
             self.chunk[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -359,7 +361,8 @@ impl<R: Read> Decoder<R> {
     pub(crate) fn new(mut input: R) -> Result<Self, FormatError> {
         let (head, header_crc) = Head::decode(&mut input)?;
         let intact = head.encode().len() as u64;
-        let (chunk, totals) = (Vec::new(), Totals::default());
+        let chunk = Vec::new();
+        let totals = Totals::default();
         Ok(Self { input, head, header_crc, chunk, taken: 0, totals, ended: false, intact, failure: None })
     }
 

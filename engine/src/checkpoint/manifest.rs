@@ -26,14 +26,16 @@ pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 impl Manifest {
     /// Lists a directory recursively.
     pub(super) fn of(root: &Path) -> io::Result<Self> {
-        let (mut entries, mut prefixes) = (Vec::new(), vec![String::new()]);
+        let mut entries = Vec::new();
+        let mut prefixes = vec![String::new()];
         while let Some(prefix) = prefixes.pop() {
             let directory = root.join(&prefix);
             for found in fs::read_dir(&directory).map_err(at(&directory))? {
                 let found = found.map_err(at(&directory))?;
                 let refused = |why| at(&found.path())(io::Error::other(why));
                 let name = found.file_name().into_string().map_err(|_| refused("its name is not UTF-8"))?;
-                let (path, metadata) = (prefix.clone() + &name, found.metadata().map_err(at(&found.path()))?);
+                let path = prefix.clone() + &name;
+                let metadata = found.metadata().map_err(at(&found.path()))?;
                 if metadata.is_dir() {
                     prefixes.push(format!("{path}/"));
                 } else if !metadata.is_file() {

@@ -57,18 +57,23 @@ pub(super) fn member(header: &[u8], offset: u64) -> Option<Member> {
     let number = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
     let known = header[..8] == MAGIC && header[8..12] == VERSION.to_le_bytes();
     let uid = u128::from_le_bytes(header[16..32].try_into().expect("sixteen bytes"));
-    let (slot, bytes, crc) = (number(32), number(40), (number(8) >> 32) as u32);
+    let slot = number(32);
+    let bytes = number(40);
+    let crc = (number(8) >> 32) as u32;
     header[12..16].fill(0);
     (known && crc32c(&header) == crc).then_some(Member { uid, slot, offset, bytes })
 }
 
 /// Scans a pack of `len` bytes for members, through `read(offset, bytes)`. Skips corrupt headers.
 pub(crate) fn members(len: u64, mut read: impl FnMut(u64, usize) -> io::Result<Vec<u8>>) -> io::Result<Vec<Member>> {
-    let (mut found, mut at) = (Vec::new(), 0);
-    let (mut piece, mut piece_at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut at = 0;
+    let mut piece = Vec::new();
+    let mut piece_at = 0;
     while at + HEADER_BYTES as u64 <= len {
         if at < piece_at || at + HEADER_BYTES as u64 > piece_at + piece.len() as u64 {
-            (piece, piece_at) = (read(at, PIECE_BYTES)?, at);
+            piece = read(at, PIECE_BYTES)?;
+            piece_at = at;
             if piece.len() < HEADER_BYTES {
                 break; // The file was truncated meanwhile.
             }

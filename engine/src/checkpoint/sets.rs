@@ -142,7 +142,9 @@ fn file_of(name: &str, member: Option<usize>) -> String {
 
 /// The length of a set's stored prefix, up to the first gap.
 fn stored_bytes(files: &mut dyn Files, name: &str, layout: &Layout) -> io::Result<u64> {
-    let (skeleton, mut member, mut offset) = (files.len(name)?, (usize::MAX, 0), 0);
+    let skeleton = files.len(name)?;
+    let mut member = (usize::MAX, 0);
+    let mut offset = 0;
     loop {
         let run = layout.run(offset);
         if let Some(number) = run.member.filter(|number| *number != member.0) {
@@ -215,7 +217,8 @@ impl Files for Sets {
                 Some(member) => files.append(&member_name(name, member), piece)?,
                 None => skeleton.extend_from_slice(piece),
             }
-            (bytes, offset) = (rest, offset + piece.len() as u64);
+            bytes = rest;
+            offset += piece.len() as u64;
         }
         files.append(name, &skeleton)?;
         *stored = Some(offset);

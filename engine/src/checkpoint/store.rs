@@ -95,7 +95,8 @@ impl Store {
     fn of(mut files: Sets, cluster: u128) -> io::Result<Self> {
         let contents = Contents::find(&mut files)?;
         let packs = contents.damaged_packs().into_iter().map(pack_name).collect();
-        let (scrub, startup_damage) = (ScrubCursor::default(), StartupDamage { checkpoints: Vec::new(), packs });
+        let scrub = ScrubCursor::default();
+        let startup_damage = StartupDamage { checkpoints: Vec::new(), packs };
         Ok(Self { files, contents, scrub, startup_damage, writer: Writer::new(cluster), checked: HashMap::new() })
     }
 
@@ -183,7 +184,8 @@ impl Store {
 
     /// Whether the disk can sync a new file. A read would prove nothing, since the page cache may serve it.
     fn disk_works(&mut self) -> bool {
-        let (files, name) = (&mut self.files, format!("probe{TEMPORARY}"));
+        let files = &mut self.files;
+        let name = format!("probe{TEMPORARY}");
         let synced = files.create(&name).and_then(|()| files.append(&name, &[1])).and_then(|()| files.sync(&name));
         let _ = files.remove(&name);
         synced.is_ok()
@@ -224,7 +226,8 @@ impl Store {
     /// name of each unusable file with the reason.
     pub(crate) fn inspect(&mut self, uids: impl Iterator<Item = u128>) -> (u64, Vec<(String, FormatError)>) {
         let packs = self.take_startup_damage().packs;
-        let (mut intact, mut unusable) = (0, Vec::from_iter(packs.into_iter().map(|name| (name, FormatError::Header))));
+        let mut intact = 0;
+        let mut unusable = Vec::from_iter(packs.into_iter().map(|name| (name, FormatError::Header)));
         for uid in uids {
             let before = intact;
             for slot in self.slots(uid) {
@@ -252,14 +255,16 @@ impl Store {
     pub(crate) fn detach(&self, op: StoreOp) -> ControlFlow<DetachedWork, StoreOp> {
         match op {
             StoreOp::Write(request) => {
-                let (writer, mut files) = (self.writer.clone(), self.files.plain());
+                let writer = self.writer.clone();
+                let mut files = self.files.plain();
                 ControlFlow::Break(Box::new(move || StoreOp::FinishWrite(writer.write(&mut *files, request))))
             }
             StoreOp::Restore { group, uid, slot, mut machine }
                 if self.contents.location(uid, slot) == Location::OwnFile =>
             {
-                let (mut files, location, cluster) =
-                    (self.files.share(), self.location(uid, slot), self.writer.cluster);
+                let mut files = self.files.share();
+                let location = self.location(uid, slot);
+                let cluster = self.writer.cluster;
                 ControlFlow::Break(Box::new(move || {
                     let result = reading::verify_and_restore(&mut files, location, (cluster, uid, slot), &mut *machine);
                     StoreOp::Forward(StoreDone::Restored { group, machine, result })
@@ -326,7 +331,8 @@ impl Store {
                 StoreDone::Finished { group, part, result }
             }
             StoreOp::Restore { group, uid, slot, mut machine } => {
-                let (location, cluster) = (self.location(uid, slot), self.writer.cluster);
+                let location = self.location(uid, slot);
+                let cluster = self.writer.cluster;
                 let result =
                     reading::verify_and_restore(&mut self.files, location, (cluster, uid, slot), &mut *machine);
                 if matches!(result, Err(RestoreError::Checkpoint { .. })) {
@@ -414,9 +420,12 @@ impl Store {
         if writes.is_empty() {
             return;
         }
-        let (mut small, mut written) = (Vec::new(), Vec::new());
+        let mut small = Vec::new();
+        let mut written = Vec::new();
         for Written { group, uid, result } in writes {
-            result.iter().for_each(|(info, _)| self.forget(uid, info.slot().0));
+            for (info, _) in result.iter() {
+                self.forget(uid, info.slot().0);
+            }
             let result = result.and_then(|(info, unnamed)| match unnamed {
                 Unnamed::OwnFile { temporary, members } => {
                     if members > 0 {
@@ -469,7 +478,8 @@ impl Store {
 
     /// Writes a pack of checkpoints, and compacts the live members of the pack `old` into it.
     fn write_pack(&mut self, small: &[(u128, u64, Vec<u8>)], old: Option<u64>) -> io::Result<NewPack> {
-        let (mut pack, mut members) = (Vec::new(), Vec::new());
+        let mut pack = Vec::new();
+        let mut members = Vec::new();
         for (uid, slot, bytes) in small {
             members.push(packs::append(&mut pack, *uid, *slot, bytes));
         }
@@ -585,7 +595,8 @@ impl Store {
 
     /// Gives a verified file its final name, durably.
     pub(super) fn name_part(&mut self, part: &FetchId, info: CheckpointInfo) -> io::Result<CheckpointInfo> {
-        let (name, slot) = (part_name(part), info.slot().0);
+        let name = part_name(part);
+        let slot = info.slot().0;
         self.forget(part.uid, slot);
         self.files.sync(&name)?;
         self.files.rename(&name, &own_file_name(part.uid, slot))?;

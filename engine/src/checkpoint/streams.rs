@@ -38,7 +38,8 @@ impl Store {
             StreamOp::Download { uid, slot, offset, bytes } => Ok(Streamed::Read(self.read(uid, slot, offset, bytes)?)),
             StreamOp::Upload { uid, upload, offset, bytes, is_last } => {
                 // No checkpoint has slot 0, so no fetch from a peer has this name.
-                let (part, end) = (FetchId { uid, slot: 0, id: upload }, offset.saturating_add(bytes.len() as u64));
+                let part = FetchId { uid, slot: 0, id: upload };
+                let end = offset.saturating_add(bytes.len() as u64);
                 if offset == 0 {
                     self.start_over(&part)?;
                 }

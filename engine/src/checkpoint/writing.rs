@@ -78,7 +78,9 @@ impl Writer {
             Ok((info, created.len().checked_sub(1).map_or(Unnamed::Small(small), own_file)))
         });
         if result.is_err() {
-            created.iter().for_each(|name| drop(files.remove(name)));
+            for name in created.iter() {
+                drop(files.remove(name));
+            }
         }
         Written { group, uid, result }
     }
@@ -137,7 +139,8 @@ impl Writer {
             return Err(at(directory)(io::Error::other("the list of file names exceeds 4 MiB")));
         }
         for (member, (path, _)) in manifest.files().enumerate() {
-            let (name, path) = (member_name(temporary, member), directory.join(path));
+            let name = member_name(temporary, member);
+            let path = directory.join(path);
             // A leftover of an earlier attempt may be a link to a state machine's file, which must not be overwritten.
             let _ = files.remove(&name);
             created.push(name.clone());
@@ -147,13 +150,16 @@ impl Writer {
             created.push(member_name(temporary, 0));
             files.create(&created[0])?;
         }
-        let (layout, mut offset, mut skeleton) = (Layout::new(head.encode().len(), &manifest), 0, Vec::new());
+        let layout = Layout::new(head.encode().len(), &manifest);
+        let mut offset = 0;
+        let mut skeleton = Vec::new();
         let mut out = |mut bytes: &[u8]| {
             while !bytes.is_empty() {
                 let run = layout.run(offset);
                 let (piece, rest) = bytes.split_at(run.bytes.min(bytes.len() as u64) as usize);
                 skeleton.extend_from_slice(if run.member.is_none() { piece } else { &[] });
-                (bytes, offset) = (rest, offset + piece.len() as u64);
+                bytes = rest;
+                offset += piece.len() as u64;
             }
             self.check_stopping()
         };
@@ -174,7 +180,8 @@ impl Writer {
         if files.link_in(path, name)? {
             return Ok(());
         }
-        let (mut file, mut piece) = (File::open(path)?, vec![0; CHUNK_BYTES]);
+        let mut file = File::open(path)?;
+        let mut piece = vec![0; CHUNK_BYTES];
         files.create(name)?;
         loop {
             match file.read(&mut piece)? {

@@ -234,7 +234,10 @@ impl Client {
                     Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
                     Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find_by(leader, *deadline)),
                     Ok(reply) => return Err(unexpected(node, &reply).into()),
-                    Err(error) => (lost, last) = (true, error.to_string()),
+                    Err(error) => {
+                        lost = true;
+                        last = error.to_string();
+                    }
                 }
             }
             Err(Failure::no_leader(group, &last, PAUSE))
@@ -254,8 +257,10 @@ struct Dropping {
 impl Dropping {
     /// Sends the drop command to one node. A response that lists a group means that the group is dropped.
     fn send(&mut self, client: &mut Client, node: NodeId, left: Duration) -> Result<ReplyV1, ClientError> {
-        let (group, uid) = (self.group, self.uid);
-        let (wait_ms, limit) = (milliseconds(left), left.saturating_add(RESPONSE_TIMEOUT));
+        let group = self.group;
+        let uid = self.uid;
+        let wait_ms = milliseconds(left);
+        let limit = left.saturating_add(RESPONSE_TIMEOUT);
         let request = LogRequest::DropGroup { group, uid, wait_ms };
         let reply = match client.exchange(node, &request, limit) {
             Ok(Response::V1(reply)) => reply,

@@ -173,7 +173,8 @@ impl Appender {
     /// Makes progress until `is_done`, for at most about `limit`.
     fn run(&mut self, limit: Duration, is_done: fn(&Self) -> bool) -> Result<Vec<Appended>, ClientError> {
         self.outside_ns += now_ns() - self.returned_ns;
-        let (until, mut outcome) = (Deadline::after(limit), self.step(Duration::ZERO));
+        let until = Deadline::after(limit);
+        let mut outcome = self.step(Duration::ZERO);
         while outcome.is_ok() && !is_done(self) && !until.has_passed() {
             outcome = self.step(until.left());
         }
@@ -244,13 +245,15 @@ impl Appender {
     fn send(&mut self) -> Result<(), ClientError> {
         // The timeout also runs while no node can be reached.
         self.flow.prepare_attempt(self.now_ns());
-        let (group, deadline) = (self.group, self.deadline());
+        let group = self.group;
+        let deadline = self.deadline();
         if self.link.is_none() {
             let node = self.search.node(&self.cluster);
             let member = self.cluster.find_by(node, deadline)?;
             let mut client = self.cluster.connect(member, group, self.search.connect_timeout(deadline))?;
             client.watch = Some(LeaderWatch::new(&self.search, &self.cluster, group));
-            (self.search.leader, self.link) = (Some(node), Some((node, client)));
+            self.search.leader = Some(node);
+            self.link = Some((node, client));
         }
         let ahead: usize = self.flow.batches.range(..self.requests.len()).map(|batch| batch.entries.len()).sum();
         let session = Some((self.session, self.unsettled + ahead as u64));
@@ -259,7 +262,9 @@ impl Appender {
         let (_, client) = self.link.as_mut().expect("it is connected");
         client.set_deadline(deadline);
         // A node is not silent while nothing is asked of it.
-        client.watch.iter_mut().filter(|_| ahead == 0).for_each(|watch| watch.on_progress());
+        for watch in client.watch.iter_mut().filter(|_| ahead == 0) {
+            watch.on_progress();
+        }
         if entries.is_large() {
             let timeout = self.attempt_timeout + entries.transfer_time();
             self.requests.push_back((0, Some(client.append_in_parts(group, session, &entries.bytes, timeout)?)));
@@ -328,7 +333,8 @@ impl Appender {
 
     /// Handles the failure of the oldest batch.
     fn pause_after(&mut self, reply: &ReplyV1) -> Result<Duration, ClientError> {
-        let (deadline, oldest) = (self.deadline(), &mut self.flow.batches[0]);
+        let deadline = self.deadline();
+        let oldest = &mut self.flow.batches[0];
         oldest.open_attempts -= u32::from(reply.has_no_effect());
         let is_in_doubt = oldest.open_attempts > 0;
         match reply {

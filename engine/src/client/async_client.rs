@@ -103,9 +103,11 @@ impl AsyncClient {
     }
 
     fn with_background(cluster: Connector, background: Background) -> Self {
-        let (router, background) = (Arc::new(Router::new(cluster)), Arc::new(background));
+        let router = Arc::new(Router::new(cluster));
+        let background = Arc::new(background);
         let inboxes = Arc::new(Inboxes::new());
-        let (budget, commands) = (Budget::new(), Semaphore::new(groups::COMMANDS_MAX).into());
+        let budget = Budget::new();
+        let commands = Semaphore::new(groups::COMMANDS_MAX).into();
         Self { readers: Arc::clone(&router), router, budget, commands, inboxes, background, timeout: DEFAULT_TIMEOUT }
     }
 
@@ -172,7 +174,8 @@ impl AsyncClient {
     /// # Errors
     /// If there is no such group, or no replica catches up in time.
     pub async fn read_index(&self, group: GroupId, consistency: Consistency) -> Result<u64, CallError> {
-        let (router, deadline) = (Arc::clone(&self.readers), self.deadline());
+        let router = Arc::clone(&self.readers);
+        let deadline = self.deadline();
         self.background.run(async move { reading::read_index(&router, group, consistency, deadline).await }).await?
     }
 
@@ -187,7 +190,8 @@ impl AsyncClient {
         from_index: u64,
         consistency: Consistency,
     ) -> Result<CommittedEntries, CallError> {
-        let (router, deadline) = (Arc::clone(&self.readers), self.deadline());
+        let router = Arc::clone(&self.readers);
+        let deadline = self.deadline();
         let read = async move { reading::read(&router, group, from_index.max(1), consistency, deadline).await };
         self.background.run(read).await?
     }
@@ -210,7 +214,8 @@ impl AsyncClient {
         cursor: reading::Cursor,
     ) -> impl Stream<Item = Result<CommittedEntries, CallError>> + Send + Unpin + use<> {
         Box::pin(futures_util::stream::try_unfold((self.clone(), cursor), |(client, mut cursor)| async move {
-            let (router, timeout) = (Arc::clone(&client.readers), client.timeout);
+            let router = Arc::clone(&client.readers);
+            let timeout = client.timeout;
             let next = async move { (cursor.next(&router, timeout).await, cursor) };
             let (entries, cursor) = client.background.run(next).await?;
             Ok(entries?.map(|entries| (entries, (client, cursor))))
@@ -245,7 +250,8 @@ impl AsyncClient {
         if bytes > LARGE_ENTRY_BYTES_MAX {
             return Err(CallError::too_large());
         }
-        let (start_ns, bytes) = (now_ns(), bytes + OVERHEAD_BYTES);
+        let start_ns = now_ns();
+        let bytes = bytes + OVERHEAD_BYTES;
         let memory = match self.budget.try_take(bytes) {
             Some(memory) => memory,
             // Boxed, so that it does not inflate the common path's future.

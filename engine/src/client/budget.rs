@@ -70,7 +70,8 @@ pub(super) struct Share(OwnedSemaphorePermit);
 impl Share {
     /// Whether a writer with `used` bytes may add `more`.
     pub(super) fn admits(&mut self, used: usize, more: usize) -> bool {
-        let (held, budget) = (self.0.num_permits(), self.0.semaphore());
+        let held = self.0.num_permits();
+        let budget = self.0.semaphore();
         let wanted = (used + more).saturating_sub(held + FLOOR_BYTES).next_multiple_of(FLOOR_BYTES);
         wanted == 0
             || budget.available_permits() >= wanted + (held + wanted).max(RESERVE_BYTES)

@@ -133,7 +133,8 @@ impl Contacts {
         if self.is_settling.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (contacts, hello) = (Arc::downgrade(self), hello.clone());
+        let contacts = Arc::downgrade(self);
+        let hello = hello.clone();
         if threads::spawn("synod-founders", move || settle(&contacts, member, &hello)).is_err() {
             self.is_settling.store(false, Ordering::Relaxed);
         }

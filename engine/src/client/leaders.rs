@@ -71,7 +71,9 @@ impl Client {
                 Ok(connection.watch.replace(watch))
             });
             let reply = connected.and_then(|_| send(self, node).inspect_err(|_| unknown = true));
-            self.connections.values_mut().for_each(|connection| connection.watch = None);
+            for connection in self.connections.values_mut() {
+                connection.watch = None;
+            }
             let pause = match reply {
                 Ok(reply @ (Committed { .. } | Duplicate | SessionExpired | OutOfSession)) => {
                     self.leaders.insert(group, node);
@@ -129,7 +131,9 @@ impl Search {
     /// Records that a node was unreachable or did not respond, and returns the delay before the next attempt.
     pub(super) fn on_failure(&mut self, error: &ClientError) -> Duration {
         let successor = Some(self.successor.swap(0, Ordering::Relaxed)).filter(|node| *node > 0);
-        (self.last, self.leader, self.failures) = (error.to_string(), successor, self.failures + 1);
+        self.last = error.to_string();
+        self.leader = successor;
+        self.failures += 1;
         backoff(0)
     }
 
@@ -197,7 +201,8 @@ pub(super) struct LeaderWatch {
 
 impl LeaderWatch {
     pub(super) fn new(search: &Search, cluster: &Connector, group: GroupId) -> Box<Self> {
-        let (successor, due) = (Arc::clone(&search.successor), Instant::now() + SILENCE);
+        let successor = Arc::clone(&search.successor);
+        let due = Instant::now() + SILENCE;
         Box::new(Self { others: cluster.client(), group, due, patience: SILENCE / 2, successor })
     }
 

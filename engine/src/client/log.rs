@@ -104,7 +104,8 @@ impl Log {
     /// # Errors
     /// As for [`Log::bounds`], or if the log is sealed or has an exclusive writer.
     pub async fn writer(&self) -> Result<Writer, LogError> {
-        let (deadline, bounds) = (self.deadline(), self.bounds().await?);
+        let deadline = self.deadline();
+        let bounds = self.bounds().await?;
         let session = self.commit(Operation::OpenSession, deadline).await?;
         Ok(Writer::start(self.clone(), bounds, Pipeline::new(bounds, session, self.timeout)))
     }
@@ -117,7 +118,8 @@ impl Log {
     /// As for [`Log::bounds`]; or [`LogError::Fenced`] if a rival has opened at the same time; or if the log is sealed.
     #[doc(alias = "fence")]
     pub async fn exclusive_writer(&self) -> Result<Writer, LogError> {
-        let (deadline, bounds) = (self.deadline(), self.bounds().await?);
+        let deadline = self.deadline();
+        let bounds = self.bounds().await?;
         self.take_over(bounds, deadline).await
     }
 
@@ -147,7 +149,8 @@ impl Log {
     /// # Errors
     /// As for [`Log::bounds`].
     pub async fn seal(&self) -> Result<u64, LogError> {
-        let (deadline, _) = (self.deadline(), self.bounds().await?);
+        let deadline = self.deadline();
+        let _ = self.bounds().await?;
         self.commit(Operation::Command(LogCommand::Seal), deadline).await
     }
 
@@ -162,7 +165,8 @@ impl Log {
 
     async fn truncate_in(&self, epoch: Option<u64>, before: u64) -> Result<(), LogError> {
         // Checked before anything is proposed: a delayed attempt could otherwise take effect once the log has grown.
-        let (deadline, Bounds { next_index, writer_epoch, .. }) = (self.deadline(), self.bounds().await?);
+        let deadline = self.deadline();
+        let Bounds { next_index, writer_epoch, .. } = self.bounds().await?;
         // The command cannot name a shared writer. But a later successor's entries begin at `next_index` or after it.
         if epoch == Some(0) && writer_epoch > 0 {
             return Err(LogError::Fenced { epoch: writer_epoch });
@@ -209,7 +213,8 @@ impl Log {
     /// The group's state, with all requests since an index.
     pub(super) async fn state(&self, mut since: u64) -> Result<GroupState, LogError> {
         let first = self.state_with_some_requests(since).await?;
-        let (mut state, mut requests) = (first.clone(), Vec::new());
+        let mut state = first.clone();
+        let mut requests = Vec::new();
         while let Some(last) = state.requests.get(LISTED_REQUESTS_MAX - 1) {
             since = last.index + 1;
             requests.append(&mut state.requests);
@@ -255,8 +260,10 @@ impl Log {
         result_in: fn(&LogOutcome) -> Option<T>,
     ) -> Result<T, LogError> {
         let open_attempts = Arc::new(AtomicU32::new(0));
-        let (link, binding) = (Arc::clone(&self.link), self.binding.clone());
-        let (entries, in_doubt) = (Arc::clone(entries), Arc::clone(&open_attempts));
+        let link = Arc::clone(&self.link);
+        let binding = self.binding.clone();
+        let entries = Arc::clone(entries);
+        let in_doubt = Arc::clone(&open_attempts);
         let retried = async move {
             let attempt = || async {
                 let wait_ms = milliseconds(deadline.left().min(ATTEMPT_TIMEOUT));

@@ -176,7 +176,9 @@ impl NodeClient {
                 Ok(0) => return Err(self.failed("closed the connection")),
                 Ok(n) => {
                     self.decoder.filled(n);
-                    self.watch.iter_mut().for_each(|watch| watch.on_progress());
+                    for watch in self.watch.iter_mut() {
+                        watch.on_progress();
+                    }
                 }
                 Err(error) => match error.kind() {
                     WouldBlock | TimedOut => {
@@ -278,7 +280,8 @@ impl NodeClient {
     ) -> Result<ReplyV1, ClientError> {
         let total = u32::try_from(entry.len()).map_err(|_| ClientError::Failed(TOO_LARGE.into()))?;
         let mut parts = (0..).step_by(APPEND_PART_BYTES_MAX).zip(entry.chunks(APPEND_PART_BYTES_MAX));
-        let (mut in_flight, mut last) = (VecDeque::new(), None);
+        let mut in_flight = VecDeque::new();
+        let mut last = None;
         loop {
             while in_flight.len() < self.parts.get()
                 && let Some((offset, bytes)) = parts.next()
@@ -308,7 +311,8 @@ impl NodeClient {
         timeout: Duration,
     ) -> Result<Result<Vec<u8>, ReplyV1>, ClientError> {
         let mut entry = Vec::new();
-        let (mut next, mut received) = (0, BTreeMap::new());
+        let mut next = 0;
+        let mut received = BTreeMap::new();
         let mut in_flight = VecDeque::new();
         for part in 0..count {
             while next < count && in_flight.len() < self.parts.get() {

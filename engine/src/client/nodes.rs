@@ -214,7 +214,8 @@ pub(super) fn take_logs(response: &mut Response) -> Option<Vec<LogInfo>> {
 pub(super) fn membership(node: NodeId, reply: ReplyV1) -> Result<Membership, ClientError> {
     match reply {
         ReplyV1::Membership { version, phase_1, phase_2, majority, voters, witnesses, learners } => {
-            let (phase_1, phase_2) = (phase_1 as usize, phase_2 as usize);
+            let phase_1 = phase_1 as usize;
+            let phase_2 = phase_2 as usize;
             Ok(Membership { version, phase_1, phase_2, majority, voters, witnesses, learners })
         }
         reply => Err(unexpected(node, &reply)),

@@ -30,7 +30,8 @@ impl Client {
         if let PlacementCommand::Create { group, replicas, phase_2 } = order {
             return self.create(*group, *phase_2, Some(replicas)).map(|created| created.version);
         }
-        let (deadline, key) = (self.begin_call(self.timeout), order.key());
+        let deadline = self.begin_call(self.timeout);
+        let key = order.key();
         self.check_quorum(order).map_err(ClientError::Failed)?;
         let mut search = Search::new(self.last_contact, self.candidates());
         deadline.retry(|_| {

@@ -37,7 +37,7 @@ pub(super) fn refusal_like(text: &str) -> Option<Error> {
     let transfers =
         [Transfer::Witness(0), Transfer::NotReady(0), Transfer::Busy, Transfer::TimedOut, Transfer::Stopping];
     let words = |text: &str| text.replace(|letter: char| letter.is_ascii_digit(), "");
-    let (text, all) =
-        (words(text), [&groups.map(Error::from)[..], &members.map(Error::from), &transfers.map(Error::from)]);
+    let text = words(text);
+    let all = [&groups.map(Error::from)[..], &members.map(Error::from), &transfers.map(Error::from)];
     all.into_iter().flatten().find(|error| text.contains(&words(&error.to_string()))).cloned()
 }

@@ -78,11 +78,14 @@ impl Summary {
         let count = numbers.next()?;
         let mut accepted = Vec::new();
         for _ in 0..count {
-            let (slot, ballot, origin) = (numbers.next()?, numbers.next()?, numbers.next()?);
+            let slot = numbers.next()?;
+            let ballot = numbers.next()?;
+            let origin = numbers.next()?;
             accepted.push((Slot(slot), Ballot::unpack(ballot), Ballot::unpack(origin)));
         }
         let [_, promised, arrival, _, chosen, stay, _] = header.numbers;
-        let (promised, chosen) = (Ballot::unpack(promised), Slot(chosen));
+        let promised = Ballot::unpack(promised);
+        let chosen = Slot(chosen);
         let summary = Self { promised, chosen, apply, arrival, stay, accepted };
         (numbers.next().is_none() && summary.apply.slot.0 == header.numbers[0]).then_some(summary)
     }
@@ -102,7 +105,8 @@ pub(crate) fn is_interim(summary: &RecordHeader) -> bool {
 /// The apply state at the start of a compacted log. The values after it are [`KEPT`](kept_header) records. If `known`
 /// is false, only the state's slot and next index are valid.
 pub(crate) fn base_record(uid: u128, apply: &ApplyState, known: bool) -> (RecordHeader, Vec<u8>) {
-    let (chosen, apply) = (apply.slot, apply.clone());
+    let chosen = apply.slot;
+    let apply = apply.clone();
     let summary =
         Summary { promised: Ballot::ZERO, chosen, apply, arrival: u64::from(!known), stay: 0, accepted: Vec::new() };
     let (header, body) = summary.encode(uid);

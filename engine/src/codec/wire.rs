@@ -112,7 +112,8 @@ pub(crate) fn value_header(kind: u8, uid: u128, fields: &ValueFields, value: &Va
             let mut batch = payload.header();
             let stub = stub_body(value);
             if let Some(stub) = &stub {
-                (batch.bytes, batch.crc) = (stub.len() as u32, body_crc(&[stub]));
+                batch.bytes = stub.len() as u32;
+                batch.crc = body_crc(&[stub]);
             }
             match batch.part {
                 Some(part) => {
@@ -123,7 +124,8 @@ pub(crate) fn value_header(kind: u8, uid: u128, fields: &ValueFields, value: &Va
         }
         Body::Configuration(configuration) => {
             let bytes = configuration::encode(configuration);
-            let (len, crc) = (bytes.len() as u32, body_crc(&[&bytes]));
+            let len = bytes.len() as u32;
+            let crc = body_crc(&[&bytes]);
             (CONFIGURATION, BatchHeader { bytes: len, crc, ..BatchHeader::default() })
         }
     };
@@ -273,7 +275,9 @@ pub(crate) fn append_record(out: &mut Vec<u8>, header: &RecordHeader, body: &[&[
     let start = out.len();
     out.reserve(header.record_bytes());
     out.extend_from_slice(&header.encode());
-    body.iter().for_each(|part| out.extend_from_slice(part));
+    for part in body.iter() {
+        out.extend_from_slice(part);
+    }
     assert!(out.len() - start == RECORD_HEADER_BYTES + header.body_len as usize);
     out.resize(start + header.record_bytes(), 0);
 }
@@ -468,11 +472,14 @@ pub(crate) fn decode_record(
             return Ok(Incoming::Vote(vote, d));
         }
         kind::PROMISED => {
-            let (chosen, reports) = (Slot(e), attempt(g)?);
+            let chosen = Slot(e);
+            let reports = attempt(g)?;
             return Ok(Incoming::Vote(Vote::Promise { ballot, attempt: attempt(f)?, chosen, reports }, d));
         }
         kind::REPORT => {
-            let (slot, accepted, attempt) = (Slot(a), Ballot::unpack(d), attempt(e)?);
+            let slot = Slot(a);
+            let accepted = Ballot::unpack(d);
+            let attempt = attempt(e)?;
             let value = checked_value(owned())?;
             return Ok(Incoming::Vote(Vote::Report { ballot, attempt, slot, accepted, value }, 0));
         }

@@ -101,7 +101,9 @@ impl ClusterConfig {
     /// If the file is unreadable, cannot be parsed, or has invalid values.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let mut config: Self = typed_file::read(path)?;
-        config.tls.iter_mut().for_each(|tls| tls.beside(path));
+        for tls in config.tls.iter_mut() {
+            tls.beside(path);
+        }
         config.validated()
     }
 

@@ -105,7 +105,8 @@ struct Settings(BTreeMap<String, Value>);
 
 impl Settings {
     fn of(file: Option<&Path>, pairs: &[(&str, &str)]) -> Result<Self, ConfigError> {
-        let (mut settings, keys) = (Self::default(), all_keys());
+        let mut settings = Self::default();
+        let keys = all_keys();
         file.map_or(Ok(()), |file| settings.add_file(file))?;
         for &(key, text) in pairs {
             let value = match text.trim() {
@@ -191,7 +192,11 @@ fn quoted(key: &str) -> String {
 fn resolve_paths(value: &mut Value, file: &Path) {
     match value {
         Value::String(path) => *path = file.with_file_name("").join(&*path).display().to_string(),
-        Value::Array(paths) => paths.iter_mut().for_each(|path| resolve_paths(path, file)),
+        Value::Array(paths) => {
+            for path in paths.iter_mut() {
+                resolve_paths(path, file);
+            }
+        }
         _ => {}
     }
 }

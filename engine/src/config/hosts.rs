@@ -127,7 +127,9 @@ pub(crate) fn is_loopback(address: SocketAddr) -> bool {
 pub fn resolve(address: SocketAddr, timeout: Duration) -> io::Result<Vec<SocketAddr>> {
     let Some(host) = host(address) else { return Ok(vec![address]) };
     let mut found = host.look_up(Instant::now() + timeout)?;
-    found.iter_mut().for_each(|at| at.set_port(address.port()));
+    for at in found.iter_mut() {
+        at.set_port(address.port());
+    }
     Ok(found)
 }
 

@@ -133,7 +133,8 @@ impl Introductions {
     /// # Errors
     /// If the registration is invalid or conflicts with another node.
     pub fn introduce(&mut self, config: &Config, member: Member, witness: bool) -> RegisterOutcome {
-        let (node, address) = (member.node, canonical(member.address));
+        let node = member.node;
+        let address = canonical(member.address);
         if node == 0 {
             return Err(RegisterError::NoNumber);
         }
@@ -149,7 +150,8 @@ impl Introductions {
             return Err(RegisterError::NoAddress(address));
         }
         if let Some(configured) = config.members.iter().find(|of| of.node == node) {
-            let (at, is_witness) = (canonical(configured.address), config.is_witness(node));
+            let at = canonical(configured.address);
+            let is_witness = config.is_witness(node);
             return if agrees((at, is_witness), (address, witness)) {
                 Ok(NodeRegistration { node, address, witness, version: 0 })
             } else {

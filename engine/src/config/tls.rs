@@ -37,7 +37,9 @@ pub struct TlsConfig {
 impl TlsConfig {
     /// Uses these files, with default settings.
     pub fn new(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
-        let (certificate, key, ca) = (certificate.into(), key.into(), ca.into());
+        let certificate = certificate.into();
+        let key = key.into();
+        let ca = ca.into();
         Self { certificate, key, ca, revoked: None, accept_plaintext: false, names: BTreeMap::new() }
     }
 

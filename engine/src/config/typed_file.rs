@@ -60,7 +60,9 @@ fn clean(text: &str) -> Result<String, toml::de::Error> {
         .map_err(|(span, why)| error_at(&plain, span, &why))?;
     // From the end backwards, so that the earlier positions stay valid.
     meant.sort_unstable_by_key(|(span, _)| std::cmp::Reverse(span.start));
-    meant.into_iter().for_each(|(span, value)| plain.replace_range(span, &value));
+    for (span, value) in meant {
+        plain.replace_range(span, &value);
+    }
     Ok(plain)
 }
 
@@ -164,7 +166,8 @@ pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
     }
     // In millionths of the given unit.
     let number: u128 = format!("{before}{after:0<6}").parse().map_err(|_| no_measure())?;
-    let (number, one) = (number * per, one * 1_000_000);
+    let number = number * per;
+    let one = one * 1_000_000;
     if !number.is_multiple_of(one) {
         let near = ((number + one / 2) / one).max(1);
         let why = if name == "MiB" { ", of 1048576 bytes each" } else { "" };

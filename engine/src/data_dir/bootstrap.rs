@@ -66,7 +66,8 @@ pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
 
 /// Adds a running node's registrations to its reply to an inquiry: the inquirer's config may be out of date.
 pub(crate) fn attach_registrations(reply: &mut HelloReply, known: &Introductions, config: &Config) {
-    let (mut list, configured) = (known.list().to_vec(), config.nodes());
+    let mut list = known.list().to_vec();
+    let configured = config.nodes();
     // If not all fit, the inquirer most needs the forgotten nodes that configs still name, and then live nodes.
     list.sort_by_key(|entry| match entry.is_tombstone() {
         true if configured.contains(&entry.node) => 0,
@@ -75,13 +76,16 @@ pub(crate) fn attach_registrations(reply: &mut HelloReply, known: &Introductions
     });
     list.truncate(REPLY_REGISTRATIONS_BYTES_MAX / registrations::ENTRY_BYTES);
     list.sort_by_key(|entry| entry.node);
-    (reply.rules, reply.registrations) = (Vec::new(), registrations::encode(&list));
+    reply.rules = Vec::new();
+    reply.registrations = registrations::encode(&list);
 }
 
 /// Merges the registrations in the replies to an inquiry. One reply suffices to forget a node, since that is final.
 pub(crate) fn registrations_in<'a>(replies: impl Iterator<Item = &'a HelloReply>) -> Introductions {
     let mut known = Introductions::default();
-    replies.flat_map(|reply| registrations::decode(&reply.registrations)).for_each(|list| known.merge(&list));
+    for list in replies.flat_map(|reply| registrations::decode(&reply.registrations)) {
+        known.merge(&list);
+    }
     known
 }
 

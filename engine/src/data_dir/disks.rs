@@ -165,7 +165,9 @@ fn stage(path: &Path, staging: &Path, disk: Option<&Path>) -> io::Result<()> {
 fn copy_tree(from: &Path, to: &Path, copies: &mut HashMap<(u64, u64), PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (from, to, found) = (entry.path(), to.join(entry.file_name()), entry.metadata()?);
+        let from = entry.path();
+        let to = to.join(entry.file_name());
+        let found = entry.metadata()?;
         if found.is_symlink() {
             symlink(fs::canonicalize(&from).or_else(|_| fs::read_link(&from))?, to)?;
         } else if found.is_dir() {

@@ -42,7 +42,8 @@ impl LearnedFounders {
 
     /// The founders that this node presents in a handshake.
     pub(crate) fn current(&self, peers: &Peers) -> Founders {
-        let (met, learned) = (peers.founders(), self.learned());
+        let met = peers.founders();
+        let learned = self.learned();
         if learned.is_settled() { met.union(&learned) } else { met }
     }
 

@@ -324,7 +324,8 @@ impl MetaV8 {
     /// they had before the shard's WAL was first replaced.
     pub(crate) fn undo_renewal(&mut self, shard: usize, log: u128, renewed: Option<u128>) {
         self.logs[shard] = LogIds::new(log);
-        let (shards, shard) = (self.logs.len() as u32, shard as u32);
+        let shards = self.logs.len() as u32;
+        let shard = shard as u32;
         self.renewed.retain(|old| (old.shards, old.shard) != (shards, shard));
         self.renewed.extend(renewed.map(|replica| Renewed { shards, shard, replica }));
     }
@@ -353,7 +354,8 @@ impl MetaV8 {
         path: &Path,
         (cluster, node, shards): (u128, Option<u64>, Option<usize>),
     ) -> Result<(), DataDirError> {
-        let (node, shards) = (node.unwrap_or(self.node), shards.unwrap_or(self.logs.len()));
+        let node = node.unwrap_or(self.node);
+        let shards = shards.unwrap_or(self.logs.len());
         if (self.cluster, self.node, self.logs.len()) == (cluster, node, shards) {
             return Ok(());
         }
@@ -753,7 +755,8 @@ const RENEWAL: [RenewalStep; 4] = [
 /// Gives all migrated groups on a shard the replica id of the empty WAL that replaces its damaged one.
 pub(crate) fn renew_migrated_groups(moved: &mut [MigratedGroup], shard: usize, replica: u128) {
     for moved in moved.iter_mut().filter(|moved| moved.is_on(shard)) {
-        (moved.replica, moved.renewed) = (replica, true);
+        moved.replica = replica;
+        moved.renewed = true;
     }
 }
 
@@ -817,7 +820,8 @@ pub(crate) fn aside_dirs(path: &Path, shard: usize) -> io::Result<Vec<PathBuf>> 
 pub(crate) fn aside_advice(path: &Path, shard: usize) -> Vec<String> {
     let describe = |dir: PathBuf| {
         let files = fs::read_dir(&dir).into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
-        let (mib, dir) = (files.map(|file| file.len()).sum::<u64>() >> 20, dir.canonicalize().unwrap_or(dir));
+        let mib = files.map(|file| file.len()).sum::<u64>() >> 20;
+        let dir = dir.canonicalize().unwrap_or(dir);
         format!(
             "{} takes {mib} MiB: it is a WAL that was set aside, which only `synod repair` reads. Delete it if \
              `synod status` shows a leader for every group",

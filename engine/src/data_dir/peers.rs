@@ -318,7 +318,8 @@ impl Peers {
         }
         let before = table.known(claimed.node).filter(|known| known.incarnation != claimed.incarnation);
         if let Some(before) = before {
-            let (old, new) = (format!("{:032x}", before.incarnation), format!("{:032x}", claimed.incarnation));
+            let old = format!("{:032x}", before.incarnation);
+            let new = format!("{:032x}", claimed.incarnation);
             tracing::warn!(node = claimed.node, old, new, "a peer's directory was replaced by a new one");
         }
         *table = next;

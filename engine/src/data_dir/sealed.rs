@@ -100,7 +100,8 @@ fn write_temporary(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<PathBuf> 
 
 /// Atomically and durably replaces the file `name` in `dir`.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let (temporary, file) = (write_temporary(dir, name, bytes)?, dir.join(name));
+    let temporary = write_temporary(dir, name, bytes)?;
+    let file = dir.join(name);
     if !file.is_file() || crate::platform::exchange(&temporary, &file).is_err() {
         fs::rename(&temporary, file)?;
     }

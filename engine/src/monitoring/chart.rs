@@ -13,9 +13,12 @@ pub(super) fn chart(
 ) -> String {
     let bars: Vec<(f64, Step)> =
         steps.filter_map(|step| Some((value(&step).filter(|value| *value > 0.0)?, step))).collect();
-    let (peak, width) = (bars.iter().map(|bar| bar.0).fold(0.0, f64::max), SPAN.as_secs_f64());
+    let peak = bars.iter().map(|bar| bar.0).fold(0.0, f64::max);
+    let width = SPAN.as_secs_f64();
     let bar = |(value, step): &(f64, Step)| {
-        let (end, length, height) = (width - step.ago.as_secs_f64(), step.length.as_secs_f64(), HEIGHT * value / peak);
+        let end = width - step.ago.as_secs_f64();
+        let length = step.length.as_secs_f64();
+        let height = HEIGHT * value / peak;
         format!("M{end:.1} {HEIGHT}v-{height:.1}h-{length:.1}V{HEIGHT}z")
     };
     let (path, minutes): (String, _) = (bars.iter().map(bar).collect(), SPAN.as_secs() / 60);

@@ -13,7 +13,8 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 
 /// The content type and the text, for a client with this `Accept` header.
 pub(super) fn encode(families: Vec<Family>, accept: &str) -> (&'static str, String) {
-    let (mut registry, mut out) = (Registry::default(), String::new());
+    let mut registry = Registry::default();
+    let mut out = String::new();
     registry.register_collector(Box::new(Families(families)));
     let kind = if accept.contains("application/openmetrics-text") {
         text::encode(&mut out, &registry).map(|()| OPEN_METRICS)

@@ -49,7 +49,8 @@ impl Buckets {
     pub(super) fn of<'a>(histograms: impl IntoIterator<Item = &'a Histogram<u64>>) -> Self {
         let mut buckets = Self::default();
         for recorded in histograms.into_iter().flat_map(Histogram::iter_recorded) {
-            let (ns, count) = (recorded.value_iterated_to(), recorded.count_at_value());
+            let ns = recorded.value_iterated_to();
+            let count = recorded.count_at_value();
             buckets.counts[(0..BUCKETS).find(|at| ns <= FIRST_BUCKET_NS << at).unwrap_or(BUCKETS)] += count;
             buckets.sum += ns as f64 / 1e9 * count as f64;
         }
@@ -87,7 +88,8 @@ impl Buckets {
 
     /// The upper bound of the bucket that contains a quantile.
     pub(super) fn bound(&self, quantile: f64) -> Option<f64> {
-        let (wanted, mut seen) = ((quantile * self.count() as f64).max(1.0), 0);
+        let wanted = (quantile * self.count() as f64).max(1.0);
+        let mut seen = 0;
         self.iter().find_map(|(end, count)| {
             seen += count;
             (seen as f64 >= wanted).then_some(end)
@@ -134,7 +136,8 @@ impl Metrics {
             .iter()
             .map(|of| (of.shard, of.log_stuck))
             .chain(self.stuck_shards.iter().map(|shard| (*shard, true)));
-        let (peers, certificate) = (|| self.peers.iter(), self.certificate.as_ref());
+        let peers = || self.peers.iter();
+        let certificate = self.certificate.as_ref();
         let mut all = vec![
             family("synod_build_info", "The release, cluster and node id.", [(info, gauge(true))]),
             family(

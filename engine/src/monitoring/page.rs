@@ -124,7 +124,9 @@ fn storage(metrics: &Metrics) -> String {
 }
 
 pub(super) fn render(metrics: &Metrics, history: &History) -> String {
-    let (node, cluster, version) = (metrics.node, escape(&metrics.cluster), env!("CARGO_PKG_VERSION"));
+    let node = metrics.node;
+    let cluster = escape(&metrics.cluster);
+    let version = env!("CARGO_PKG_VERSION");
     let tls = metrics
         .certificate
         .as_ref()

@@ -73,7 +73,8 @@ impl Drop for Server {
 }
 
 async fn bind(address: SocketAddr) -> TcpListener {
-    let (address, mut has_warned) = (hosts::show(address), false);
+    let address = hosts::show(address);
+    let mut has_warned = false;
     loop {
         match TcpListener::bind(&address).await {
             Ok(listener) => return listener,

@@ -27,7 +27,9 @@ impl ApplyThreads {
     pub(super) fn start(count: usize, senders: &[MailSender]) -> Self {
         let (jobs, receiver) = unbounded();
         let thread = |number| {
-            let (receiver, senders, group) = (receiver.clone(), senders.to_vec(), Arc::new(AtomicU64::new(0)));
+            let receiver = receiver.clone();
+            let senders = senders.to_vec();
+            let group = Arc::new(AtomicU64::new(0));
             let shown = Arc::clone(&group);
             (super::spawn(&format!("synod-apply-{number}"), move || work(&receiver, &senders, &shown)), group)
         };

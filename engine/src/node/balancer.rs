@@ -19,7 +19,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     pub(super) fn start_balancer(&mut self) {
-        let (shared, handle) = (Arc::clone(&self.shared), self.handle());
+        let shared = Arc::clone(&self.shared);
+        let handle = self.handle();
         let pause = Duration::from_secs(shared.config.balance_seconds);
         if pause.is_zero() {
             return;

@@ -263,7 +263,10 @@ impl<'a> Survey<'a> {
                 "the cluster has forgotten all other `members`: list its current nodes".into(),
             ));
         }
-        let (mut answers, mut silent, mut empty, mut first_shards) = (Vec::new(), Vec::new(), Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut silent = Vec::new();
+        let mut empty = Vec::new();
+        let mut first_shards = None;
         for (member, reply) in replies {
             let name = format!("node {} at {}", member.node, hosts::show(member.address));
             if let Ok(reply) = &reply {

@@ -100,7 +100,9 @@ impl Calls {
     /// Fails all calls and closes all connections. Their threads exit soon after.
     pub(crate) fn stop(&self) {
         let links = std::mem::replace(&mut *self.links(), Links { is_stopped: true, ..Links::default() });
-        links.incoming.values().for_each(|outbox| outbox.close());
+        for outbox in links.incoming.values() {
+            outbox.close();
+        }
         for link in links.outgoing.values() {
             if let Outgoing::Open(outbox) = link {
                 outbox.close();
@@ -151,7 +153,8 @@ impl Calls {
             links.has_timer = true;
         }
         let outbox = Arc::new(Outbox::default());
-        let (calls, of_thread) = (Arc::clone(self), Arc::clone(&outbox));
+        let calls = Arc::clone(self);
+        let of_thread = Arc::clone(&outbox);
         spawn(move || calls.run_outgoing(node, &of_thread))?;
         links.outgoing.insert(node, Outgoing::Open(Arc::clone(&outbox)));
         Ok(outbox)
@@ -175,18 +178,23 @@ impl Calls {
         links.outgoing.entry(node).and_modify(|link| *link = Outgoing::Failed(of_link));
         let tags = self.in_flight.tags_for(node);
         drop(links);
-        tags.into_iter().for_each(|tag| self.in_flight.end(tag, Err(of_calls.clone())));
+        for tag in tags {
+            self.in_flight.end(tag, Err(of_calls.clone()));
+        }
         thread::sleep(REDIAL_PAUSE);
         self.links().outgoing.remove(&node);
     }
 
     /// Serves a caller's connection, replacing that node's previous one.
     pub(crate) fn accept(self: &Arc<Self>, node: NodeId, socket: Socket) {
-        let (outbox, mut links) = (Arc::new(Outbox::default()), self.links());
+        let outbox = Arc::new(Outbox::default());
+        let mut links = self.links();
         if links.is_stopped {
             return;
         }
-        links.incoming.insert(node, Arc::clone(&outbox)).into_iter().for_each(|previous| previous.close());
+        if let Some(previous) = links.incoming.insert(node, Arc::clone(&outbox)) {
+            previous.close();
+        }
         let calls = Arc::clone(self);
         let serve = move || calls.run_connection(node, socket, &outbox, |message| calls.handle(node, message, &outbox));
         // If the thread cannot start, the caller sees the connection close and redials.

@@ -22,12 +22,16 @@ impl Node {
                 "`accept_plaintext` admits unauthenticated connections: remove it once all nodes and clients have TLS"
             );
         }
-        let (shared, senders, logged) = (Arc::clone(&self.shared), self.senders.clone(), LogDedup::default());
+        let shared = Arc::clone(&self.shared);
+        let senders = self.senders.clone();
+        let logged = LogDedup::default();
         self.threads.push(spawn("synod-certs", move || {
             while !shared.ended.load(Ordering::Relaxed) {
                 if tls.reload() {
                     tracing::info!("the files of [tls] have changed and are in use: the certificate {}", tls.expiry());
-                    senders.iter().for_each(|sender| sender.send_wait(Mail::Revoked));
+                    for sender in senders.iter() {
+                        sender.send_wait(Mail::Revoked);
+                    }
                 }
                 for problem in problems(&tls).iter().filter(|problem| logged.should_log(problem, now_ns())) {
                     tracing::warn!("{problem}");
@@ -48,7 +52,8 @@ fn problems(tls: &Tls) -> Vec<String> {
 }
 
 pub(super) fn metrics(tls: &Tls) -> CertificateMetrics {
-    let (settings, errors) = (tls.settings(), tls.errors());
+    let settings = tls.settings();
+    let errors = tls.errors();
     let files = [&settings.certificate, &settings.key, &settings.ca].into_iter().chain(&settings.revoked);
     CertificateMetrics {
         file: settings.certificate.display().to_string(),

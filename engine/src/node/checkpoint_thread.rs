@@ -32,7 +32,9 @@ impl CheckpointThread {
     /// Starts the thread. Completions go to the shard's mailbox.
     pub(crate) fn start(shard: usize, mut store: Store, sender: MailSender) -> Self {
         let (send, receive) = mpsc::channel();
-        let (stopping, results, name) = (store.stopping(), send.clone(), format!("synod-ckpt-{shard}"));
+        let stopping = store.stopping();
+        let results = send.clone();
+        let name = format!("synod-ckpt-{shard}");
         let thread = super::spawn(&name.clone(), move || {
             // The store is not used after a panic.
             report_panic(&sender, || serve(&mut store, &receive, &results, &sender, &name));

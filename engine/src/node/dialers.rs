@@ -73,13 +73,17 @@ impl Dialers {
     pub(crate) fn stop(&self) {
         let mut running = self.running();
         running.stopped = true;
-        running.by_node.values().for_each(|(dialer, _)| drop(dialer.send(DialerEvent::Stop)));
+        for (dialer, _) in running.by_node.values() {
+            drop(dialer.send(DialerEvent::Stop));
+        }
     }
 
     /// Waits for all dialers to exit.
     pub(crate) fn join(&self) {
         let ended: Vec<_> = self.running().by_node.drain().collect();
-        ended.into_iter().for_each(|(_, (_, thread))| drop(thread.join()));
+        for (_, (_, thread)) in ended {
+            drop(thread.join());
+        }
     }
 
     fn running(&self) -> MutexGuard<'_, Running> {

@@ -226,7 +226,8 @@ impl Shared {
             Err(error) => error.to_string(),
         };
         known().insert(node, Advertised { address: now, has_moved: true });
-        let (address, now) = (hosts::show(address), hosts::show(now));
+        let address = hosts::show(address);
+        let now = hosts::show(now);
         if self.config.members.iter().any(|member| member.node == node) {
             tracing::warn!(
                 node,
@@ -290,7 +291,8 @@ impl Shared {
         target: Option<ShardOf>,
         timeout: Duration,
     ) -> io::Result<Result<(HelloReply, Socket), DialError>> {
-        let (transport, own) = (self.transport.as_deref(), self.own_address());
+        let transport = self.transport.as_deref();
+        let own = self.own_address();
         let extension = Extension {
             address: &own,
             target: target.map(|of| (of.shard as u32, of.shards as u32)),

@@ -41,7 +41,9 @@ impl EventLogger {
                 _ => None,
             };
             // The send fails only while the node stops.
-            message.into_iter().for_each(|message| drop(tx.send(message)));
+            if let Some(message) = message {
+                drop(tx.send(message));
+            }
             if let Some(owner) = &owner {
                 owner(event);
             }
@@ -55,7 +57,9 @@ impl EventLogger {
 
     pub(super) fn stop(&mut self) {
         let _ = self.tx.send(Message::Stop);
-        self.thread.take().into_iter().for_each(|thread| drop(thread.join()));
+        if let Some(thread) = self.thread.take() {
+            drop(thread.join());
+        }
     }
 }
 

@@ -203,7 +203,8 @@ impl Handle {
         group: GroupId,
         run: impl FnOnce(&mut LocalShard<'_>) -> T + Send + 'static,
     ) -> Result<T, Rejection> {
-        let (sender, (completer, pending)) = (self.sender(group), pending(None));
+        let sender = self.sender(group);
+        let (completer, pending) = pending(None);
         sender.deliver(Mail::Run(Box::new(move |shard| completer.complete(Some(run(shard))))))?;
         pending.served_by(sender.shard()).wait().ok_or(Rejection::Stopping)
     }

@@ -54,7 +54,8 @@ impl LeaderChanges {
     /// The message to log now, if any.
     pub(crate) fn line(&mut self, now_ns: u64) -> Option<Line> {
         self.due_ns.take_if(|due_ns| *due_ns <= now_ns)?;
-        let (mut leaders, mut one) = (BTreeMap::new(), None);
+        let mut leaders = BTreeMap::new();
+        let mut one = None;
         for (group, leader) in std::mem::take(&mut self.moved) {
             let before = match leader {
                 Some(leader) => self.logged.insert(group, leader),

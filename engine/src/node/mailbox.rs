@@ -248,7 +248,8 @@ impl MailSender {
 
     /// Posts a message, or returns it if the mailbox is full or closed.
     pub(crate) fn send(&self, mail: Mail) -> Result<(), Box<Mail>> {
-        let (weight, wakes_from) = (mail.weight(), mail.wakes_from());
+        let weight = mail.weight();
+        let wakes_from = mail.wakes_from();
         let has_room =
             weight == 0 || self.shared.bytes.fetch_add(weight, Ordering::Relaxed) + weight <= MAILBOX_BYTES_MAX;
         let sent = if has_room { self.push(mail, wakes_from) } else { Err(Box::new(mail)) };

@@ -15,7 +15,8 @@ pub(super) fn check(config: &Config) {
 }
 
 fn warning(config: &Config, cgroups: &str, mount: &Path) -> Option<String> {
-    let (budgets, limit) = (config.budgets_mib(), cgroups.lines().filter_map(|line| limit(line, mount)).min()? / MIB);
+    let budgets = config.budgets_mib();
+    let limit = cgroups.lines().filter_map(|line| limit(line, mount)).min()? / MIB;
     (budgets > limit).then(|| {
         format!(
             "the node's memory budgets total {budgets} MiB, but its cgroup allows {limit} MiB, so overload may get it \

@@ -37,8 +37,9 @@ impl Node {
     /// Starts the metrics server. If that fails, the node runs without it.
     pub(super) fn serve_metrics(&mut self) {
         let Some(config) = self.shared.config.metrics.as_ref().filter(|config| config.enabled) else { return };
-        let (shared, senders, bound) =
-            (Arc::clone(&self.shared), self.senders.clone(), Arc::clone(&self.shared.metrics_address));
+        let shared = Arc::clone(&self.shared);
+        let senders = self.senders.clone();
+        let bound = Arc::clone(&self.shared.metrics_address);
         let reports = Arc::clone(&self.handle.reports);
         let server = Server::start(config.listen, descriptors::metrics_connections_max(), bound, move |each_group| {
             shared.metrics(&senders, each_group).with(&reports)
@@ -109,10 +110,11 @@ impl Shared {
 
     /// Returns the shards' metrics, and the shards that did not respond.
     fn query_shards(&self, senders: &[MailSender], each_group: bool) -> (Vec<ShardMetrics>, Vec<usize>) {
-        let (deadline, overdue) =
-            (Instant::now() + TIMEOUT, || self.overdue.lock().unwrap_or_else(PoisonError::into_inner));
+        let deadline = Instant::now() + TIMEOUT;
+        let overdue = || self.overdue.lock().unwrap_or_else(PoisonError::into_inner);
         overdue().retain(|(_, rx)| matches!(rx.try_recv(), Err(TryRecvError::Empty)));
-        let (mut queried, mut unsent) = (Overdue::new(), Vec::new());
+        let mut queried = Overdue::new();
+        let mut unsent = Vec::new();
         for (shard, sender) in senders.iter().enumerate() {
             let (tx, rx) = mpsc::channel();
             queried.push((shard, rx));
@@ -131,7 +133,8 @@ impl Shared {
             std::thread::sleep(Duration::from_millis(1));
         }
         drop(unsent);
-        let (mut answers, mut stuck) = (Vec::new(), Vec::new());
+        let mut answers = Vec::new();
+        let mut stuck = Vec::new();
         for (shard, rx) in queried {
             if let Ok(answer) = rx.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 answers.push(answer);

@@ -52,7 +52,8 @@ impl Watch {
     /// The state of a peer that is not connected yet.
     pub(crate) fn new(now_ns: u64) -> Self {
         let reason = "no contact yet".into();
-        let (logged, breaks) = (None, (0, 0));
+        let logged = None;
+        let breaks = (0, 0);
         let delay_ns = UNDIALED_DELAY_NS;
         Self { away_ns: Some(now_ns), met: false, reason, delay_ns, logged, breaks, budget_used_ns: 0 }
     }
@@ -67,14 +68,16 @@ impl Watch {
         if self.away_ns.is_none() {
             let recent = now_ns < self.breaks.1 + LOG_INTERVAL_NS;
             self.breaks = (if recent { self.breaks.0 + 1 } else { 1 }, now_ns);
-            (self.away_ns, self.delay_ns) = (Some(now_ns), UNDIALED_DELAY_NS);
+            self.away_ns = Some(now_ns);
+            self.delay_ns = UNDIALED_DELAY_NS;
             self.reason = reason;
         }
     }
 
     /// A dial failed. `permanent`: retrying will not help.
     pub(crate) fn failed(&mut self, reason: String, permanent: bool) {
-        (self.reason, self.delay_ns) = (reason, if permanent { 0 } else { DOWN_DELAY_NS });
+        self.reason = reason;
+        self.delay_ns = if permanent { 0 } else { DOWN_DELAY_NS };
     }
 
     /// The peer has no connection, and none was needed until now.
@@ -84,7 +87,8 @@ impl Watch {
 
     /// All connections to the peer are up.
     pub(crate) fn found(&mut self) {
-        (self.away_ns, self.met) = (None, true);
+        self.away_ns = None;
+        self.met = true;
     }
 
     /// The message to log now, if any.

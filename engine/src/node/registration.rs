@@ -78,8 +78,10 @@ impl Registrar {
 impl Node {
     /// Starts the registration thread.
     pub(super) fn start_registrar(&mut self, queue: Receiver<RegistrarMessage>) {
-        let (shared, senders) = (Arc::clone(&self.shared), self.senders.clone());
-        let (dialers, reports) = (Arc::clone(&self.dialers), Arc::clone(&self.handle.reports));
+        let shared = Arc::clone(&self.shared);
+        let senders = self.senders.clone();
+        let dialers = Arc::clone(&self.dialers);
+        let reports = Arc::clone(&self.handle.reports);
         shared.remove_unregistered(&shared.introduced.now(), &dialers);
         self.threads.push(spawn("synod-introducer", move || {
             while let Ok(next) = queue.recv() {
@@ -111,7 +113,9 @@ impl Shared {
     fn remove_unregistered(&self, known: &Introductions, dialers: &Dialers) -> Vec<NodeId> {
         let is_gone = |node| node != self.config.node && known.is_forgotten(node);
         for node in known.list().iter().map(|of| of.node).filter(|node| is_gone(*node)) {
-            self.tls.iter().for_each(|tls| tls.forget(node));
+            for tls in self.tls.iter() {
+                tls.forget(node);
+            }
             dialers.notify(node, DialerEvent::Stop);
         }
         let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
@@ -123,7 +127,8 @@ impl Shared {
         let other = |member: &Member| member.node != self.config.node;
         for Member { node, .. } in self.members().into_iter().filter(other) {
             dialers.start(node, |news| {
-                let (shared, senders) = (Arc::clone(self), senders.to_vec());
+                let shared = Arc::clone(self);
+                let senders = senders.to_vec();
                 crate::platform::threads::spawn(&format!("synod-dial-{node}"), move || {
                     shared.keep_connected(node, &news, &senders)
                 })
@@ -172,9 +177,13 @@ impl Shared {
         } else {
             tracing::info!(nodes = ?forgotten, "nodes are forgotten");
         }
-        senders.iter().for_each(|sender| sender.send_wait(Mail::Revoked));
+        for sender in senders.iter() {
+            sender.send_wait(Mail::Revoked);
+        }
         // A shard must know a peer before it gets a connection to it.
-        senders.iter().for_each(|sender| sender.send_wait(Mail::Registrations(known.list().to_vec())));
+        for sender in senders.iter() {
+            sender.send_wait(Mail::Registrations(known.list().to_vec()));
+        }
         *self.members.write().unwrap_or_else(PoisonError::into_inner) = members(&self.config, &known);
         self.start_dialers(dialers, senders);
     }

@@ -23,7 +23,8 @@ impl SuperblockThread {
     /// `logs` is the directory of the node's WALs. Results go to the shard's mailbox.
     pub(crate) fn start(logs: &Path, shard: usize, syncs: bool, mailbox: MailSender) -> Self {
         let (updates, queue) = mpsc::channel();
-        let (file, wal) = (SuperblockFile::new(logs, shard), log_dir(logs, shard));
+        let file = SuperblockFile::new(logs, shard);
+        let wal = log_dir(logs, shard);
         let worker = Worker {
             file,
             wal_inode: inode(&wal),
@@ -64,7 +65,8 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, queue: &Receiver<Box<Superblock>>) {
-        let (mut latest, mut due) = (Superblock::default(), Instant::now());
+        let mut latest = Superblock::default();
+        let mut due = Instant::now();
         loop {
             match queue.recv_timeout(due.saturating_duration_since(Instant::now())) {
                 Ok(superblock) => {
@@ -111,7 +113,9 @@ impl Worker {
                 let _ = self.mailbox.send(Mail::SegmentReplaced(latest.newest));
             }
             let missing = (latest.oldest..=latest.newest).filter(|generation| self.is_missing(*generation));
-            missing.for_each(|generation| drop(self.mailbox.send(Mail::SegmentMissing(generation))));
+            for generation in missing {
+                drop(self.mailbox.send(Mail::SegmentMissing(generation)));
+            }
             // Only the shard knows how many spare segments there should be.
             if let Some(end) = (latest.newest + 1..).find(|generation| inode(&self.segment(*generation)).is_none()) {
                 let _ = self.mailbox.send(Mail::SparesEnd(end));

@@ -16,7 +16,8 @@ const STACK_BYTES_MIN: usize = 8 << 20;
 const UNBLOCKED: [c_int; 9] = [SIGSEGV, SIGBUS, SIGFPE, SIGILL, SIGTRAP, SIGSYS, SIGABRT, SIGPROF, SIGVTALRM];
 
 fn stack_bytes() -> usize {
-    let (mut attributes, mut of_platform) = (MaybeUninit::uninit(), 0);
+    let mut attributes = MaybeUninit::uninit();
+    let mut of_platform = 0;
     // SAFETY: the attributes are used only between their initialization and their destruction.
     unsafe {
         if libc::pthread_attr_init(attributes.as_mut_ptr()) == 0 {

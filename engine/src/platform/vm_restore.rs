@@ -22,7 +22,8 @@ pub(crate) fn listen() -> Option<OwnedFd> {
 
 /// Drains the pending events, and returns whether any announces a new generation.
 pub(crate) fn is_announced(events: impl AsFd) -> bool {
-    let (mut event, mut announced) = ([0; EVENT_BYTES_MAX], false);
+    let mut event = [0; EVENT_BYTES_MAX];
+    let mut announced = false;
     loop {
         match recv(&events, &mut event, RecvFlags::DONTWAIT) {
             Ok((bytes, _)) => announced |= event[..bytes].split(|byte| *byte == 0).any(|line| line == NEW_GENERATION),

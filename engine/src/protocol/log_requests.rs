@@ -254,7 +254,8 @@ impl LogRequest {
             READERS => Self::Readers { group, after: take(&mut rest)? },
             PLACE_READER => Self::PlaceReader { group, index: take(&mut rest)?, name: take_text(&mut rest)? },
             PLACE_READER_BY_UID => {
-                let (index, uid) = (take(&mut rest)?, join_u128(take(&mut rest)?, take(&mut rest)?));
+                let index = take(&mut rest)?;
+                let uid = join_u128(take(&mut rest)?, take(&mut rest)?);
                 Self::PlaceReaderByUid { group, uid, index, name: take_text(&mut rest)? }
             }
             DROP_READER => Self::DropReader { group, name: take_text(&mut rest)? },
@@ -326,13 +327,15 @@ impl LogInfo {
         let keep = self.keep.map_or(0, Retention::number);
         // The position of the `Overload` variant plus 1; 0 means none.
         let (why, seconds) = self.refuses.map_or((0, 0), |(why, seconds)| (why as u64 + 1, seconds));
-        let (machine, reservation) = (optional(self.has_machine.map(u64::from)), optional(self.room_bytes));
+        let machine = optional(self.has_machine.map(u64::from));
+        let reservation = optional(self.room_bytes);
         let flags = optional(self.health.map(|health| {
             u64::from(health.catching_up) | u64::from(health.stopping) << 1 | u64::from(health.damaged) << 2
         }));
         let ReplicaHealth { voters, voters_available, .. } = self.health.unwrap_or_default();
-        let (Self { group, first_index, next_index, bytes, .. }, voters, available) =
-            (*self, voters as u64, voters_available as u64);
+        let Self { group, first_index, next_index, bytes, .. } = *self;
+        let voters = voters as u64;
+        let available = voters_available as u64;
         let (sole_node, sole_before) = self.sole_copy.unwrap_or_default();
         [
             group,
@@ -364,7 +367,8 @@ impl LogInfo {
         let [machine, reservation, flags, voters, available, writer_epoch, sealed, later @ ..] = later;
         let [lag, lacks_before, restore, sole_node, sole_before] = later;
         let why = (why as usize).checked_sub(1).and_then(|at| Overload::ALL.get(at).copied());
-        let (keep, refuses) = (Retention::of_number(keep), why.map(|why| (why, seconds)));
+        let keep = Retention::of_number(keep);
+        let refuses = why.map(|why| (why, seconds));
         let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
             catching_up: flags & 1 != 0,
             stopping: flags & 2 != 0,
@@ -372,7 +376,9 @@ impl LogInfo {
             voters: voters as usize,
             voters_available: available as usize,
         });
-        let (uid, has_machine, room_bytes) = (join_u128(low, high), optional_flag(machine), reservation.checked_sub(1));
+        let uid = join_u128(low, high);
+        let has_machine = optional_flag(machine);
+        let room_bytes = reservation.checked_sub(1);
         Self {
             group,
             uid,
@@ -571,7 +577,9 @@ impl LogReply {
                 put_text(&mut out, &health.lone_write);
                 put_text(&mut out, health.metrics.as_deref().unwrap_or_default());
                 put(&mut out, &[health.problems.len() as u64]);
-                health.problems.iter().for_each(|problem| put_text(&mut out, problem));
+                for problem in health.problems.iter() {
+                    put_text(&mut out, problem);
+                }
             }
             Self::Peers { peers } => {
                 put(&mut out, &[peers.len() as u64]);
@@ -636,7 +644,8 @@ impl LogReply {
             REPLY_PEERS => Self::Peers {
                 peers: take_all(&mut rest, |rest| {
                     let [node, waited_for, away, seconds] = take_list(rest)?;
-                    let (address, why) = (take_counted(rest)?, take_counted(rest)?);
+                    let address = take_counted(rest)?;
+                    let why = take_counted(rest)?;
                     let away = (away > 0).then_some((seconds, why));
                     Some(PeerInfo { node, address, waited_for: waited_for > 0, away })
                 })?,
@@ -666,7 +675,9 @@ pub(crate) fn join_u128(low: u64, high: u64) -> u128 {
 }
 
 pub(crate) fn put(out: &mut Vec<u8>, numbers: &[u64]) {
-    numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+    for number in numbers.iter() {
+        out.extend_from_slice(&number.to_le_bytes());
+    }
 }
 
 fn put_list(out: &mut Vec<u8>, numbers: &[u64]) {

@@ -174,7 +174,8 @@ impl SubmitRequest {
                 is_valid.then_some(Self::Log { group, call, entries })
             }
             (FRAGMENT, 0) => {
-                let (total, offset) = (usize::try_from(take(rest)?).ok()?, usize::try_from(take(rest)?).ok()?);
+                let total = usize::try_from(take(rest)?).ok()?;
+                let offset = usize::try_from(take(rest)?).ok()?;
                 // A request of one fragment could nest without limit.
                 let is_valid =
                     (1..total).contains(&rest.len()) && offset <= total - rest.len() && total <= MESSAGE_BYTES_MAX;
@@ -184,7 +185,8 @@ impl SubmitRequest {
                 let uid = if kind == SUBMIT_TO { Some(join_u128(take(rest)?, take(rest)?)) } else { None };
                 let id =
                     RequestId { client: join_u128(take(rest)?, take(rest)?), sequence: take(rest)?.try_into().ok()? };
-                let (deadline_ns, mut entries) = (take(rest)?, Entries::new());
+                let deadline_ns = take(rest)?;
+                let mut entries = Entries::new();
                 Batch::decode(rest).ok()?.iter().try_for_each(|entry| entries.push(entry)).ok()?;
                 fits(&entries).then_some(Self::Submit { group, uid, id, deadline_ns, entries })
             }
@@ -213,7 +215,8 @@ pub(crate) fn put_submit(
 }
 
 pub(crate) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries) -> Vec<u8> {
-    let (head, mut out) = (varint::encode(call), Vec::with_capacity(entries.body_bytes() + 128));
+    let head = varint::encode(call);
+    let mut out = Vec::with_capacity(entries.body_bytes() + 128);
     put(&mut out, &[LOG_CALL, group, head.len() as u64]);
     out.extend_from_slice(&head);
     if !entries.is_empty() {
@@ -282,7 +285,9 @@ impl SubmitResponse {
             }
             Self::Uid(uid) => {
                 put(&mut out, &[REPLY_UID]);
-                uid.iter().for_each(|uid| put(&mut out, &split_u128(*uid)));
+                for uid in uid.iter() {
+                    put(&mut out, &split_u128(*uid));
+                }
             }
             Self::Executed(committed, answers) => {
                 put(&mut out, &[EXECUTED, committed.slot, committed.first_index, answers.len() as u64]);
@@ -343,7 +348,9 @@ impl SubmitResponse {
 }
 
 fn take_position(rest: &mut &[u8]) -> Option<Committed> {
-    let (slot, first_index, count) = (take(rest)?, take(rest)?, take(rest)?);
+    let slot = take(rest)?;
+    let first_index = take(rest)?;
+    let count = take(rest)?;
     let is_legal = (1..=BATCH_ENTRIES_MAX as u64).contains(&count) && first_index.checked_add(count).is_some();
     is_legal.then_some(Committed { slot, first_index, count: count as u32 })
 }

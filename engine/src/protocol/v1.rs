@@ -239,7 +239,9 @@ impl Request {
                 let (client, sequence) = session.unwrap_or((0, 0));
                 out.extend_from_slice(&client.to_le_bytes());
                 out.extend_from_slice(&sequence.to_le_bytes());
-                entries.parts(&mut Vec::new()).iter().for_each(|part| out.extend_from_slice(part));
+                for part in entries.parts(&mut Vec::new()).iter() {
+                    out.extend_from_slice(part);
+                }
             }
             Self::AppendPart { session, total, offset, bytes, .. } => {
                 out[0] = APPEND_PART;
@@ -912,7 +914,8 @@ impl From<Result<ReadPoint, ReadError>> for ReplyV1 {
 impl From<Membership> for ReplyV1 {
     fn from(of: Membership) -> Self {
         let Membership { version, phase_1, phase_2, majority, voters, witnesses, learners } = of;
-        let (phase_1, phase_2) = (phase_1 as u32, phase_2 as u32);
+        let phase_1 = phase_1 as u32;
+        let phase_2 = phase_2 as u32;
         Self::Membership { version, phase_1, phase_2, majority, voters, witnesses, learners }
     }
 }

@@ -141,7 +141,9 @@ impl Shard {
     /// crashed between storing a peer's checkpoint and restoring it.
     pub(crate) fn record_formats_with(&mut self, record: RecordFormat) {
         self.storage.set_format_recorder(record);
-        self.groups.iter().for_each(|group| self.storage.require_formats_of_state(group, &mut self.cx));
+        for group in self.groups.iter() {
+            self.storage.require_formats_of_state(group, &mut self.cx);
+        }
     }
 
     /// Continues from the superblock that a start has found, for the WAL `log` and this process's `boot`.

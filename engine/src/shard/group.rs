@@ -159,7 +159,9 @@ impl Group {
 
     /// The missing state, and the remedy.
     pub(crate) fn describe_missing_state(&self) -> String {
-        let (id, next, first) = (self.ids.id, self.delivery.machine_next, self.first_index());
+        let id = self.ids.id;
+        let next = self.delivery.machine_next;
+        let first = self.first_index();
         let gap = if next < first { format!("the log begins at {first}") } else { "that entry is damaged".into() };
         format!(
             "the state machine of group {id} needs index {next}, but {gap}, and no intact \

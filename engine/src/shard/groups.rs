@@ -71,7 +71,9 @@ impl Groups {
             shard_map,
             shard,
         };
-        table.indexes().for_each(|idx| table.register(idx));
+        for idx in table.indexes() {
+            table.register(idx);
+        }
         table
     }
 
@@ -267,7 +269,8 @@ impl Groups {
     /// Replaces a user group with a tombstone (an inert placeholder).
     pub(crate) fn remove(&mut self, idx: GroupIdx, tombstone: Group) {
         assert!(self[idx].kind.is_user_group() && tombstone.is_vacant(), "only a user group is removed");
-        let (id, uid) = (self[idx].ids.id, self[idx].ids.uid);
+        let id = self[idx].ids.id;
+        let uid = self[idx].ids.uid;
         if self.find(id) == Some(idx) {
             match self.dense_position(id) {
                 Some(position) => self.by_number[position] = None,

@@ -94,7 +94,9 @@ impl Peers {
             shard: cx.shard,
             shards: cx.shards,
         };
-        nodes.iter().for_each(|node| peers.add_node(*node, IssuedGrant::starting_at(seed)));
+        for node in nodes.iter() {
+            peers.add_node(*node, IssuedGrant::starting_at(seed));
+        }
         peers
     }
 
@@ -190,7 +192,9 @@ impl Peers {
     }
 
     pub(crate) fn broadcast_placement(&mut self, message: &PlacementMessage) {
-        self.indexes().for_each(|peer| self.send_placement(peer, message));
+        for peer in self.indexes() {
+            self.send_placement(peer, message);
+        }
     }
 
     /// Records whether this shard needs a connection to a node, and notifies that node and the driver of a change.

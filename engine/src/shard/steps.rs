@@ -57,10 +57,11 @@ impl Shard {
     #[inline(never)]
     fn propose_next(&mut self, idx: GroupIdx, batch: BatchHeader, body: &[&[u8]]) -> Option<()> {
         let Self { cx, groups, peers, storage, catch_up, writes, .. } = self;
-        let (group, mut appended) = (Some(&mut groups[idx]).filter(|group| group.is_live())?, None);
+        let group = Some(&mut groups[idx]).filter(|group| group.is_live())?;
+        let mut appended = None;
         let recipients = group.replica.propose_next(|seq, record| {
-            let (last, header) =
-                (LastRecord { group: idx, seq, is_awaited: true }, accept_header(group.ids.uid, record, batch));
+            let last = LastRecord { group: idx, seq, is_awaited: true };
+            let header = accept_header(group.ids.uid, record, batch);
             let (payload, span) = storage.append_value(last, &mut group.records, &header, body, cx);
             appended = Some(span);
             payload
@@ -91,15 +92,16 @@ impl Shard {
     ) -> Option<()> {
         let Self { cx, groups, peers, storage, catch_up, writes, applier, reads, .. } = self;
         let accept = decode_accept(header, body).filter(|_| !storage.memory_full())?;
-        let (group, batch) = (&mut groups[idx], BatchHeader::of(header));
+        let group = &mut groups[idx];
+        let batch = BatchHeader::of(header);
         let leader = peers.voter_on(group, peer)?;
         let Acceptance { vote, chosen } = group.replica.accept_next(
             leader,
             accept,
             #[inline(always)]
             |seq, record| {
-                let (last, header) =
-                    (LastRecord { group: idx, seq, is_awaited: false }, accept_header(header.uid, record, batch));
+                let last = LastRecord { group: idx, seq, is_awaited: false };
+                let header = accept_header(header.uid, record, batch);
                 storage.append_value(last, &mut group.records, &header, &[body], cx).0
             },
         )?;

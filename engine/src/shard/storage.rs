@@ -145,7 +145,9 @@ impl Storage {
         self.compaction.remove_group(idx);
         self.repairs.remove_group(idx);
         self.pages.remove_group(idx);
-        self.cached.iter_mut().for_each(|frame| frame.retain(|(other, _)| *other != idx));
+        for frame in self.cached.iter_mut() {
+            frame.retain(|(other, _)| *other != idx);
+        }
         self.stalled.take(|group, _| group == idx);
         self.frames.remove_group(idx);
         self.index.remove(uid);

@@ -11,7 +11,8 @@ use crate::shard::request::ShardRequest;
 impl SimShard {
     /// The metrics of a running node that has only this shard. [`Metrics::unready`] decides its readiness.
     pub fn metrics(&self) -> Metrics {
-        let (witness, shards) = (self.shard.probe().cx.is_witness(), vec![self.shard.metrics(true)]);
+        let witness = self.shard.probe().cx.is_witness();
+        let shards = vec![self.shard.metrics(true)];
         Metrics { stage: Stage::Running, witness, shards, ..Metrics::default() }
     }
 

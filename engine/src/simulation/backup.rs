@@ -60,7 +60,8 @@ impl SimBackup {
 
     /// Uploads the first or the last half of a checkpoint.
     pub fn upload(self, upload: u64, offset: NonZeroU64, data: &[u8], is_last: bool) -> SimCall {
-        let (mut chunker, mut body) = (Chunker::default(), Vec::new());
+        let mut chunker = Chunker::default();
+        let mut body = Vec::new();
         chunker.append_to(&mut body, data);
         chunker.finish_to(&mut body);
         let (first, last) = body.split_at(body.len() / 2);
@@ -94,7 +95,8 @@ impl SimOutcome {
     /// The index and the data of a small checkpoint, if it was downloaded intact.
     pub fn checkpoint(&self) -> Option<(u64, Vec<u8>)> {
         let LogOutcome::Data(file) = &self.0 else { return None };
-        let (mut decoder, mut data) = (Decoder::new(&file[..]).ok()?, Vec::new());
+        let mut decoder = Decoder::new(&file[..]).ok()?;
+        let mut data = Vec::new();
         decoder.read_to_end(&mut data).ok()?;
         Some((decoder.head.machine_index(), data))
     }

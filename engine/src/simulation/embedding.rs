@@ -148,7 +148,8 @@ impl SimShard {
         wait_ns: u64,
         reply: impl FnOnce(Result<CommittedEntries, ReadError>) + Send + 'static,
     ) {
-        let (client, reply) = (ClientLiveness::default(), ReplyTo::Callback(Box::new(reply)));
+        let client = ClientLiveness::default();
+        let reply = ReplyTo::Callback(Box::new(reply));
         self.shard.on_request(
             group,
             ShardRequest::Read {

@@ -37,7 +37,9 @@ impl MemoryLogs {
     /// Calls `spoil` on each log's segments, to corrupt them.
     pub fn spoil(&self, spoil: impl Fn(&mut BTreeMap<u64, Vec<u8>>)) {
         let logs = self.logs.lock().expect("no holder panics");
-        logs.values().for_each(|segments| spoil(&mut segments.lock().expect("no holder panics")));
+        for segments in logs.values() {
+            spoil(&mut segments.lock().expect("no holder panics"));
+        }
     }
 
     fn log(&self, place: &LogPlace) -> Segments {
@@ -114,7 +116,8 @@ impl MemoryDisk {
             DiskOp::Prepare { generation, .. } if failing => DiskDone::Prepared { generation, result: Err(broken()) },
             DiskOp::Discard { .. } if failing => return None,
             DiskOp::Write { ticket, generation, offset, data, .. } => {
-                let (bytes, offset) = (data.bytes(), offset as usize);
+                let bytes = data.bytes();
+                let offset = offset as usize;
                 let place = segments.get_mut(&generation).and_then(|file| file.get_mut(offset..offset + bytes.len()));
                 let written = place.map(|place| place.copy_from_slice(bytes));
                 let missing = || DiskError::invalid("write", NAME, "no such place was prepared");

@@ -88,8 +88,8 @@ impl SimShard {
         let seen: Arc<PeerWatermarks> = Arc::default();
         let seen_here = Arc::clone(&seen);
         let moved = moves.moved();
-        let (log, names) =
-            (replica, moves.replica_ids((shard, config.shards), replica).with(named_on(&moved, config, shard)));
+        let log = replica;
+        let names = moves.replica_ids((shard, config.shards), replica).with(named_on(&moved, config, shard));
         let superblock = disk.superblock();
         let place = ShardSpec {
             boot: superblock.boot + 1,
@@ -131,7 +131,9 @@ impl SimShard {
 
     /// Reports the segments that have no file, as a node does once a second.
     pub fn check_segments(&mut self, disk: &SimDisk) {
-        disk.missing_segments().into_iter().for_each(|generation| self.shard.on_segment_missing(generation));
+        for generation in disk.missing_segments() {
+            self.shard.on_segment_missing(generation);
+        }
     }
 
     /// Closes the disk after the last turn of a graceful shutdown.

@@ -50,7 +50,9 @@ impl Network {
         let (cut, stay): (Vec<_>, Vec<_>) = ends.into_iter().partition(|(nodes, _)| nodes.contains(&node));
         state.ends = stay;
         drop(state);
-        cut.iter().flat_map(|(_, pipes)| pipes).for_each(|pipe| pipe.end());
+        for pipe in cut.iter().flat_map(|(_, pipes)| pipes) {
+            pipe.end();
+        }
     }
 
     /// Lets a node connect again.
@@ -108,7 +110,8 @@ impl Transport for Pipes {
             return Err(io::Error::new(ErrorKind::ConnectionRefused, "the pipe is cut"));
         }
         let waiting = state.listening.get_mut(&address).ok_or(ErrorKind::ConnectionRefused)?;
-        let (there, back) = (Arc::<Pipe>::default(), Arc::<Pipe>::default());
+        let there = Arc::<Pipe>::default();
+        let back = Arc::<Pipe>::default();
         let stream = |incoming: &Arc<Pipe>, outgoing: &Arc<Pipe>| Stream {
             network: Arc::clone(&self.network),
             incoming: Arc::clone(incoming),

@@ -71,7 +71,8 @@ fn copy_logs(
     logs: &[u128],
     segment_bytes: u64,
 ) -> Result<Vec<SimDisk>, String> {
-    let (mut disks, mut new_logs) = (Vec::new(), Vec::new());
+    let mut disks = Vec::new();
+    let mut new_logs = Vec::new();
     for (shard, log) in logs.iter().enumerate() {
         let mut disk = SimDisk::new(segment_bytes);
         disk.open();

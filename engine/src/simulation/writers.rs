@@ -106,7 +106,9 @@ impl SimWriter {
 
     /// Passes in the oldest call's outcome, if it has come, and the time. Returns whether other outcomes still count.
     pub fn advance(&mut self, outcome: Option<SimOutcome>, now_ns: u64) -> bool {
-        outcome.into_iter().for_each(|outcome| self.0.on_outcome(outcome.0, now_ns));
+        if let Some(outcome) = outcome {
+            self.0.on_outcome(outcome.0, now_ns);
+        }
         self.0.expire(now_ns);
         self.0.awaits_outcomes()
     }
@@ -126,7 +128,8 @@ impl SimShard {
     /// Serves or relays a log call.
     pub fn log_call(&mut self, group: GroupId, call: SimCall, reply: impl FnOnce(SimOutcome) + Send + 'static) {
         let caller = Caller::Callback(Box::new(|outcome| reply(SimOutcome(outcome))));
-        let (entries, received_ns) = (Arc::unwrap_or_clone(call.1), self.shard.probe().cx.now_ns);
+        let entries = Arc::unwrap_or_clone(call.1);
+        let received_ns = self.shard.probe().cx.now_ns;
         let request = CallRequest { call: call.0, entries, permit: None, received_ns, caller };
         self.shard.on_request(group, ShardRequest::LogCall(request.into()));
     }

@@ -196,7 +196,8 @@ pub(crate) fn assemble(
     // A witness runs no state machines.
     let factory = machines.filter(|_| !config.is_witness(config.node)).cloned();
     let maker = GroupFactory { replica_ids: place.names.clone(), machines: factory, peers: peers.len() };
-    let (mut groups, mut damage) = (Vec::new(), Vec::new());
+    let mut groups = Vec::new();
+    let mut damage = Vec::new();
     let oldest_generation = recovery.segments.first().map_or(0, |oldest| oldest.generation);
     let absent = recoverer.absent(config, &place.shard_table.roster());
     let hosted = hosted_ids(&recoverer, config, place.shard);
@@ -251,8 +252,12 @@ pub(crate) fn assemble(
         let first_index = recovered.indexes.get(0).map_or(recovered.apply.next_index, |(_, index)| index);
         let (newest, restored) = restore(store, (id, uid), machine.as_mut(), first_index)?;
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), newest);
-        let (written, counted, copied) = (recovered.written(), recovered.counted, recovered.copied);
-        let (anchors, bases, log) = (recovered.anchors, recovered.bases, (recovered.indexes, recovered.reclaimed_to));
+        let written = recovered.written();
+        let counted = recovered.counted;
+        let copied = recovered.copied;
+        let anchors = recovered.anchors;
+        let bases = recovered.bases;
+        let log = (recovered.indexes, recovered.reclaimed_to);
         let group = Group::new(names, replica, recovered.apply, log, machine, checkpoints, restored);
         let mut group = Group { kind, migration: number, incarnation: stay, requests: recovered.requests, ..group };
         group.records.resume(written, counted);

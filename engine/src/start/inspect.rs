@@ -158,8 +158,9 @@ impl Inspector {
 
     /// Scans a shard's WAL once. Also returns the location at which reading failed, if it did.
     fn survey_once(&self, shard: usize, progress: &mut dyn FnMut(u64)) -> (LogSurvey, Option<String>) {
-        let (mut survey, mut recoverer, mut bytes) =
-            (LogSurvey { shard, ..LogSurvey::default() }, Recoverer::default(), 0);
+        let mut survey = LogSurvey { shard, ..LogSurvey::default() };
+        let mut recoverer = Recoverer::default();
+        let mut bytes = 0;
         let scanned = self.scan(shard, &mut |place, frame, header, body| {
             recoverer.replay_unindexed(place, header, body);
             for usage in [
@@ -216,7 +217,8 @@ impl Inspector {
         let moved = meta.moved.iter().map(|moved| (moved.uid(&config), moved.group));
         let mut left: Vec<_> =
             (1..=meta.groups).map(|group| (config.group_uid(group), group)).chain(directories).chain(moved).collect();
-        let (absent, mut missing) = (recoverer.absent(&config, &meta.roster), None);
+        let absent = recoverer.absent(&config, &meta.roster);
+        let mut missing = None;
         while let Some((uid, group)) = left.pop() {
             if survey.groups.contains_key(&uid) && survey.numbers.insert(uid, group).is_none() {
                 let (_, found, hole) = recoverer.finish_up_to_hole(uid);

@@ -46,7 +46,9 @@ impl NewLog {
     fn with_ops<R>(&mut self, act: impl FnOnce(&mut Writer, &mut Vec<DiskOp>) -> R) -> R {
         let mut ops = Vec::new();
         let result = act(&mut self.writer, &mut ops);
-        ops.into_iter().for_each(|op| self.disk.submit(op));
+        for op in ops {
+            self.disk.submit(op);
+        }
         result
     }
 

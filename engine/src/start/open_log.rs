@@ -108,7 +108,8 @@ impl Opening<'_> {
     /// known to be chosen in the intact part of the WAL.
     fn needs_this_vote(&self, shard: usize) -> Option<GroupId> {
         let config = self.config;
-        let (incarnation, names) = (self.directory.log_id(shard), self.directory.names(config, shard));
+        let incarnation = self.directory.log_id(shard);
+        let names = self.directory.names(config, shard);
         let expect = Expect::new(shard as u32, incarnation, config.segment_mib * MIB);
         let mut found = Recoverer::default();
         let visit = &mut |place, _, header: &_, body: &_| found.record(place, header, body);
@@ -116,7 +117,8 @@ impl Opening<'_> {
             // The WAL is already known to be damaged.
             let _ = recover(&mut *segments, expect, visit);
         }
-        let (shard_map, meta) = (config.shard_map(), self.directory.snapshot());
+        let shard_map = config.shard_map();
+        let meta = self.directory.snapshot();
         let configured = meta.groups_of(config, shard).into_iter().map(|id| (id, Slot::ZERO, None));
         let guests = meta::migrated_dynamic_groups(&meta.moved, shard_map, shard);
         let guests = guests.map(|(moved, slot, birth)| (moved.group, slot, birth.genesis()));
@@ -145,7 +147,8 @@ impl Opening<'_> {
 
     /// The known initial members of the groups on a shard.
     fn founders(&self, shard: usize) -> Vec<(usize, Genesis)> {
-        let (shards, first_shards) = (self.directory.shards(), self.directory.first().len());
+        let shards = self.directory.shards();
+        let first_shards = self.directory.first().len();
         let meta = self.directory.snapshot();
         let guests = meta.moved.iter().filter(|moved| moved.is_on(shard));
         let guests: Vec<usize> = guests.map(|moved| (moved.group % first_shards as u64) as usize).collect();
@@ -155,7 +158,8 @@ impl Opening<'_> {
 
     /// Wraps the factory so that it rejects a state machine too old for the formats used in the data directory.
     fn checking_formats(&self, machines: &MachineFactory) -> MachineFactory {
-        let (machines, in_use) = (Arc::clone(machines), self.directory.snapshot().formats);
+        let machines = Arc::clone(machines);
+        let in_use = self.directory.snapshot().formats;
         let path = self.directory.path().to_owned();
         Arc::new(move |group| {
             let machine = machines(group)?;

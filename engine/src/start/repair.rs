@@ -233,7 +233,9 @@ impl Repair {
         }
         let mut sources = Sources::read(&survivors, &config, options)?;
         // The catalogs list the dynamic groups.
-        let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let mut made = Vec::new();
+        let mut dropped = BTreeSet::new();
+        let mut directories = Vec::new();
         for number in 0..first_shards as u64 {
             let (planned, finding, after) =
                 sources.plan_group(&survivors, &config, &meta, SourceGroup::of(catalog_group(number)))?;
@@ -245,7 +247,9 @@ impl Repair {
         let apart = dropped.iter().filter(|id| !config.shard_map().is_with_catalog(**id));
         meta.roster.advance(apart.map(|id| ((*id, synod_core::Slot::ZERO), RosterEntry::removed(0))));
         for survivor in &mut survivors {
-            made.iter().for_each(|made| survivor.meet(&config, made));
+            for made in made.iter() {
+                survivor.meet(&config, made);
+            }
         }
         let found_readers = FoundReaders::read(&survivors, &mut sources.warnings);
         let mut readers = BTreeMap::new();
@@ -268,7 +272,8 @@ impl Repair {
         }
         let (groups, findings) = others.into_iter().chain(directories).unzip();
         let Sources { fragments, warnings, .. } = sources;
-        let (options, unretired) = (options.clone(), OnceLock::new());
+        let options = options.clone();
+        let unretired = OnceLock::new();
         Ok(Self { config, survivors, findings, groups, options, fragments, warnings, unretired, readers, meta })
     }
 
@@ -415,9 +420,11 @@ impl Repair {
             let log = self.meta.logs[shard].log;
             let mut writer = ShardWriter::create(&dir, shard, log, into.segment_mib * MIB)?;
             for Planned { subject, plan, merged, .. } in self.groups_on(shard, into) {
-                let (old, ids) = (subject.uid(&self.config), (subject.id, subject.uid(into)));
+                let old = subject.uid(&self.config);
+                let ids = (subject.id, subject.uid(into));
                 if let Some(merged) = merged {
-                    let (fragments, mut read) = (self.fragments.groups.get(&old), self.fragments.reader());
+                    let fragments = self.fragments.groups.get(&old);
+                    let mut read = self.fragments.reader();
                     writer.copy(ids, merged, |slot| Some(read(fragments?.record(slot)?)), plan)?;
                 } else {
                     let source = self.survivors[plan.base].log_of(old);
@@ -444,7 +451,8 @@ impl Repair {
             let dir = meta::log_dir(&into.dir, shard).join("checkpoints");
             let mut stores = BTreeMap::new();
             for Planned { subject, checkpoint, .. } in self.groups_on(shard, into) {
-                let (old, uid) = (subject.uid(&self.config), subject.uid(into));
+                let old = subject.uid(&self.config);
+                let uid = subject.uid(into);
                 if let Some(FoundCheckpoint { log_dir, state: ApplyState { slot, .. }, .. }) = checkpoint {
                     let store = match stores.entry(log_dir) {
                         Entry::Occupied(open) => open.into_mut(),

@@ -119,7 +119,8 @@ fn reshard_on(
     peers: &Peers,
 ) -> Result<(), ReshardError> {
     let now = directory.snapshot();
-    let (from, to) = (now.logs.len(), config.shards);
+    let from = now.logs.len();
+    let to = config.shards;
     let failed = |reason: String| {
         let reason = format!("{reason}. Nothing was changed: with `shards = {from}` the node starts as before");
         ReshardError { from, to, reason }
@@ -194,7 +195,9 @@ impl<'a> Resharding<'a> {
     }
 
     fn forget(&self, logs: &Path, of: &MetaV8) {
-        (0..).zip(&of.logs).for_each(|(shard, ids)| self.logs.forget(&self.place(logs, shard, ids.log)));
+        for (shard, ids) in (0..).zip(&of.logs) {
+            self.logs.forget(&self.place(logs, shard, ids.log));
+        }
     }
 
     fn begin(&self) -> Result<(), String> {
@@ -208,7 +211,8 @@ impl<'a> Resharding<'a> {
     }
 
     fn write_logs(&self) -> Result<(), String> {
-        let (old, new) = (self.directory.logs(), self.new_logs());
+        let old = self.directory.logs();
+        let new = self.new_logs();
         let mut logs = Vec::new();
         for (shard, ids) in self.next.logs.iter().enumerate() {
             let place = self.place(&new, shard, ids.log);
@@ -239,7 +243,8 @@ impl<'a> Resharding<'a> {
 
     /// Checkpoints are immutable, so on one file system hard links replace copies.
     fn link_checkpoints(&self) -> Result<(), String> {
-        let (old, new) = (self.directory.logs(), self.new_logs());
+        let old = self.directory.logs();
+        let new = self.new_logs();
         let mut linker = Linker::new(&self.old, &self.new, self.config.shards);
         for old_shard in 0..self.now.logs.len() {
             let dir = checkpoint_dir(&old, old_shard);
@@ -305,7 +310,8 @@ fn damaged(what: &str, shards: usize) -> String {
 
 /// The location and settings of an old or new WAL. It syncs whatever the config says: no other node has this copy.
 fn place(config: &Config, logs: &Path, shard: usize, log: u128) -> LogPlace {
-    let (directory, segment_bytes) = (meta::log_dir(logs, shard), config.segment_mib * MIB);
+    let directory = meta::log_dir(logs, shard);
+    let segment_bytes = config.segment_mib * MIB;
     LogPlace {
         log,
         shard,
@@ -333,7 +339,8 @@ fn read_log(
     shards: usize,
     survey: &mut Survey<'_>,
 ) -> Result<u64, String> {
-    let (shard, dir) = (place.shard, &place.directory);
+    let shard = place.shard;
+    let dir = &place.directory;
     if let Some(reason) = meta::suspect_reason(logs, shard).map_err(at(dir))? {
         return Err(damaged(&format!("the log in {}: {reason}", dir.display()), shards));
     }

@@ -290,7 +290,8 @@ impl ApplyState {
     /// effect is not refused.
     #[inline]
     pub(crate) fn refusal(&self, kind: BatchKind, entries: usize) -> Option<LogError> {
-        let (control, sessions) = (self.control.as_deref()?, &self.sessions);
+        let control = self.control.as_deref()?;
+        let sessions = &self.sessions;
         match kind {
             BatchKind::Plain | BatchKind::SharedRequests => control.refusal(0),
             BatchKind::Exclusive { epoch, .. } => control.refusal(epoch),
@@ -314,7 +315,8 @@ impl ApplyState {
 
     /// Decides the effect of a batch that is not void.
     fn sequence(&mut self, slot: Slot, batch: &BatchHeader) -> Effect {
-        let (first_index, kind) = (self.next_index, batch.kind());
+        let first_index = self.next_index;
+        let kind = batch.kind();
         if self.refusal(kind, batch.entries as usize).is_some() {
             return Effect::Refused;
         }
@@ -352,7 +354,9 @@ impl ApplyState {
             BatchKind::Command(command) => {
                 match command {
                     Command::ForgetRequests { through } => {
-                        self.lone_requests.iter_mut().for_each(|requests| requests.forget_through(through));
+                        for requests in self.lone_requests.iter_mut() {
+                            requests.forget_through(through);
+                        }
                     }
                     Command::ForgetRequestsBefore { index } => {
                         if let Some(span) = &mut self.request_span {
@@ -487,7 +491,8 @@ impl ApplyState {
         let next_index = numbers.next()?;
         let chain = u32::try_from(numbers.next()?).ok()?;
         let void_batches = numbers.next()?;
-        let (origin, flags) = (Ballot::unpack(numbers.next()?), numbers.next()?);
+        let origin = Ballot::unpack(numbers.next()?);
+        let flags = numbers.next()?;
         let epoch = EpochRun { origin, open: flags & EPOCH_OPEN != 0 };
         let small = |number: u64| number <= NUMBER_MAX;
         if next_index == 0 || ![slot.0, next_index, void_batches].into_iter().all(small) {

@@ -60,7 +60,8 @@ impl BackupCommand {
     }
 
     pub(super) fn of(number: u8, short: u64, long: u64) -> Option<Self> {
-        let (id, flag) = (u32::try_from(short >> 1).ok(), short & 1 == 1);
+        let id = u32::try_from(short >> 1).ok();
+        let flag = short & 1 == 1;
         let command = match number {
             0 => Self::Begin(Beginning { token: id?, first_index: long, has_checkpoint: flag }),
             1 => Self::Loaded,
@@ -167,7 +168,8 @@ impl BackupState {
         control: &LogControl,
     ) -> Option<Result<u64, LogError>> {
         let end = self.restored_end(next_index);
-        let (done, conflict) = (Some(Ok(end)), |text: String| Some(Err(LogError::Conflict(text))));
+        let done = Some(Ok(end));
+        let conflict = |text: String| Some(Err(LogError::Conflict(text)));
         match (command, self.phase) {
             (BackupCommand::Begin(_), Phase::Unused) if next_index == 1 && control.refusal(0).is_none() => None,
             (BackupCommand::Begin(_), Phase::Unused) => conflict("the group has entries, a writer or a seal".into()),
@@ -206,7 +208,8 @@ impl BackupState {
             _ if self.result(command, next_index, control).is_some() => {}
             (BackupCommand::Begin(Beginning { token, first_index, has_checkpoint }), _) => {
                 self.phase = if has_checkpoint { Phase::Loading } else { Phase::Filling };
-                (self.token, self.first_index) = (token, first_index);
+                self.token = token;
+                self.first_index = first_index;
                 return Some(Change::SkipTo(first_index));
             }
             (BackupCommand::Loaded, Phase::Loading) => self.phase = Phase::Filling,
@@ -224,7 +227,8 @@ impl BackupState {
                 return Some(Change::RememberBefore(last_index + 1));
             }
             (BackupCommand::Open(opening), Phase::Filling) if opening.next_index == next_index => {
-                (self.phase, self.opened_at) = (Phase::Open, next_index);
+                self.phase = Phase::Open;
+                self.opened_at = next_index;
                 return Some(Change::Open(opening));
             }
             (BackupCommand::Claim(new), _) if new.next_index <= next_index => {

@@ -239,7 +239,9 @@ impl CatalogState {
                 if let Some(made) = self.made.get_mut(&made) {
                     made.dropping = true;
                     let assignment = self.placements.as_mut().and_then(|all| all.groups.get_mut(&made.id));
-                    assignment.into_iter().for_each(|assignment| assignment.set(slot.0, &[]));
+                    if let Some(assignment) = assignment {
+                        assignment.set(slot.0, &[]);
+                    }
                 }
             }
             CatalogCommand::FinishDrop { made } => {
@@ -273,7 +275,9 @@ impl CatalogState {
     fn remove(&mut self, slot: Slot) {
         let Some(ListedGroup { id, .. }) = self.made.remove(&slot) else { return };
         self.slots.remove(&id);
-        self.placements.iter_mut().for_each(|all| drop(all.groups.remove(&id)));
+        for all in self.placements.iter_mut() {
+            drop(all.groups.remove(&id));
+        }
     }
 
     /// Whether the catalog has reached its limit of dynamic groups that are replicated on all nodes.
@@ -373,7 +377,9 @@ impl CatalogState {
         let mut catalog = Self::default();
         let mut last = Slot::ZERO;
         for _ in 0..count {
-            let (made, id, ending) = (Slot(numbers.next()?), numbers.next()?, numbers.next()?);
+            let made = Slot(numbers.next()?);
+            let id = numbers.next()?;
+            let ending = numbers.next()?;
             let phase_2 = u16::try_from(numbers.next()?).ok()?;
             let placed = match (Slot(numbers.next()?), numbers.next()?) {
                 (Slot::ZERO, 0) => None,
@@ -389,7 +395,9 @@ impl CatalogState {
             }
             let mut of = Vec::with_capacity(voters as usize);
             for _ in 0..voters {
-                let (node, low, high) = (numbers.next()?, numbers.next()?, numbers.next()?);
+                let node = numbers.next()?;
+                let low = numbers.next()?;
+                let high = numbers.next()?;
                 of.push((node, u128::from(high) << 64 | u128::from(low)));
             }
             let group =
@@ -405,7 +413,9 @@ impl CatalogState {
             return None;
         }
         for _ in 0..count {
-            let (id, ordered, on) = (numbers.next()?, Slot(numbers.next()?), TargetShard::unpack(numbers.next()?)?);
+            let id = numbers.next()?;
+            let ordered = Slot(numbers.next()?);
+            let on = TargetShard::unpack(numbers.next()?)?;
             let follows = catalog.placed.last_key_value().is_none_or(|(last, _)| *last < id);
             if !follows || ordered == Slot::ZERO || ordered > slot {
                 return None;

@@ -92,7 +92,9 @@ impl CompactedValues {
                 let slots = later.slots(first);
                 log.indexes.push(Slot(first.0 + slots - 1), slots, index);
             }
-            bases.range(log.gone.next()..).for_each(|(_, base)| log.bases.insert(*base));
+            for (_, base) in bases.range(log.gone.next()..) {
+                log.bases.insert(*base);
+            }
             *log.gone = *begin;
         }
         let mut run_after = |from: Slot| {

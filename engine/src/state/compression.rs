@@ -25,7 +25,8 @@ pub(crate) fn is_compressed(stored: &[u8]) -> bool {
 /// Writes the compressed body to the start of `buffer`, which only grows, and returns its length.
 pub(crate) fn compress(entries: &Entries, buffer: &mut Vec<u8>) -> usize {
     entries.with_parts(|parts| {
-        let (offsets, bytes) = (parts[0], parts[1]);
+        let offsets = parts[0];
+        let bytes = parts[1];
         buffer.resize(buffer.len().max(offsets.len() + lz4_flex::block::get_maximum_output_size(bytes.len())), 0);
         let (head, block) = buffer.split_at_mut(offsets.len());
         head.copy_from_slice(offsets);

@@ -28,15 +28,19 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Configuration> {
 
 /// Decodes a configuration from the next words.
 pub(crate) fn take(numbers: &mut dyn Iterator<Item = u64>) -> Option<Configuration> {
-    let (version, next_member) = (numbers.next()?, u16::try_from(numbers.next()?).ok()?);
-    let (phase_2, count) = (u16::try_from(numbers.next()?).ok()?, numbers.next()?);
+    let version = numbers.next()?;
+    let next_member = u16::try_from(numbers.next()?).ok()?;
+    let phase_2 = u16::try_from(numbers.next()?).ok()?;
+    let count = numbers.next()?;
     if count > synod_core::replica::VOTERS_MAX as u64 || version > i64::MAX as u64 {
         return None;
     }
     let mut voters = Vec::with_capacity(count as usize);
     for _ in 0..count {
         let member = MemberId(u16::try_from(numbers.next()?).ok()?);
-        let (node, low, high) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        let node = numbers.next()?;
+        let low = numbers.next()?;
+        let high = numbers.next()?;
         voters.push(Voter { member, node, replica: ReplicaId(u128::from(high) << 64 | u128::from(low)) });
     }
     let configuration = Configuration { version, next_member, phase_2, voters };

@@ -96,7 +96,9 @@ impl LogControl {
         match command {
             _ if self.result(command, next_index).is_some() => {}
             LogCommand::Fence { epoch, token } if epoch == self.epoch + 1 => {
-                (self.epoch, self.token, self.starts[(epoch % EPOCHS_KEPT) as usize]) = (epoch, token, next_index);
+                self.epoch = epoch;
+                self.token = token;
+                self.starts[(epoch % EPOCHS_KEPT) as usize] = next_index;
             }
             LogCommand::Seal => self.is_sealed = true,
             LogCommand::Truncate { before, .. } if before <= next_index => self.first_index = before,
@@ -106,7 +108,9 @@ impl LogControl {
 
     /// Continues the log that a group was restored from.
     pub(super) fn open(&mut self, Opening { next_index, writer_epoch, is_sealed }: Opening) {
-        (self.epoch, self.is_sealed, self.starts) = (writer_epoch, is_sealed, [next_index; EPOCHS_KEPT as usize]);
+        self.epoch = writer_epoch;
+        self.is_sealed = is_sealed;
+        self.starts = [next_index; EPOCHS_KEPT as usize];
     }
 
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
@@ -116,7 +120,9 @@ impl LogControl {
     /// The inverse of [`Self::numbers`]; `None` if the numbers are invalid for a log with this next index.
     pub(crate) fn take(next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let mut up_to = |max: u64| numbers.next().filter(|number| *number <= max);
-        let (epoch, token, first_index) = (up_to(TAGGED_MAX)?, up_to(u64::MAX)?, up_to(next_index)?);
+        let epoch = up_to(TAGGED_MAX)?;
+        let token = up_to(u64::MAX)?;
+        let first_index = up_to(next_index)?;
         let mut control = Self { epoch, token, first_index, is_sealed: up_to(1)? == 1, ..Self::UNUSED };
         for start in &mut control.starts {
             *start = up_to(next_index)?;

@@ -44,7 +44,8 @@ impl Indexes {
     /// Records entries that took effect in the `slots` slots ending at `slot`.
     #[inline]
     pub(crate) fn push(&mut self, slot: Slot, slots: u64, first_index: u64) {
-        let (first, run) = (Slot(slot.0 + 1 - slots), &mut self.newest);
+        let first = Slot(slot.0 + 1 - slots);
+        let run = &mut self.newest;
         if run.len == 1 {
             run.entries = first_index.wrapping_sub(run.index) as u32;
         }
@@ -121,7 +122,9 @@ impl Indexes {
         self.end_run();
         let mut later = self.earlier.split_off(self.partition_point(|(slot, _)| slot <= slots.end()));
         self.earlier.truncate(self.partition_point(|(slot, _)| slot < slots.start()));
-        runs.into_iter().for_each(|(slot, slots, first_index)| self.push(slot, slots, first_index));
+        for (slot, slots, first_index) in runs {
+            self.push(slot, slots, first_index);
+        }
         self.end_run();
         self.earlier.append(&mut later);
     }

@@ -63,7 +63,8 @@ impl Command {
         let piece = |(number, part): (usize, &[u8])| {
             let mut piece = [0; 16];
             let end = if is_only { FLAG_LAST | FLAG_WHOLE } else { FLAG_LAST };
-            (piece[0], piece[1]) = (PIECE_TAG, if number + 1 == count { end | part.len() as u8 } else { number as u8 });
+            piece[0] = PIECE_TAG;
+            piece[1] = if number + 1 == count { end | part.len() as u8 } else { number as u8 };
             piece[2..2 + part.len()].copy_from_slice(part);
             Piece(piece)
         };
@@ -146,7 +147,8 @@ impl Assignment {
         let holder = |node: &NodeId| Holder { node: *node, incarnation: self.incarnation_of(*node).unwrap_or(version) };
         let wanted = nodes.iter().map(holder).collect();
         self.leaving = self.holders().filter(|of| !nodes.contains(&of.node)).copied().collect();
-        (self.version, self.wanted) = (version, wanted);
+        self.version = version;
+        self.wanted = wanted;
         if self.stage == Stage::Settled {
             self.stage = Stage::Moving;
         }

@@ -90,7 +90,9 @@ impl Sessions {
         match &self.by_id[..] {
             [] => {}
             [only] => {
-                only.positions.back().into_iter().for_each(|last| visit(from_ref(last).cast(), 2 * size_of_val(last)))
+                if let Some(last) = only.positions.back() {
+                    visit(from_ref(last).cast(), 2 * size_of_val(last));
+                }
             }
             [first, ..] => visit(from_ref(first).cast(), 3 * size_of_val(first)),
         }

@@ -133,7 +133,9 @@ impl TestCluster {
     /// Stops a node gracefully, if it is running: see [`Node::shutdown`].
     #[track_caller]
     pub fn shutdown(&mut self, node: NodeId) {
-        self.host(node).process.take().into_iter().for_each(|process| process.node.shutdown());
+        if let Some(process) = self.host(node).process.take() {
+            process.node.shutdown();
+        }
     }
 
     /// Restarts a node from its log and checkpoints. A running node is killed first.
@@ -165,7 +167,9 @@ impl TestCluster {
         let members: Vec<Member> = (1..=self.hosts.len() as u64).map(member).collect();
         let mut config = Config::new(self.id, node, self.directory.0.join(format!("node-{node}")), members);
         // Keep segments small: they are in memory, and tests run in parallel.
-        (config.segment_mib, config.retain_mib, config.pin) = (4, 64, Some(false));
+        config.segment_mib = 4;
+        config.retain_mib = 64;
+        config.pin = Some(false);
         let mut options = (self.setup)(&mut config);
         if options.transport.is_some() {
             return Err(invalid("a test cluster has its own transport: do not set `Options::transport`".into()));
@@ -173,7 +177,9 @@ impl TestCluster {
         options.transport = Some(self.network.transport(node));
 
         let is_killed = Arc::new(AtomicBool::new(false));
-        let (is_expected, failure, own) = (Arc::clone(&is_killed), Arc::clone(&self.failure), options.on_fatal.take());
+        let is_expected = Arc::clone(&is_killed);
+        let failure = Arc::clone(&self.failure);
+        let own = options.on_fatal.take();
         options.on_fatal = Some(Arc::new(move |reason| match &own {
             _ if is_expected.load(Ordering::SeqCst) => {}
             Some(on_fatal) => on_fatal(reason),
@@ -190,7 +196,8 @@ impl TestCluster {
     }
 
     fn wait_for_groups(&self, config: &Config) -> Result<(), StartError> {
-        let (handle, begin) = (self.handle(config.node), Instant::now());
+        let handle = self.handle(config.node);
+        let begin = Instant::now();
         for group in (1..=config.groups).chain((0..config.shards as u64).map(catalog_group)) {
             while handle.wait_leader(group, POLL_PAUSE).is_none() {
                 self.report_failure();

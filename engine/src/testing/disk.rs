@@ -173,7 +173,8 @@ impl File {
             while !bytes.is_empty() {
                 let (sector, rest) = bytes.split_at(bytes.len().min(SECTOR_BYTES - offset % SECTOR_BYTES));
                 content.record(Change::Write(offset, sector.to_vec()));
-                (offset, bytes) = (offset + sector.len(), rest);
+                offset += sector.len();
+                bytes = rest;
             }
         });
         Ok(())
@@ -228,7 +229,9 @@ impl Content {
     }
 
     fn sync(&mut self) {
-        self.unsynced.drain(..).for_each(|change| change.apply(&mut self.synced));
+        for change in self.unsynced.drain(..) {
+            change.apply(&mut self.synced);
+        }
     }
 }
 

@@ -87,8 +87,11 @@ impl Archive {
     /// If the store denies access at the start, the archive is damaged or another cluster's, or the cluster has another
     /// archive. Nothing has changed then.
     pub async fn run(&self, cluster: &Connector, options: &RunOptions, mut on_round: impl FnMut(&Round)) -> Result<()> {
-        let (mut archiver, begun, mut may_block) = (None, Instant::now(), options.allows_gaps);
-        let (mut succeeded_at, mut warned_at) = (begun, None::<Instant>);
+        let mut archiver = None;
+        let begun = Instant::now();
+        let mut may_block = options.allows_gaps;
+        let mut succeeded_at = begun;
+        let mut warned_at = None::<Instant>;
         loop {
             let started = Instant::now();
             let round = match &mut archiver {

@@ -111,7 +111,8 @@ impl Bucket {
 
     /// Returns the first response to a request that may be repeated. A slow attempt is not abandoned.
     async fn send<F: Future>(&self, name: impl Display, bytes: u64, request: impl Fn() -> F) -> F::Output {
-        let (mut attempts, patience) = (FuturesUnordered::new(), RESEND_AFTER + Duration::from_secs(bytes >> 19));
+        let mut attempts = FuturesUnordered::new();
+        let patience = RESEND_AFTER + Duration::from_secs(bytes >> 19);
         for resend in 1..=RESENDS_MAX {
             attempts.push(request());
             if let Ok(Some(response)) = tokio::time::timeout(resend * patience, attempts.next()).await {
@@ -134,7 +135,8 @@ impl Bucket {
     }
 
     async fn range(&self, name: Name, range: Range<u64>) -> Result<Bytes> {
-        let (path, bytes) = (path(name), range.end - range.start);
+        let path = path(name);
+        let bytes = range.end - range.start;
         match self.send(name, bytes, || self.store.get_range(&path, range.clone())).await {
             Ok(stored) if stored.len() as u64 == bytes => Ok(stored),
             Err(error) if !self.size(name).await.is_ok_and(|size| size < range.end) => {
@@ -181,10 +183,12 @@ impl Bucket {
     /// The verified, plain bytes of each piece. Neighbours in an object share a request.
     pub(crate) async fn pieces(&self, pieces: &[Piece]) -> Result<Vec<Bytes>> {
         let mut by_object = BTreeMap::<DataId, Vec<usize>>::new();
-        pieces.iter().enumerate().for_each(|(number, piece)| by_object.entry(piece.object).or_default().push(number));
+        for (number, piece) in pieces.iter().enumerate() {
+            by_object.entry(piece.object).or_default().push(number);
+        }
         let fetch = |(object, numbers): (DataId, Vec<usize>)| async move {
-            let (name, ranges) =
-                (Name::Data(object), Vec::from_iter(numbers.iter().map(|number| pieces[*number].range())));
+            let name = Name::Data(object);
+            let ranges = Vec::from_iter(numbers.iter().map(|number| pieces[*number].range()));
             let stored =
                 coalesce_ranges(&ranges, |range| self.range(name, range), OBJECT_STORE_COALESCE_DEFAULT).await?;
             let plain =
@@ -204,7 +208,8 @@ impl Bucket {
         };
         let failed = |error| self.failed("list", folder, &error);
         let after = after.map(path);
-        let (mut objects, mut known) = (list_after(after.as_ref()), BTreeMap::new());
+        let mut objects = list_after(after.as_ref());
+        let mut known = BTreeMap::new();
         let mut resends = 0;
         loop {
             // A listing has many pages. Only the wait for one of them counts.

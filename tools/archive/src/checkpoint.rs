@@ -82,13 +82,16 @@ pub(crate) async fn store(
             layout => blocks.known.extend(layout?.blocks),
         }
     }
-    let (files, mut bytes, mut left_in_file) = (download.files().map(<[_]>::to_vec), 0, 0);
+    let files = download.files().map(<[_]>::to_vec);
+    let mut bytes = 0;
+    let mut left_in_file = 0;
     let mut sizes = Vec::from_iter(files.iter().flatten().filter_map(|file| file.bytes)).into_iter();
     while let Some(mut data) = download.next().await? {
         while !data.is_empty() {
             let taken = (BLOCK_BYTES - blocks.open.len() as u64).min(left_in_file).min(data.len() as u64);
             blocks.open.extend_from_slice(data.split_off(..taken as usize).expect("it is within the data"));
-            (bytes, left_in_file) = (bytes + taken, left_in_file - taken);
+            bytes += taken;
+            left_in_file -= taken;
             if left_in_file == 0 || blocks.open.len() as u64 == BLOCK_BYTES {
                 blocks.close().await?;
             }

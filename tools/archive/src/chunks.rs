@@ -27,7 +27,9 @@ pub(crate) fn encode(entries: &Entries, count: usize) -> Vec<u8> {
     let bytes = lengths().sum();
     // With spare capacity, the packer would copy the piece again.
     let mut plain = Vec::with_capacity(4 * count + bytes);
-    lengths().for_each(|length| plain.extend_from_slice(&(length as u32).to_le_bytes()));
+    for length in lengths() {
+        plain.extend_from_slice(&(length as u32).to_le_bytes());
+    }
     plain.extend_from_slice(&entries.concatenated()[..bytes]);
     plain
 }
@@ -67,7 +69,8 @@ pub(crate) struct Chunks {
 
 impl Chunks {
     pub(crate) fn new(history: &History, point: Position, wanted: Wanted) -> Self {
-        let ((sender, batches), mut task) = (mpsc::channel(1), JoinSet::new());
+        let (sender, batches) = mpsc::channel(1);
+        let mut task = JoinSet::new();
         task.spawn(scan(history.clone(), point, wanted, sender));
         Self { batches, ready: Default::default(), task }
     }
@@ -97,8 +100,10 @@ pub(crate) async fn point_before(history: &History, point: Position, wanted: &Wa
 async fn scan(history: History, point: Position, mut wanted: Wanted, sender: mpsc::Sender<Vec<Chunk>>) -> Result<()> {
     wanted.retain(|_, (_, indexes)| !indexes.is_empty());
     let first = point_before(&history, point, &wanted).await?.map_or(0, |before| before.sequence + 1);
-    let (mut manifests, bucket) = (history.manifests(point.archive, first..=point.sequence).await?, &history.bucket);
-    let (mut batch, mut gap) = (Batch::default(), None);
+    let mut manifests = history.manifests(point.archive, first..=point.sequence).await?;
+    let bucket = &history.bucket;
+    let mut batch = Batch::default();
+    let mut gap = None;
     while !wanted.is_empty()
         && gap.is_none()
         && let Some(manifest) = manifests.try_next().await?

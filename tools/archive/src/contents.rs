@@ -76,12 +76,15 @@ impl Archive {
     /// If there is no archive, or its summaries and last manifests are unreadable.
     pub async fn list(&self) -> Result<Contents> {
         let history = History::open(&self.bucket).await?;
-        let (floor, State { position, cluster, groups, losses, timeline, absences }) =
-            (history.floor().await?, history.newest().await?);
-        absences.half_restored.iter().for_each(|id| tracing::warn!("{}", half_restored_warning(*id)));
+        let floor = history.floor().await?;
+        let State { position, cluster, groups, losses, timeline, absences } = history.newest().await?;
+        for id in absences.half_restored.iter() {
+            tracing::warn!("{}", half_restored_warning(*id));
+        }
         let groups = groups.iter().filter(|(id, _)| !absences.half_restored.contains(id));
         let groups = groups.map(|(id, group)| ArchivedGroup::new(*id, group, group.origin()));
-        let (mut dropped, mut gaps) = (Vec::new(), Vec::new());
+        let mut dropped = Vec::new();
+        let mut gaps = Vec::new();
         for loss in losses {
             match loss.gap {
                 Some(indexes) => {
@@ -90,7 +93,8 @@ impl Archive {
                 None => dropped.push((loss.group, timeline.time_of(loss.before).into())),
             }
         }
-        let (oldest, newest) = (timeline.time_of(floor.position).into(), position.time.into());
+        let oldest = timeline.time_of(floor.position).into();
+        let newest = position.time.into();
         let behind_since = timeline.complete().filter(|time| !covers(Some(*time), position.time)).map(Into::into);
         Ok(Contents { cluster, behind_since, oldest, newest, groups: groups.collect(), dropped, gaps })
     }

@@ -85,7 +85,8 @@ impl History {
 
     /// Checks that a cluster's archiver can append. Returns the newest state.
     pub(crate) async fn continue_for(&self, cluster: &str) -> Result<State> {
-        let (bucket, summary) = (&self.bucket, self.last_summary().await?);
+        let bucket = &self.bucket;
+        let summary = self.last_summary().await?;
         self.check_cluster(&summary, cluster)?;
         if bucket.create(Name::Summary(summary.position.sequence), format::encode(&summary)).await? {
             return Err(Error::refused(format_args!(
@@ -101,7 +102,8 @@ impl History {
     }
 
     pub(crate) fn check_cluster(&self, state: &State, cluster: &str) -> Result<()> {
-        let (bucket, owner) = (&self.bucket, &state.cluster);
+        let bucket = &self.bucket;
+        let owner = &state.cluster;
         owner.eq_ignore_ascii_case(cluster).then_some(()).ok_or_else(|| {
             Error::refused(format_args!("{bucket} is the archive of cluster {owner}, not of {cluster}: each cluster, also a restored one, needs its own"))
         })
@@ -125,7 +127,9 @@ impl History {
                 _ => error,
             })?
         };
-        self.floor.iter().for_each(|floor| state.prune_to(floor));
+        for floor in self.floor.iter() {
+            state.prune_to(floor);
+        }
         Ok(state)
     }
 
@@ -143,12 +147,16 @@ impl History {
 
     /// The last intact summary that `is_early`. All summaries before an early one must be early.
     pub(crate) async fn search(&self, is_early: impl Fn(&State) -> bool) -> Result<Option<State>> {
-        let (mut rest, mut found) = (self.summaries[1..].to_vec(), None);
+        let mut rest = self.summaries[1..].to_vec();
+        let mut found = None;
         // Most searches end at the newest.
         let mut middle = rest.len().saturating_sub(1);
         while let Some(sequence) = rest.get(middle) {
             match self.summary(*sequence).await {
-                Ok(state) if is_early(&state) => (rest, found) = (rest.split_off(middle + 1), Some(state)),
+                Ok(state) if is_early(&state) => {
+                    rest = rest.split_off(middle + 1);
+                    found = Some(state);
+                }
                 Ok(_) => rest.truncate(middle),
                 Err(error) if error.kind() == ErrorKind::Damaged => _ = rest.remove(middle),
                 Err(error) => return Err(error),
@@ -164,7 +172,9 @@ impl History {
         archive: u32,
         range: RangeInclusive<u64>,
     ) -> Result<BoxStream<'static, Result<Manifest>>> {
-        let (floor, bucket, mut left) = (self.summaries[0], self.bucket.clone(), Vec::new());
+        let floor = self.summaries[0];
+        let bucket = self.bucket.clone();
+        let mut left = Vec::new();
         if *range.start() <= floor && floor > 0 {
             // A listing could also show a manifest that a writer has created after sleeping through the pruning.
             let kept: Vec<RangeInclusive<u64>> = bucket.get(Name::Floor(floor)).await?;
@@ -173,7 +183,8 @@ impl History {
             left.extend(kept.into_iter().map(within));
         }
         let read = move |sequence| {
-            let (bucket, name) = (bucket.clone(), Name::Manifest(sequence));
+            let bucket = bucket.clone();
+            let name = Name::Manifest(sequence);
             async move {
                 let manifest: Manifest = bucket.get(name).await?;
                 let is_in_place = (manifest.position.archive, manifest.position.sequence) == (archive, sequence);
@@ -187,7 +198,8 @@ impl History {
     /// Applies a stored manifest, and returns it.
     pub(crate) fn advance(&self, state: &mut State, mut manifest: Manifest) -> Result<Manifest> {
         if manifest.follows.is_some_and(|follows| follows != state.position) {
-            let (bucket, name) = (&self.bucket, Name::Manifest(manifest.position.sequence));
+            let bucket = &self.bucket;
+            let name = Name::Manifest(manifest.position.sequence);
             let text = format!(
                 "{bucket}/{name} does not continue the manifest before it: two copies of the archive have both grown, and were mixed"
             );
@@ -203,7 +215,8 @@ impl History {
         let known = sequence.max(self.last_sequence());
         let listed = self.bucket.list(MANIFESTS, Some(Name::Manifest(known))).await?;
         let end = listed.into_keys().next_back().map_or(known, Name::sequence);
-        let (mut manifests, mut ahead) = (self.manifests(archive, sequence + 1..=end).await?, last.clone());
+        let mut manifests = self.manifests(archive, sequence + 1..=end).await?;
+        let mut ahead = last.clone();
         let next = loop {
             match manifests.next().await.map(|manifest| self.advance(&mut ahead, manifest?)).transpose() {
                 Ok(Some(mut manifest)) => {
@@ -289,13 +302,15 @@ impl History {
                 break;
             }
         }
-        (*state, *self) = (newest?, history);
+        *state = newest?;
+        *self = history;
         Ok(())
     }
 
     /// Writes a summary if one is due. A search by time learns of corrections from the last summary.
     async fn summarize(&mut self, state: &State) -> Result<()> {
-        let (last, sequence) = (self.last_sequence(), state.position.sequence);
+        let last = self.last_sequence();
+        let sequence = state.position.sequence;
         if last + SUMMARY_SPACING <= sequence || last < state.timeline.last_correction() {
             self.bucket.create(Name::Summary(sequence), format::encode(state)).await?;
             // A pruning that has already passed this summary would not delete it before the next manifests.

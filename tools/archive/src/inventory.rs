@@ -19,7 +19,8 @@ pub(crate) struct Size {
 
 /// Fails if an object is missing or cut, and then names the last point that does not need it.
 pub(crate) async fn take(plan: &Plan) -> Result<BTreeMap<GroupId, Size>> {
-    let (history, bucket) = (&plan.history, &plan.history.bucket);
+    let history = &plan.history;
+    let bucket = &plan.history.bucket;
     let mut wanted: Wanted =
         plan.groups.iter().map(|(id, of)| (*id, (of.uid, of.kept_index()..of.entries.end))).collect();
     wanted.retain(|_, (_, indexes)| !indexes.is_empty());

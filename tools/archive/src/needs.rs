@@ -57,7 +57,8 @@ impl Needs {
 
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Piece>>> {
         const PIECES: usize = 4096;
-        let (bucket, mut pieces) = (&self.history.bucket.clone(), Vec::new());
+        let bucket = &self.history.bucket.clone();
+        let mut pieces = Vec::new();
         while pieces.len() < PIECES {
             if !self.checkpoints.is_empty() {
                 let some = self.checkpoints.split_off(self.checkpoints.len().saturating_sub(LAYOUTS_IN_FLIGHT));

@@ -48,11 +48,13 @@ impl Packer {
     /// The piece of a group that `is_busy` counts as bulk, whatever its size.
     pub(crate) async fn add_as(&self, plain: Vec<u8>, is_busy: bool) -> Result<Piece> {
         let mut uploads = self.uploads.lock().await;
-        let (plain_bytes, stored) = (plain.len(), compress(plain).into_boxed_slice());
+        let plain_bytes = plain.len();
+        let stored = compress(plain).into_boxed_slice();
         let class = usize::from(is_busy || plain_bytes >= BULK_BYTES);
         let id = || DataId { sequence: self.sequence, random: format::random() };
         let object = uploads.open[class].get_or_insert_with(|| Object { id: id(), parts: Vec::new(), bytes: 0 });
-        let (stored_bytes, crc) = (stored.len() as u32, crc32c::crc32c(&stored));
+        let stored_bytes = stored.len() as u32;
+        let crc = crc32c::crc32c(&stored);
         let piece =
             Piece { object: object.id, offset: object.bytes, stored_bytes, plain_bytes: plain_bytes as u32, crc };
         object.bytes += stored_bytes;

@@ -86,7 +86,8 @@ impl Plan {
             return Err(lacks(format!("checkpoint from which group {id} could reach that point")));
         }
         plan.warnings.extend(plan.groups.iter().filter(|(_, group)| !group.is_caught_up()).map(|(id, group)| {
-            let (first, last) = (group.entries.end, group.state.bounds.next_index - 1);
+            let first = group.entries.end;
+            let last = group.state.bounds.next_index - 1;
             format!("group {id} lacks the entries {first} to {last}, which were committed but not yet archived")
         }));
         for loss in state.losses {
@@ -123,11 +124,14 @@ impl Plan {
 
     /// The last point up to the plan's at which a group `is_early`, or does not exist yet.
     async fn boundary(&self, id: GroupId, is_early: impl Fn(&Group) -> bool) -> Result<Option<Boundary>> {
-        let (uid, sequence) = (self.groups[&id].uid, self.point.sequence);
+        let uid = self.groups[&id].uid;
+        let sequence = self.point.sequence;
         let is_early =
             |state: &State| state.position.sequence <= sequence && state.group(id, uid).is_none_or(&is_early);
         let mut found = self.history.boundary(is_early).await?;
-        found.iter_mut().filter(|found| found.last.position == self.point).for_each(|found| found.next = Ok(None));
+        for found in found.iter_mut().filter(|found| found.last.position == self.point) {
+            found.next = Ok(None);
+        }
         Ok(found)
     }
 
@@ -202,7 +206,8 @@ async fn covering(history: &History, time: Time, warnings: &mut Vec<String>) -> 
     let point = last.position.time;
     let next = if point == time { next.ok().flatten() } else { next? };
     let complete = last.timeline.complete().max(next.as_ref().and_then(|next| next.timeline.previous_complete()));
-    let (doubt, is_covered) = (doubt(point, complete), covers(complete, time));
+    let doubt = doubt(point, complete);
+    let is_covered = covers(complete, time);
     if is_covered || point == time {
         warnings.extend((!is_covered || point < time && complete < Some(time)).then_some(doubt));
         return Ok(last);

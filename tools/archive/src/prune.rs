@@ -92,7 +92,8 @@ struct Pruning {
 impl Pruning {
     async fn new(bucket: &Bucket, before: Time) -> Result<Self> {
         let history = History::open(bucket).await?;
-        let (wanted, newest) = (history.at(before).await?.map(Boundary::certain).transpose()?, history.newest().await?);
+        let wanted = history.at(before).await?.map(Boundary::certain).transpose()?;
+        let newest = history.newest().await?;
         let floor = match wanted.filter(|floor| floor.position.sequence > newest.position.floor) {
             Some(floor) => floor,
             // This may be the floor of an interrupted or a concurrent pruning.
@@ -132,7 +133,8 @@ impl Pruning {
             totals.add(self.garbage(folder).await?.into_values());
             totals.add(self.history.bucket.leftovers(folder, false).await?);
         }
-        let (old, new) = (self.history.summaries[0], self.floor.position.sequence);
+        let old = self.history.summaries[0];
+        let new = self.floor.position.sequence;
         let drops = self.newest.losses.iter().filter(|loss| loss.gap.is_none() && loss.before.sequence < new);
         Ok(PrunePlan {
             oldest: self.newest.timeline.time_of(self.floor.position).into(),
@@ -144,7 +146,8 @@ impl Pruning {
 
     /// Makes the new floor the oldest point.
     async fn announce(&mut self) -> Result<()> {
-        let (bucket, floor) = (self.history.bucket.clone(), self.floor.position.sequence);
+        let bucket = self.history.bucket.clone();
+        let floor = self.floor.position.sequence;
         if floor <= self.history.summaries[0] {
             return Ok(());
         }
@@ -163,9 +166,10 @@ impl Pruning {
     /// Deletes the data objects that consist only of entries from before the floor. An archiver may be about to name
     /// the rest of any other object.
     async fn make_room(&mut self) -> Result<()> {
-        let (mut garbage, position) = (self.garbage(DATA).await?, self.floor.position);
-        let (mut manifests, mut named) =
-            (self.history.manifests(position.archive, 0..=position.sequence).await?, BTreeMap::new());
+        let mut garbage = self.garbage(DATA).await?;
+        let position = self.floor.position;
+        let mut manifests = self.history.manifests(position.archive, 0..=position.sequence).await?;
+        let mut named = BTreeMap::new();
         while let Some(manifest) = manifests.try_next().await? {
             for record in manifest.records {
                 if let Change::Entries { piece, .. } = record.change {

@@ -53,7 +53,8 @@ impl Archive {
         let next_index = from_index.max(1);
         let archived =
             state.groups.get(&group).ok_or_else(|| Error::refused(format_args!("the archive has no group {group}")))?;
-        let (uid, first_index) = (archived.uid, archived.origin());
+        let uid = archived.uid;
+        let first_index = archived.origin();
         if next_index < first_index {
             return Err(Error::refused(format_args!("the archive of group {group} begins at index {first_index}")));
         }
@@ -138,7 +139,8 @@ impl Reader {
         for (index, entry) in chunk.indexes.clone().zip(chunk.entries()) {
             if self.ready.back_mut().is_none_or(|last| last.entries.push(entry).is_err()) {
                 let mut read = CommittedEntries::default();
-                (read.first_index, read.next_index) = (index, chunk.indexes.end);
+                read.first_index = index;
+                read.next_index = chunk.indexes.end;
                 read.entries = Entries::one(entry).map_err(Error::refused)?;
                 self.ready.push_back(read);
             }

@@ -105,8 +105,11 @@ impl Archive {
         mut on_progress: impl FnMut(&RestoreProgress),
     ) -> Result<RestoreProgress> {
         let plan = self.plan(options).await?;
-        plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        let (mut target, mut attempts) = (Target::new(&plan, inventory::take(&plan).await?, cluster, options)?, 1);
+        for warning in plan.warnings.iter() {
+            tracing::warn!("{warning}");
+        }
+        let mut target = Target::new(&plan, inventory::take(&plan).await?, cluster, options)?;
+        let mut attempts = 1;
         loop {
             match async { plan.run(&target.begin().await?, &mut on_progress).await }.await {
                 Err(error) if error.kind() == ErrorKind::Cluster && attempts < ATTEMPTS => {
@@ -139,8 +142,9 @@ impl Plan {
         let entries = self.groups.iter().fold((0, 0), |(done, all), (id, group)| {
             (done + restores[id].next_index() - group.kept_index(), all + group.entries.end - group.kept_index())
         });
-        let (time, groups, checkpoint_bytes) =
-            (self.point.time.into(), self.groups.len(), (0, self.checkpoint_bytes()));
+        let time = self.point.time.into();
+        let groups = self.groups.len();
+        let checkpoint_bytes = (0, self.checkpoint_bytes());
         let progress = Mutex::new((RestoreProgress { time, groups, checkpoint_bytes, entries }, on_progress));
         let report = &|checkpoint_bytes, entries| {
             let (progress, on_progress) = &mut *progress.lock().unwrap_or_else(PoisonError::into_inner);
@@ -169,8 +173,8 @@ impl Plan {
             return Ok(());
         }
         let layout = Layout::read(&self.history.bucket, checkpoint).await?;
-        let (mut upload, mut data) =
-            (restore.upload(layout.files.as_deref()).await?, layout.data(&self.history.bucket));
+        let mut upload = restore.upload(layout.files.as_deref()).await?;
+        let mut data = layout.data(&self.history.bucket);
         while let Some(blocks) = data.try_next().await? {
             for block in blocks {
                 upload.write(&block).await?;
@@ -184,12 +188,14 @@ impl Plan {
         let wanted =
             self.groups.iter().map(|(id, group)| (*id, (group.uid, restores[id].next_index()..group.entries.end)));
         let mut chunks = Chunks::new(&self.history, self.point, wanted.collect());
-        let (mut writers, mut commits, mut uncommitted) = (BTreeMap::new(), VecDeque::new(), 0);
+        let mut writers = BTreeMap::new();
+        let mut commits = VecDeque::new();
+        let mut uncommitted = 0;
         loop {
             let chunk = chunks.next().await?;
             if let Some(chunk) = &chunk {
-                let (writer, mut last) =
-                    (writers.entry(chunk.group).or_insert_with(|| restores[&chunk.group].writer()), None);
+                let writer = writers.entry(chunk.group).or_insert_with(|| restores[&chunk.group].writer());
+                let mut last = None;
                 for entry in chunk.entries() {
                     last = Some(writer.append(entry).await.map_err(|error| Error::from(error).in_group(chunk.group))?);
                 }

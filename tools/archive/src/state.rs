@@ -84,7 +84,9 @@ impl State {
         self.losses.retain(|loss| loss.before.sequence >= position.floor);
         self.timeline.advance(self.position, manifest, self.groups.values().all(Group::is_caught_up));
         self.position = position;
-        manifest.absences.iter().for_each(|absences| self.absences.clone_from(absences));
+        for absences in manifest.absences.iter() {
+            self.absences.clone_from(absences);
+        }
         // The writer's survey is older than its records.
         self.absences.half_restored.retain(|id| self.groups.get(id).is_none_or(Group::is_unused));
     }
@@ -94,7 +96,8 @@ impl State {
         let group = match (self.groups.get_mut(&id), change) {
             (Some(group), _) if group.uid == uid => group,
             (None, Change::State { since: 0, state }) => {
-                let (first_index, state) = (state.bounds.first_index, (**state).clone());
+                let first_index = state.bounds.first_index;
+                let state = (**state).clone();
                 let entries = first_index..first_index;
                 self.groups.insert(
                     id,
@@ -112,15 +115,16 @@ impl State {
             }
             _ => return false,
         };
-        let (Range { start, end }, loss) =
-            (group.entries.clone(), |gap| Loss { group: id, before: self.position, gap });
+        let Range { start, end } = group.entries.clone();
+        let loss = |gap| Loss { group: id, before: self.position, gap };
         match change {
             Change::State { since, state } if group.is_updated_by(*since, state) => group.update(state),
             Change::Entries { indexes, piece } if indexes.contains(&end) && piece.object.sequence >= next.floor => {
                 group.entries.end = indexes.end;
             }
             Change::Gap(gap) if gap.start == end => {
-                (group.entries, group.checkpoint) = (gap.end..gap.end, None);
+                group.entries = gap.end..gap.end;
+                group.checkpoint = None;
                 if gap.start == 1 && group.state.is_restoring {
                     // A restore has made the empty group begin there.
                     group.origin = gap.end;
@@ -134,7 +138,8 @@ impl State {
                         .contains(&checkpoint.index.saturating_add(1))
                     && checkpoint.layout.object.sequence >= next.floor =>
             {
-                (group.checkpoint, group.base_time) = (Some(*checkpoint), next.time);
+                group.checkpoint = Some(*checkpoint);
+                group.base_time = next.time;
             }
             Change::Dropped => {
                 self.losses.push(loss(None));
@@ -179,7 +184,8 @@ impl Group {
         let (first_index, start) = before.map_or((0, 0), |before| (before.first_index, before.entries.start));
         let start = gaps.iter().filter(|gap| gap.start <= index).map(|gap| gap.end).fold(start, u64::max);
         let mut group = Self { first_index, entries: start..index + 1, checkpoint: None, ..self.clone() };
-        (group.state.bounds.is_sealed, group.state.bounds.next_index) = (false, index + 1);
+        group.state.bounds.is_sealed = false;
+        group.state.bounds.next_index = index + 1;
         (start <= index + 1).then_some(group)
     }
 
@@ -189,7 +195,8 @@ impl Group {
     }
 
     pub(crate) fn opening(&self) -> (Opening, &[LastRequest]) {
-        let (GroupState { bounds, requests, .. }, next_index) = (&self.state, self.entries.end);
+        let GroupState { bounds, requests, .. } = &self.state;
+        let next_index = self.entries.end;
         let opening = Opening {
             next_index,
             writer_epoch: bounds.writer_epoch,

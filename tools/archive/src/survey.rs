@@ -62,7 +62,8 @@ impl Survey {
         if self.silent.is_empty() {
             return Ok((logs, Doubts::default()));
         }
-        let (mut clients, silent) = (std::mem::take(&mut self.clients), self.silent.clone());
+        let mut clients = std::mem::take(&mut self.clients);
+        let silent = self.silent.clone();
         let inquire = move || {
             let mut responsive = Vec::from_iter(clients.iter_mut().filter(|(node, _)| !silent.contains(node)));
             let infos = responsive.iter_mut().filter_map(|(node, client)| client.info(**node, TIMEOUT).ok());
@@ -91,9 +92,11 @@ impl Survey {
 
     /// Asks the cluster file's nodes and their peers. Fails only if no node responds.
     pub(crate) async fn logs(&mut self) -> Result<Logs> {
-        let (mut due, mut known) =
-            (Vec::from_iter(self.cluster.members.iter().map(|member| member.node)), BTreeSet::new());
-        let (mut tasks, mut logs, mut outcome) = (JoinSet::new(), Logs::new(), None);
+        let mut due = Vec::from_iter(self.cluster.members.iter().map(|member| member.node));
+        let mut known = BTreeSet::new();
+        let mut tasks = JoinSet::new();
+        let mut logs = Logs::new();
+        let mut outcome = None;
         let started = Instant::now();
         self.silent.clear();
         loop {
@@ -112,7 +115,9 @@ impl Survey {
             }
             let Some((node, response, reading, client)) = tasks.join_next().await.transpose()? else { break };
             self.clients.insert(node, client);
-            reading.into_iter().for_each(|reading| self.clocks.record(node, reading));
+            for reading in reading {
+                self.clocks.record(node, reading);
+            }
             if response.is_err() && started.elapsed() > TIMEOUT / 2 {
                 self.timed_out.insert(node, Instant::now());
             }

@@ -36,7 +36,8 @@ impl Timeline {
 
     /// `is_caught_up`: with this manifest, all groups have the entries up to their states.
     pub(crate) fn advance(&mut self, last: Position, manifest: &Manifest, is_caught_up: bool) {
-        let (Position { sequence, time, floor, .. }, is_empty) = (manifest.position, manifest.records.is_empty());
+        let Position { sequence, time, floor, .. } = manifest.position;
+        let is_empty = manifest.records.is_empty();
         self.corrections.retain(|(sequence, _)| *sequence > floor);
         if time < last.time {
             self.corrections.push((sequence, time));

@@ -55,7 +55,9 @@ impl Archive {
 
     async fn verify_from(&self, history: &History, mut on_progress: impl FnMut(Totals)) -> Result<Totals> {
         let mut needs = Needs::new(history, history.floor().await?, history.newest().await?.position).await?;
-        let (mut objects, mut totals, mut damage) = (BTreeSet::new(), Totals::default(), BTreeMap::new());
+        let mut objects = BTreeSet::new();
+        let mut totals = Totals::default();
+        let mut damage = BTreeMap::new();
         while let Some(mut pieces) = needs.next().await? {
             pieces.sort_by_key(|piece| (piece.object, piece.offset));
             let mut bytes = 0;
@@ -80,7 +82,8 @@ impl Archive {
                 on_progress(totals);
             }
         }
-        let (count, named) = (damage.len(), Vec::from_iter(damage.into_values().take(NAMED_MAX)).join("\n"));
+        let count = damage.len();
+        let named = Vec::from_iter(damage.into_values().take(NAMED_MAX)).join("\n");
         if count == 0 {
             Ok(totals)
         } else {

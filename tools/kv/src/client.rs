@@ -154,7 +154,8 @@ pub fn restore(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progre
     let mut reader = Reader::open(file)?;
     let mut loader = Loader::connect(store, format!("backup {:016x}", reader.id()))?;
     let mut progress = Progress { is_checking: false, keys: 0, ..verify(file, on_progress)? };
-    let (done, mut chunks) = (loader.begin()?, 0);
+    let done = loader.begin()?;
+    let mut chunks = 0;
     while let Some(mut pieces) = reader.next()? {
         let ends_with_a_key = pieces.last().is_some_and(|piece| piece.is_last);
         // The backup may be of a store that was itself being restored.

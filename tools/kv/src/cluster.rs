@@ -99,8 +99,12 @@ pub(crate) struct Threads(Arc<Cluster>, Vec<JoinHandle<()>>);
 impl Drop for Threads {
     fn drop(&mut self) {
         self.0.stop();
-        self.1.iter().for_each(|thread| thread.thread().unpark());
-        self.1.drain(..).for_each(|thread| drop(thread.join()));
+        for thread in self.1.iter() {
+            thread.thread().unpark();
+        }
+        for thread in self.1.drain(..) {
+            drop(thread.join());
+        }
     }
 }
 
@@ -206,7 +210,9 @@ impl Cluster {
     /// Partitions keys by group, preserving their order.
     fn by_group<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> BTreeMap<GroupId, Vec<Vec<u8>>> {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
-        keys.into_iter().for_each(|key| groups.entry(self.group_of_key(key)).or_default().push(key.to_vec()));
+        for key in keys {
+            groups.entry(self.group_of_key(key)).or_default().push(key.to_vec());
+        }
         groups
     }
 

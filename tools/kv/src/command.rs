@@ -258,7 +258,8 @@ pub(crate) fn is(arg: &[u8], option: &str) -> bool {
 fn span(first: i64, last: i64, len: usize) -> std::ops::Range<usize> {
     let len = len as i64;
     let from_start = |rank: i64| if rank < 0 { rank.saturating_add(len) } else { rank };
-    let (first, end) = (from_start(first).max(0), from_start(last).saturating_add(1).min(len));
+    let first = from_start(first).max(0);
+    let end = from_start(last).saturating_add(1).min(len);
     if first < end { first as usize..end as usize } else { 0..0 }
 }
 

@@ -193,7 +193,9 @@ impl Machine {
     /// The server asks for this periodically.
     pub(crate) fn usage(&self) -> Usage {
         self.memory.measure_disk();
-        let (keys, expiring, bytes) = (self.store.len(), self.store.expiring(), self.store.bytes());
+        let keys = self.store.len();
+        let expiring = self.store.expiring();
+        let bytes = self.store.bytes();
         Usage { keys, expiring, bytes, bytes_max: self.memory.bytes_max(), is_full: self.is_full() }
     }
 
@@ -290,7 +292,9 @@ impl Machine {
                 Reply::NoList
             } else {
                 let mut out = format!("*{}\r\n", part.commands.len()).into_bytes();
-                self.run_part(&part, protocol).for_each(|reply| out.extend_from_slice(&reply));
+                for reply in self.run_part(&part, protocol) {
+                    out.extend_from_slice(&reply);
+                }
                 return Some(out);
             }
         };
@@ -316,7 +320,8 @@ impl Machine {
     }
 
     fn execute_txn(&mut self, message: &TxnMessage, part: &[&[u8]], protocol: Protocol) -> Option<TxnResult> {
-        let (id, until_ms) = (message.id, message.until_ms);
+        let id = message.id;
+        let until_ms = message.until_ms;
         match &message.action {
             Action::Commit { .. } | Action::Stage { .. }
                 if self.store.latest_ms() > until_ms || self.txns.decided.contains_key(&id) =>
@@ -360,7 +365,9 @@ impl Machine {
 
     fn finish(&mut self, id: TransactionId, is_committed: bool) {
         let undone = self.txns.finish(id).filter(|_| !is_committed);
-        undone.into_iter().flat_map(|part| part.undo_log).for_each(|(key, item)| self.store.put(&key, item));
+        for (key, item) in undone.into_iter().flat_map(|part| part.undo_log) {
+            self.store.put(&key, item);
+        }
     }
 
     fn resolve(&mut self, id: TransactionId, until_ms: u64) -> Option<TxnResult> {
@@ -392,7 +399,9 @@ impl Machine {
             None
         });
         if let Some(reply) = failed {
-            undo_log.into_iter().for_each(|(key, item)| self.store.put(&key, item));
+            for (key, item) in undo_log {
+                self.store.put(&key, item);
+            }
             return (TxnResult::Failed(reply), Vec::new());
         }
         (TxnResult::Done(replies), undo_log)
@@ -422,7 +431,9 @@ impl StateMachine for Machine {
             });
             let waiters = self.waiters.get_mut();
             if !waiters.is_empty() {
-                Self::keys_of(entry).into_iter().for_each(|key| waiters.grant(&self.store, key));
+                for key in Self::keys_of(entry) {
+                    waiters.grant(&self.store, key);
+                }
             }
         }
         self.memory.set(self.store.bytes());
@@ -459,7 +470,8 @@ impl StateMachine for Machine {
     }
 
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
-        let (keys, now_ms) = (self.store.freeze(), self.store.now_ms());
+        let keys = self.store.freeze();
+        let now_ms = self.store.now_ms();
         Ok(Box::new(Frozen {
             keys,
             now_ms,

@@ -139,7 +139,8 @@ async fn admit(service: Arc<Service>, id: u64, mut stream: TcpStream, is_on_shar
         serve(service, id, stream, tls).await;
         return Ok(());
     }
-    let ((mut serving, served), handle) = (oneshot::channel::<()>(), service.cluster.handle.clone());
+    let (mut serving, served) = oneshot::channel::<()>();
+    let handle = service.cluster.handle.clone();
     let serve = move |stream| async move { _ = until(serving.closed(), serve(service, id, stream, tls)).await };
     handle.serve_on_shard(id as usize, stream.into_std()?, serve).map_err(io::Error::other)?;
     let _ = served.await;
@@ -209,7 +210,8 @@ impl Server {
         if let Some(text) = options.announce.as_ref().filter(|text| !is_address(text)) {
             return Err(invalid(format!("the address for clients, {text:?}, does not have the form HOST:PORT")));
         }
-        let (users, tls) = (options.users.map(Users::load).transpose()?, options.tls.map(TlsFiles::load).transpose()?);
+        let users = options.users.map(Users::load).transpose()?;
+        let tls = options.tls.map(TlsFiles::load).transpose()?;
         let listen = |error: io::Error| {
             io::Error::new(error.kind(), format!("cannot listen for clients at {}: {error}", settings.listen))
         };
@@ -226,7 +228,8 @@ impl Server {
         let runtime_handle = RuntimeHandle(runtime.handle().clone());
         let (cluster, mut threads) =
             Cluster::start(handle, runtime_handle, announce, &settings.nodes, settings.groups)?;
-        let (service, (open, closed)) = (Arc::new(Service::new(cluster, settings, users, tls)), mpsc::channel());
+        let service = Arc::new(Service::new(cluster, settings, users, tls));
+        let (open, closed) = mpsc::channel();
         let watched = Arc::clone(&service);
         threads.spawn("synod-kv-watch", move |_| {
             watched.watch();

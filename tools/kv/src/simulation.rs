@@ -106,7 +106,8 @@ impl World {
 
     /// The first node that satisfies a predicate, starting at a random node, which is also the fallback.
     fn any_such(&self, is_such: impl Fn(&mut Shards, usize) -> bool) -> usize {
-        let (first, mut shards) = (self.any_node(), self.shards.borrow_mut());
+        let first = self.any_node();
+        let mut shards = self.shards.borrow_mut();
         let mut nodes = (first..first + self.nodes).map(|at| at % self.nodes);
         nodes.find(|at| shards.nodes[*at].is_up() && is_such(&mut shards, *at)).unwrap_or(first)
     }
@@ -122,11 +123,13 @@ impl World {
 
     /// Submits an entry at any node, or proposes it at a leader, as servers do.
     fn send(&self, group: GroupId, entry: &[u8]) -> Told<Option<Vec<u8>>> {
-        let (submits, (told, tell)) = (self.below(2) == 0, answer());
+        let submits = self.below(2) == 0;
+        let (told, tell) = answer();
         let at = if submits { self.any_node() } else { self.leader(group) };
         let mut shards = self.shards.borrow_mut();
         if let Some(now_ms) = self.time_at(at).filter(|_| shards.nodes[at].is_up()) {
-            let (entry, shard) = (Entries::one(&Machine::at(entry.to_vec(), now_ms)).unwrap(), shards.shard(at));
+            let entry = Entries::one(&Machine::at(entry.to_vec(), now_ms)).unwrap();
+            let shard = shards.shard(at);
             if submits {
                 shard.submit(group, None, entry, TIMEOUT_MS * MS, |done| tell(done.ok().and_then(|done| done.answer)));
             } else {
@@ -142,10 +145,11 @@ impl World {
             shards.shard(at).info(catalog_group(0)).is_some_and(|catalog| catalog.leader == at as u64 + 1)
         };
         for turn in (0..).take_while(|_| NOW_MS.get() < STORM_MS - 1000) {
-            let (first, at) = (self.any_node(), self.any_such(leads_catalog));
+            let first = self.any_node();
+            let at = self.any_such(leads_catalog);
             let replicas = Replicas::Nodes((first..first + 3).map(|at| (at % self.nodes) as u64 + 1).collect());
-            let (order, (told, tell)) =
-                (PlacementCommand::Place { group: 1 + turn % GROUPS, replicas, force: false }, answer());
+            let order = PlacementCommand::Place { group: 1 + turn % GROUPS, replicas, force: false };
+            let (told, tell) = answer();
             if self.shards.borrow().nodes[at].is_up() {
                 self.shards.borrow_mut().shard(at).order(&order, TIMEOUT_MS * MS, |outcome| tell(outcome.ok()));
             }
@@ -163,7 +167,8 @@ impl World {
         consistency: Consistency,
         look: impl FnOnce(&Machine) -> T + Send + 'static,
     ) -> Told<Option<T>> {
-        let (mut shards, (told, tell)) = (self.shards.borrow_mut(), answer());
+        let mut shards = self.shards.borrow_mut();
+        let (told, tell) = answer();
         if shards.nodes[at].is_up() {
             shards.shard(at).query(group, consistency, TIMEOUT_MS * MS, |machine| {
                 tell(machine.and_then(|machine| (machine as &dyn Any).downcast_ref()).map(look));
@@ -180,7 +185,8 @@ impl World {
             let mut shards = self.shards.borrow_mut();
             shards.held.clear();
             for at in 0..self.nodes {
-                (shards.nodes[at].paused, shards.nodes[at].stalled) = (false, false);
+                shards.nodes[at].paused = false;
+                shards.nodes[at].stalled = false;
                 if !shards.nodes[at].is_up() {
                     shards.start(at);
                 }
@@ -189,10 +195,15 @@ impl World {
     }
 
     fn strike(&self, at: usize, fault: u64) {
-        let (mut shards, mut dice) = (self.shards.borrow_mut(), self.dice.borrow_mut());
+        let mut shards = self.shards.borrow_mut();
+        let mut dice = self.dice.borrow_mut();
         match fault {
             0 => shards.kill(at),
-            1 => (0..=at).for_each(|at| shards.cut_power(at, &mut *dice)),
+            1 => {
+                for at in 0..=at {
+                    shards.cut_power(at, &mut *dice);
+                }
+            }
             2 => shards.cut_off(at),
             3 => shards.held.extend((0..self.nodes).map(|from| (from, at))),
             4 => shards.nodes[at].paused = true,
@@ -206,10 +217,14 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
     let nodes = if seed % 2 == 1 { NODES_MAX } else { 3 };
     let apply_threads = seed.is_multiple_of(4);
     let mut shards = Shards::new(Setup { nodes, seed, apply_threads, ..Setup::default() }).configured(|config| {
-        (config.groups, config.preferred_leader, config.checkpoint_entries) = (GROUPS, None, 100);
+        config.groups = GROUPS;
+        config.preferred_leader = None;
+        config.checkpoint_entries = 100;
     });
     shards.machines = Some(Arc::new(|_| Ok(Some(Box::new(Machine::new(usize::MAX)) as Box<dyn StateMachine>))));
-    (0..nodes).for_each(|at| shards.start(at));
+    for at in 0..nodes {
+        shards.start(at);
+    }
     let world = World {
         shards: shards.into(),
         dice: Dice::new(seed).into(),
@@ -229,7 +244,9 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
     tasks.push(Box::pin(world.push()));
     tasks.push(Box::pin(world.lock_list()));
     tasks.push(Box::pin(world.delay_applies()));
-    (0..nodes).for_each(|at| tasks.push(Box::pin(world.keep_time(at))));
+    for at in 0..nodes {
+        tasks.push(Box::pin(world.keep_time(at)));
+    }
     for client in 0..2 {
         tasks.push(Box::pin(world.script(client)));
         tasks.push(Box::pin(world.register(client)));
@@ -247,7 +264,9 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
         shards.pass_tick();
         // Not all at once, so that faults find rounds half done.
         for _ in 0..world.below(nodes.pow(2) as u64 - 1) {
-            shards.due().into_iter().for_each(|(from, to)| shards.deliver_one(from, to));
+            if let Some((from, to)) = shards.due() {
+                shards.deliver_one(from, to);
+            }
         }
     }
     let mut seen = world.seen.take();

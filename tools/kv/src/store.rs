@@ -68,14 +68,19 @@ impl Store {
         while self.next_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= self.now_ms) {
             self.advance(0);
         }
-        (self.set_back_from_ms, self.now_ms) = (self.latest_ms(), self.now_ms.min(now_ms));
+        self.set_back_from_ms = self.latest_ms();
+        self.now_ms = self.now_ms.min(now_ms);
     }
 
     /// A copy with only `keys`, on which commands for those keys behave identically.
     pub(crate) fn copy_of(&self, keys: &[&[u8]]) -> Self {
-        let (deadlines, locks, rng_state) = (Tree::default(), Locks::default(), self.rng_state.clone());
+        let deadlines = Tree::default();
+        let locks = Locks::default();
+        let rng_state = self.rng_state.clone();
         let mut copy = Self { keys: Keyspace::default(), deadlines, locks, rng_state, ..*self };
-        keys.iter().for_each(|key| copy.put(key, self.item(key).map(ItemRef::to_item)));
+        for key in keys.iter() {
+            copy.put(key, self.item(key).map(ItemRef::to_item));
+        }
         copy
     }
 
@@ -115,7 +120,9 @@ impl Store {
         self.now_ms = self.now_ms.max(now_ms);
         if self.next_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= self.now_ms) {
             let due = 0..self.due(self.now_ms).min(EXPIRED_MAX);
-            self.deadlines.range(due.clone()).for_each(|record| _ = self.keys.remove(record.name));
+            for record in self.deadlines.range(due.clone()) {
+                _ = self.keys.remove(record.name);
+            }
             self.deadlines.remove_range(due);
         }
     }
@@ -211,9 +218,12 @@ impl Store {
 
     fn move_deadline(&mut self, key: &[u8], old: Option<u64>, new: Option<u64>) {
         if old != new {
-            old.into_iter().for_each(|order| _ = self.deadlines.remove(order, key));
-            new.into_iter()
-                .for_each(|order| _ = self.deadlines.insert(Record { order, name: key, value: &[] }, |_| ()));
+            if let Some(order) = old {
+                _ = self.deadlines.remove(order, key);
+            }
+            if let Some(order) = new {
+                _ = self.deadlines.insert(Record { order, name: key, value: &[] }, |_| ());
+            }
         }
     }
 

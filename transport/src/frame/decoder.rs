@@ -87,7 +87,8 @@ impl Decoder {
             State::WantsBody(header) => header.frame_bytes(),
             State::Failed(_) => {
                 // Decoding has failed permanently. Discard the bytes, so that further reads cannot fill memory.
-                (self.start, self.end) = (0, 0);
+                self.start = 0;
+                self.end = 0;
                 FRAME_HEADER_BYTES
             }
         };
@@ -97,7 +98,8 @@ impl Decoder {
         } else if self.shrinks(capacity_wanted) {
             self.rebase(BUFFER_BYTES);
         } else if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         } else if self.buffer.capacity() < self.start + frame_bytes
             || self.buffer.capacity() < self.end + SPACE_BYTES_MIN
         {
@@ -214,7 +216,8 @@ impl Decoder {
         assert!(received.len() + SPACE_BYTES_MIN <= capacity);
         let mut buffer = Buffer::new(capacity);
         buffer.bytes_mut()[..received.len()].copy_from_slice(&self.buffer.bytes()[received.clone()]);
-        (self.start, self.end) = (0, received.len());
+        self.start = 0;
+        self.end = received.len();
         self.buffer = buffer;
         self.reads_small = 0;
     }

@@ -49,7 +49,8 @@ impl Founders {
     /// Whether both sets name founders, but no common one.
     #[must_use]
     pub fn excludes(&self, other: &Self) -> bool {
-        let (own, others) = (self.fingerprints(), other.fingerprints());
+        let own = self.fingerprints();
+        let others = other.fingerprints();
         !own.is_empty() && !others.is_empty() && !own.iter().any(|fingerprint| others.contains(fingerprint))
     }
 

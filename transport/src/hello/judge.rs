@@ -81,7 +81,8 @@ pub fn judge(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Res
 }
 
 fn judge_version(hello: &Hello) -> Result<(), Refusal> {
-    let (min, max) = (hello.version_min, hello.version_max);
+    let min = hello.version_min;
+    let max = hello.version_max;
     let ours = format!("this node speaks {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}");
     refuse_unless(min <= PROTOCOL_VERSION_MAX, HelloStatus::NewerVersion, || {
         format!("you speak protocol versions {min} to {max}, {ours}: upgrade this node first")

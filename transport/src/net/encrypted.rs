@@ -55,7 +55,8 @@ impl TlsStream {
     }
 
     pub(super) fn shake_hands(&self, deadline: Instant) -> io::Result<()> {
-        let (mut inbox, mut total) = (lock(&self.inbox), 0);
+        let mut inbox = lock(&self.inbox);
+        let mut total = 0;
         while lock(&self.session).is_handshaking() {
             if total > HANDSHAKE_BYTES_MAX {
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, "its TLS handshake is longer than 32 KiB"));
@@ -134,7 +135,8 @@ impl PolledTls {
     }
 
     pub(super) fn poll_read(&self, context: &Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
-        let (mut session, mut inbox) = (self.session.borrow_mut(), self.inbox.borrow_mut());
+        let mut session = self.session.borrow_mut();
+        let mut inbox = self.inbox.borrow_mut();
         loop {
             if let Some(bytes) = session.decrypt(&mut inbox, buf)? {
                 return Poll::Ready(Ok(bytes));
@@ -155,7 +157,9 @@ impl PolledTls {
 
     /// Encrypts and sends until the socket is full. Returns the plaintext bytes consumed.
     pub(super) fn try_send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        let (mut session, mut slices, mut taken) = (self.session.borrow_mut(), slices.to_vec(), 0);
+        let mut session = self.session.borrow_mut();
+        let mut slices = slices.to_vec();
+        let mut taken = 0;
         let mut left = &mut slices[..];
         while session.send(&mut &self.socket)? && !left.is_empty() {
             let bytes = session.encrypt(left)?;

@@ -189,7 +189,8 @@ impl Listener {
         });
         let endpoint = Arc::new(self.endpoint);
         let accepts = {
-            let (endpoint, handshakes) = (Arc::clone(&endpoint), Arc::clone(&handshakes));
+            let endpoint = Arc::clone(&endpoint);
+            let handshakes = Arc::clone(&handshakes);
             thread::Builder::new().name("synod-accept".into()).spawn(move || accept_all(&endpoint, &handshakes))?
         };
         Ok(ServingListener { endpoint, addr: self.addr, handshakes, accepts: Some(accepts) })
@@ -359,8 +360,8 @@ impl Handshake {
 
     /// Reads the hello. Also returns its raw bytes and, with TLS, the encrypted connection to continue on.
     fn read_hello(&self, plain: &Socket) -> Result<(Hello, Vec<u8>, Option<Socket>), HandshakeError> {
-        let (deadline, tls) =
-            (Instant::now() + self.handshakes.limits.timeout, self.handshakes.admission.tls.as_deref());
+        let deadline = Instant::now() + self.handshakes.limits.timeout;
+        let tls = self.handshakes.admission.tls.as_deref();
         plain.configure()?;
         let mut encrypted = opening::accept(plain, tls, deadline)?;
         let body = read_frame(encrypted.as_ref().unwrap_or(plain), KIND_HELLO, deadline)?;

@@ -63,7 +63,8 @@ impl Source {
 
 impl Poller {
     pub(super) fn new() -> io::Result<Self> {
-        let (poll, events) = (mio::Poll::new()?, Events::with_capacity(EVENTS_MAX));
+        let poll = mio::Poll::new()?;
+        let events = Events::with_capacity(EVENTS_MAX);
         Ok(Self(RefCell::new(State { poll, events, sources: FxHashMap::default(), ready: Vec::new() })))
     }
 }

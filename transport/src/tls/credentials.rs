@@ -99,7 +99,9 @@ impl Credentials {
             }
             _ => {}
         }
-        let (own, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
+        let own = &chain[0];
+        let intermediates = &chain[1..];
+        let now = UnixTime::now();
         let signed = dialers.verify_client_cert(own, intermediates, now);
         let signed = signed.and_then(|_| settings.node.map_or(Ok(()), |_| nodes.verify(own, intermediates, now)));
         signed.map_err(|error| file_error(&settings.certificate, explain("this", &error)))?;

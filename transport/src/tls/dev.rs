@@ -31,7 +31,8 @@ impl DevAuthority {
     /// # Errors
     /// If the files cannot be read or written, or belong to another CA.
     pub fn open(dir: &Path) -> Result<Self, TlsError> {
-        let (file, key_file) = (dir.join("ca.pem"), dir.join("ca.key"));
+        let file = dir.join("ca.pem");
+        let key_file = dir.join("ca.key");
         fs::create_dir_all(dir).map_err(|error| file_error(dir, error))?;
         if !file.exists() && !key_file.exists() {
             let key = KeyPair::generate().map_err(|error| file_error(&key_file, error))?;
@@ -105,7 +106,8 @@ fn params(name: &str, valid: Range<SystemTime>) -> CertificateParams {
     let time = |time: SystemTime| {
         rcgen::date_time_ymd(1970, 1, 1) + time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
     };
-    (params.not_before, params.not_after) = (time(valid.start), time(valid.end));
+    params.not_before = time(valid.start);
+    params.not_after = time(valid.end);
     params
 }
 

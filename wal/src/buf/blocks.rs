@@ -102,7 +102,9 @@ pub(super) struct FreeBlocks {
 impl FreeBlocks {
     pub(super) fn take(&mut self, bytes: usize) -> Block {
         if bytes >= LARGE_BYTES_MIN && self.large.is_empty() {
-            Block::of_new_slab(bytes).into_iter().for_each(|block| self.give_back(block));
+            for block in Block::of_new_slab(bytes) {
+                self.give_back(block);
+            }
         }
         let block = self.large.pop_first().map(|(_, block)| block).or_else(|| self.small.pop());
         let block = block.unwrap_or_else(|| Block::new(bytes));
@@ -130,7 +132,9 @@ impl FreeBlocks {
             slab.free.set(slab.free.get() - usize::from(!stays));
             stays
         });
-        self.large.values().flat_map(|block| &block.slab).for_each(|slab| slab.is_used.set(false));
+        for slab in self.large.values().flat_map(|block| &block.slab) {
+            slab.is_used.set(false);
+        }
     }
 }
 

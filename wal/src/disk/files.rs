@@ -170,7 +170,9 @@ impl SegmentFiles {
 
     /// Frees the unused tails of sealed segments, in case a crash or an older release left them allocated.
     fn shorten_sealed(&self) -> io::Result<()> {
-        sealed_ends(&self.directory)?.into_iter().for_each(|end| self.shorten(end.generation, end.offset));
+        for end in sealed_ends(&self.directory)? {
+            self.shorten(end.generation, end.offset);
+        }
         Ok(())
     }
 
@@ -209,8 +211,10 @@ impl SegmentFiles {
         let mut page = [0; PAGE_BYTES];
         file.read_exact_at(&mut page, 0)?;
         let header = SegmentHeader::decode(&page).map_err(io::Error::other)?;
-        let (full, wanted) = (header.segment_bytes, bytes.max(SEGMENT_BYTES_MIN));
-        let (size, has_rest) = (file.metadata()?.len(), sealed_disk_usage(full, bytes) < full && wanted < full);
+        let full = header.segment_bytes;
+        let wanted = bytes.max(SEGMENT_BYTES_MIN);
+        let size = file.metadata()?.len();
+        let has_rest = sealed_disk_usage(full, bytes) < full && wanted < full;
         if size < bytes || (size >= full && !has_rest) {
             return Ok(());
         }

@@ -332,7 +332,9 @@ impl Worker {
     fn prepare(&mut self, generation: u64, recycle: Option<u64>) -> Result<(), DiskError> {
         if let Err(error) = self.files.check_room() {
             // Deleting the old file frees its blocks.
-            recycle.into_iter().for_each(|old| self.discard(old));
+            if let Some(old) = recycle {
+                self.discard(old);
+            }
             return Err(self.error("prepare", generation, &error));
         }
         let recycled = match recycle.filter(|_| !self.reclaim_failed) {
@@ -393,7 +395,8 @@ impl Worker {
         let zeros = &mut memory.bytes()[..PIECE_BYTES];
         // Touch the memory: untouched pages all map to the same zero page.
         zeros.fill(0);
-        let (mut offset, mut read) = (0, 0);
+        let mut offset = 0;
+        let mut read = 0;
         // No pauses between writes: each would still delay the WAL syncs behind it, and more syncs would be affected
         // (measured: p90 rose by half).
         while offset < self.files.segment_bytes && (!is_reserved || self.frame_sizes.need_zeros()) {

@@ -155,7 +155,8 @@ unsafe impl Send for Request {}
 
 impl WriterThread {
     fn start(call: WriteCall, signal: Signal) -> io::Result<Self> {
-        let ((requests, queue), (complete, completions)) = (unbounded(), unbounded());
+        let (requests, queue) = unbounded();
+        let (complete, completions) = unbounded();
         let thread = std::thread::Builder::new().name("synod-wal-write".into()).spawn(move || {
             for Request { file, bytes, offset } in queue {
                 // SAFETY: the bytes are a sealed frame or a page on the heap, which nobody changes. `in_flight` holds them

@@ -41,11 +41,14 @@ pub(super) fn runs(mut places: &[RecordPlace]) -> impl Iterator<Item = (&[Record
 /// # Panics
 /// If `places` is empty.
 fn first_run(places: &[RecordPlace]) -> (usize, Range<u64>) {
-    let (first, page) = (places[0], PAGE_BYTES as u64);
+    let first = places[0];
+    let page = PAGE_BYTES as u64;
     if !is_legal(&first) {
         return (1, 0..0);
     }
-    let (start, mut end, mut count) = (first.offset / page * page, first.offset + u64::from(first.bytes), 1);
+    let start = first.offset / page * page;
+    let mut end = first.offset + u64::from(first.bytes);
+    let mut count = 1;
     while let Some(next) = places.get(count).filter(|next| next.generation == first.generation && is_legal(next)) {
         let bytes = u64::from(next.bytes);
         // Gaps are read too, so they may take at most half of a run.
@@ -53,7 +56,8 @@ fn first_run(places: &[RecordPlace]) -> (usize, Range<u64>) {
         if !is_close || next.offset + bytes - start > RUN_BYTES_MAX as u64 {
             break;
         }
-        (end, count) = (next.offset + bytes, count + 1);
+        end = next.offset + bytes;
+        count += 1;
     }
     (count, start..end.next_multiple_of(page))
 }

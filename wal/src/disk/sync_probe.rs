@@ -40,7 +40,8 @@ impl SyncProbe {
     }
 
     fn new(credit_writes: u32, sixteenths: u32) -> Self {
-        let (linked, pause_writes) = (Duration::ZERO, PAUSE_WRITES_MIN);
+        let linked = Duration::ZERO;
+        let pause_writes = PAUSE_WRITES_MIN;
         Self { credit_writes, sixteenths, linked, credit: None, writes: 0, pause_writes }
     }
 
@@ -52,7 +53,8 @@ impl SyncProbe {
     pub(super) fn choose(&mut self) -> bool {
         self.writes = self.writes.wrapping_add(1);
         if self.credit.is_none() && self.writes > self.pause_writes {
-            (self.credit, self.writes) = (Some(self.linked * self.credit_writes), 1);
+            self.credit = Some(self.linked * self.credit_writes);
+            self.writes = 1;
         }
         self.prefers_flag() && !self.writes.is_multiple_of(COMPARE_EVERY)
     }

@@ -161,15 +161,18 @@ impl Window {
             self.buf.extend_from_slice(&held);
         }
         self.buf.resize(want);
-        let (mut step, mut failed) = (want, None);
+        let mut step = want;
+        let mut failed = None;
         while have < want && 0 < file_bytes {
-            let (at, end) = (offset + have as u64, want.min(have + step));
+            let at = offset + have as u64;
+            let end = want.min(have + step);
             let read = match source.read_at(generation, at, &mut self.buf[have..end]) {
                 Ok(read) => read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 // Lost sectors, or a transient fault. Retry page by page to recover the readable ones.
                 Err(error) if is_lost(&error) && failed != Some(at) => {
-                    (step, failed) = (PAGE_BYTES, Some(at));
+                    step = PAGE_BYTES;
+                    failed = Some(at);
                     continue;
                 }
                 Err(error) if is_lost(&error) && is_readable_elsewhere(source, generation, file_bytes, at) => {

@@ -108,7 +108,8 @@ pub fn salvage(
         if has_lost_end {
             reader.gap(generation, offset, expect.segment_bytes);
         }
-        let (sequence, crc) = (sequence.max(expect.extent.essential), reader.crc.unwrap_or(0));
+        let sequence = sequence.max(expect.extent.essential);
+        let crc = reader.crc.unwrap_or(0);
         recovery.end_at(End { generation, sequence, offset, crc }, &expect.extent);
         recovery.is_resumable &= !has_lost_end;
     }
@@ -130,9 +131,11 @@ pub fn find_strays(
     if !files.generations()?.contains(&generation) {
         return Ok(());
     }
-    let (mut offset, end) = (gap.start, gap.end.min(files.len(generation)?));
+    let mut offset = gap.start;
+    let end = gap.end.min(files.len(generation)?);
     while offset < end {
-        let (page, start) = (offset / PAGE * PAGE, (offset % PAGE) as usize);
+        let page = offset / PAGE * PAGE;
+        let start = (offset % PAGE) as usize;
         let header = RecordHeader::decode(&files.bytes(generation, page, 2 * PAGE_BYTES)?[start..]);
         let bytes = header.map_or(RECORD_ALIGN, |header| header.record_bytes());
         let pages = files.bytes(generation, page, (start + bytes).next_multiple_of(PAGE_BYTES))?;
@@ -153,7 +156,9 @@ fn find_live(files: &mut Files<'_>, expect: Expect, recovery: &mut Recovery) -> 
     let mut generations = files.generations()?;
     generations.sort_unstable();
     generations.dedup();
-    let (mut live, mut used, mut highest_named) = (Vec::new(), 0, 0);
+    let mut live = Vec::new();
+    let mut used = 0;
+    let mut highest_named = 0;
     for generation in generations {
         let file = files.name(generation);
         let header = match SegmentHeader::decode(files.page(generation, 0)?) {
@@ -275,7 +280,8 @@ impl Reader<'_, '_> {
                     false => Salvaged::Gap { generation, offset, bytes: bytes.len() as u64 },
                 });
             }
-            (self.sequence, self.crc) = (Some(frame.sequence), Some(frame.crc));
+            self.sequence = Some(frame.sequence);
+            self.crc = Some(frame.crc);
             offset += frame.frame_bytes() as u64;
         }
         Ok((offset, false))
@@ -321,7 +327,9 @@ fn visit_frame(
 
 /// All record headers of a frame with their positions, if the frame's header confirms them.
 fn record_headers(frame: &FrameHeader, bytes: &[u8]) -> Option<Vec<(usize, RecordHeader)>> {
-    let (mut headers, mut start, mut crc) = (Vec::new(), FRAME_HEADER_BYTES, 0);
+    let mut headers = Vec::new();
+    let mut start = FRAME_HEADER_BYTES;
+    let mut crc = 0;
     let decode = |bytes: &[u8]| RecordHeader::decode(bytes).ok();
     for _ in 0..frame.records {
         let encoded = bytes.get(start..start + RECORD_HEADER_BYTES)?;

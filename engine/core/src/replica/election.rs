@@ -93,10 +93,14 @@ impl<P: Payload> Replica<P> {
         {
             mark(Mark::Phase1TriedAgain);
             *attempt += 1;
-            promises.iter_mut().for_each(|p| *p = None);
+            for p in promises.iter_mut() {
+                *p = None;
+            }
             let version = self.configuration.version;
-            let (ballot, order) = (candidate.ballot, candidate.order);
-            let (seq, vote) = (*own, Vote::Prepare { ballot, attempt: *attempt, version, order });
+            let ballot = candidate.ballot;
+            let order = candidate.order;
+            let seq = *own;
+            let vote = Vote::Prepare { ballot, attempt: *attempt, version, order };
             self.learning = None;
             for to in self.electorate.peers() {
                 out.push(Action::SendAfter { to, vote: HeldVote::new(seq, vote.clone()) });
@@ -110,7 +114,8 @@ impl<P: Payload> Replica<P> {
 
     pub(crate) fn on_candidate_connected(&mut self, member: MemberId, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &self.role else { return };
-        let (ballot, version) = (candidate.ballot, self.configuration.version);
+        let ballot = candidate.ballot;
+        let version = self.configuration.version;
         match &candidate.stage {
             Stage::PreVote { .. } => {
                 mark(Mark::PreVoteOverNewConnection);

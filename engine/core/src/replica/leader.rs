@@ -165,7 +165,8 @@ impl Leader {
         }
         let mut streams = 0;
         for (index, peer) in self.peers.iter_mut().enumerate().filter(|(index, peer)| is_stream(*index, peer)) {
-            (peer.next, streams) = (slot.next(), streams | 1 << index);
+            peer.next = slot.next();
+            streams |= 1 << index;
         }
         Some(streams)
     }
@@ -306,7 +307,8 @@ impl<P: Payload> Replica<P> {
         let Leader { ballot, first, proposed, .. } = *self.leader_mut();
         assert!(slot == proposed.next(), "slots are proposed in order");
         let (seq, record) = self.next_accept(ballot, first, slot);
-        let (value, chosen) = (append(seq, record), self.log().chosen());
+        let value = append(seq, record);
+        let chosen = self.log().chosen();
         debug_assert!(!value.is_stub(), "a value is proposed with its payload");
         let leader = self.leader_mut();
         leader.proposed = slot;
@@ -321,10 +323,13 @@ impl<P: Payload> Replica<P> {
         if Some(to) == self.electorate.me {
             return;
         }
-        let (log, chosen, low) = (&self.acceptor.log, self.acceptor.log.chosen(), self.low);
+        let log = &self.acceptor.log;
+        let chosen = self.acceptor.log.chosen();
+        let low = self.low;
         let quorum = self.electorate.quorums.phase_2;
         let Role::Leader(leader) = &mut self.role else { return };
-        let (ballot, first) = (leader.ballot, leader.first);
+        let ballot = leader.ballot;
+        let first = leader.first;
         let to_send = leader.to_send(&leader.peers[index], quorum);
         let peer = &mut leader.peers[index];
         if peer.flow != Flow::Streaming {
@@ -333,7 +338,8 @@ impl<P: Payload> Replica<P> {
         if peer.next < first || peer.next <= log.floor() {
             mark(Mark::PeerCatchesUp);
             // Send the commit index; the peer then requests the missing slots.
-            (peer.flow, peer.unavailable) = (Flow::CatchingUp, true);
+            peer.flow = Flow::CatchingUp;
+            peer.unavailable = true;
             out.push(Action::Send { to, message: leader.commit_message(chosen, low) });
             return;
         }
@@ -360,7 +366,8 @@ impl<P: Payload> Replica<P> {
     pub(crate) fn on_peer_connected(&mut self, member: MemberId, out: Out<'_, P>) {
         let index = self.electorate.index_of(member);
         // The peer may not know the leader.
-        let (chosen, low) = (self.log().chosen(), self.low);
+        let chosen = self.log().chosen();
+        let low = self.low;
         let message = self.leader_mut().commit_message(chosen, low);
         out.push(Action::Send { to: member, message });
         let next = self.leader_mut().peers[index].acked.next();
@@ -385,7 +392,8 @@ impl<P: Payload> Replica<P> {
         if !self.record_vote(index, ballot, up_to, stable) {
             return;
         }
-        let (resume, next) = (self.leader_mut().is_catching_up(index), self.leader_mut().peers[index].acked.next());
+        let resume = self.leader_mut().is_catching_up(index);
+        let next = self.leader_mut().peers[index].acked.next();
         self.count_votes(out);
         if resume && matches!(self.role, Role::Leader(_)) {
             mark(Mark::PeerResumes);
@@ -548,7 +556,8 @@ impl<P: Payload> Replica<P> {
                 peer.unavailable |= Some(*member) != own && peer.acked <= chosen && !peer.witness;
             }
             self.count_votes(out);
-            let (chosen, low) = (self.log().chosen(), self.low);
+            let chosen = self.log().chosen();
+            let low = self.low;
             let Role::Leader(leader) = &self.role else { return };
             // The `stalled` flag lifts a lagging voter's catch-up rate limit.
             let message = leader.commit_message(chosen, low);
@@ -582,7 +591,8 @@ impl<P: Payload> Replica<P> {
             // A voter may have become unavailable, and witnesses must substitute for it.
             self.count_votes(out);
         }
-        let (chosen, low) = (self.log().chosen(), self.low);
+        let chosen = self.log().chosen();
+        let low = self.low;
         let Role::Leader(leader) = &mut self.role else { return true };
         if again {
             mark(Mark::AnnouncedAgain);
@@ -608,7 +618,8 @@ impl<P: Payload> Replica<P> {
     pub fn append_again(&mut self, slot: Slot, out: Out<'_, P>) {
         assert!(slot > self.log().chosen(), "a chosen slot needs no vote");
         let entry = self.log().get(slot).expect("the caller checked that the slot is in memory");
-        let (ballot, value) = (entry.accepted, entry.value.clone());
+        let ballot = entry.accepted;
+        let value = entry.value.clone();
         assert!(ballot <= self.promised(), "an accept at {ballot} promises it");
         let first = match &self.role {
             // The record may later be sent from its new location. With a different `first`, the receiver would

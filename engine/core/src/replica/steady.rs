@@ -96,7 +96,8 @@ impl<P: Payload> Replica<P> {
     ) -> Option<Acceptance<P>> {
         self.check_invariants();
         let AcceptHeader { ballot, first, slot, chosen } = accept;
-        let (before, last) = (self.log().chosen(), self.log().last());
+        let before = self.log().chosen();
+        let last = self.log().last();
         let is_batch =
             |earlier| self.log().get(Slot(earlier + 1)).is_some_and(|of| matches!(of.value.body, Body::Batch(_)));
         let is_steady = self.following == Some(Following { ballot, first })
@@ -128,7 +129,8 @@ impl<P: Payload> Replica<P> {
         if !self.can_propose() || self.electorate.has_witnesses() {
             return None;
         }
-        let (slot, own) = (self.log().last().next(), self.electorate.own_index());
+        let slot = self.log().last().next();
+        let own = self.electorate.own_index();
         let streams = self.leader_mut().advance_streams(slot, own)?;
         self.accept_own(slot, |seq, record| record.value(append(seq, record)));
         Some(Recipients(streams))

@@ -95,11 +95,13 @@ impl<'a> Planner<'a> {
         let load = |of: &GroupLayout| loads.get(&of.group).map_or([0.0; 2], |of| [of.bytes as f64, of.commits as f64]);
         let sum = |kind: usize| layout.groups.iter().map(|of| load(of)[kind] * of.nodes.len() as f64).sum::<f64>();
         let eligible = || nodes.iter().filter(|of| of.is_eligible());
-        let (count, capacity) = (eligible().count().max(1) as f64, |of: &NodeLayout| f64::from(of.capacity.max(1)));
+        let count = eligible().count().max(1) as f64;
+        let capacity = |of: &NodeLayout| f64::from(of.capacity.max(1));
         let means = [0, 1].map(|kind| sum(kind) / count);
         let mean_capacity = eligible().map(capacity).sum::<f64>().max(1.0) / count;
         let sizes = nodes.iter().map(|of| capacity(of) / mean_capacity).collect();
-        let (hosted, weights) = (vec![BTreeSet::new(); nodes.len()], vec![[0.0; 2]; nodes.len()]);
+        let hosted = vec![BTreeSet::new(); nodes.len()];
+        let weights = vec![[0.0; 2]; nodes.len()];
         let mut planner = Self { nodes, groups: Vec::new(), hosted, weights, sizes };
         for was in layout.groups.iter().filter(|of| !of.nodes.is_empty()) {
             let on = was.nodes.iter().map(|node| nodes.binary_search_by_key(node, |of| of.node).ok());
@@ -115,11 +117,15 @@ impl<'a> Planner<'a> {
         let group = &mut self.groups[at];
         for node in std::mem::replace(&mut group.on, on) {
             self.hosted[node].remove(&at);
-            (0..2).for_each(|kind| self.weights[node][kind] -= group.weight[kind]);
+            for kind in 0..2 {
+                self.weights[node][kind] -= group.weight[kind];
+            }
         }
         for node in &group.on {
             self.hosted[*node].insert(at);
-            (0..2).for_each(|kind| self.weights[*node][kind] += group.weight[kind]);
+            for kind in 0..2 {
+                self.weights[*node][kind] += group.weight[kind];
+            }
         }
     }
 
@@ -129,7 +135,8 @@ impl<'a> Planner<'a> {
 
     /// Whether node `to` may get a replica of a group, either replacing the one on `from` or in addition.
     fn allows(&self, at: usize, from: Option<usize>, to: usize) -> bool {
-        let (group, target) = (&self.groups[at], &self.nodes[to]);
+        let group = &self.groups[at];
+        let target = &self.nodes[to];
         let stays_in_zone = from.is_some_and(|from| self.nodes[from].shares_zone(target));
         let is_alone = || group.on.iter().all(|other| Some(*other) == from || !self.nodes[*other].shares_zone(target));
         target.obstacle().is_none()
@@ -164,7 +171,9 @@ impl<'a> Planner<'a> {
 
     /// Plans a group's mandatory moves: replication factor, zone spread and drains.
     fn plan_required_moves(&mut self, at: usize, copies: Option<usize>) -> Result<(), String> {
-        let (nodes, was, on) = (self.nodes, self.groups[at].was, self.groups[at].on.clone());
+        let nodes = self.nodes;
+        let was = self.groups[at].was;
+        let on = self.groups[at].on.clone();
         let is_free = was.policy.is_none_or(|policy| policy == Policy::Free);
         let has_witness = on.iter().any(|node| nodes[*node].witness);
         let copies = copies.filter(|_| is_free && !was.moving && !has_witness).unwrap_or(on.len());
@@ -264,7 +273,8 @@ impl<'a> Planner<'a> {
         let mut others: Vec<usize> = (0..self.nodes.len()).filter(|to| self.load(*to, kind) < 1.0).collect();
         others.sort_by(|one, other| self.load(*one, kind).total_cmp(&self.load(*other, kind)));
         others.into_iter().find_map(|to| {
-            let (mut heavy, mut light) = (self.movable(from), self.movable(to));
+            let mut heavy = self.movable(from);
+            let mut light = self.movable(to);
             heavy.retain(|at| self.allows(*at, Some(from), to));
             light.retain(|at| self.allows(*at, Some(to), from));
             light.sort_by(|one, other| self.groups[*one].weight[kind].total_cmp(&self.groups[*other].weight[kind]));
@@ -284,7 +294,9 @@ impl<'a> Planner<'a> {
 
     fn balance_leaders(&mut self) {
         let mut leads = vec![0_usize; self.nodes.len()];
-        self.groups.iter().for_each(|group| leads[group.on[0]] += 1);
+        for group in self.groups.iter() {
+            leads[group.on[0]] += 1;
+        }
         let mut changed = true;
         while std::mem::take(&mut changed) {
             for Planned { on, .. } in self.groups.iter_mut().filter(|group| !group.fixed) {

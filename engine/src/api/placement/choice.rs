@@ -61,7 +61,8 @@ pub(crate) fn check_quorum(copies: usize, phase_2: usize) -> Result<(), String> 
 /// Each catalog counts only its own groups. So each starts after the nodes of its predecessor's first group, and one node
 /// further whenever that would repeat an earlier catalog's leader.
 pub(crate) fn first_choice(catalog: u64, copies: usize, nodes: usize) -> usize {
-    let (copies, nodes) = (copies.clamp(1, VOTERS_MAX) as u64, nodes as u64);
+    let copies = copies.clamp(1, VOTERS_MAX) as u64;
+    let nodes = nodes as u64;
     let period = nodes / gcd(nodes, copies);
     ((catalog * copies + catalog / period) % nodes) as usize
 }
@@ -90,7 +91,8 @@ pub(crate) fn choose(
             }
             if chosen.len() < copies {
                 let what = if nodes.iter().any(|of| of.zone.is_some()) { "zones" } else { "nodes" };
-                let (most, possible) = (chosen.len(), possible(nodes));
+                let most = chosen.len();
+                let possible = possible(nodes);
                 return Err(format!("{copies} copies need {copies} {what}, and only {most} can take one: {possible}"));
             }
         }

@@ -127,7 +127,9 @@ impl ChainTimeouts {
         let due_ns = now_ns.saturating_add(CHAIN_NS);
         CHAINS.with_borrow_mut(|chains| self.0.extend(chains.begun.drain(..).map(|head| (due_ns, head))));
         let over = self.0.iter().take_while(|(due_ns, head)| *due_ns <= now_ns || head.strong_count() == 0).count();
-        self.0.drain(..over).filter_map(|(_, head)| head.upgrade()).for_each(|head| head.finish());
+        for head in self.0.drain(..over).filter_map(|(_, head)| head.upgrade()) {
+            head.finish();
+        }
         self.0.front().map_or(u64::MAX, |(due_ns, _)| *due_ns)
     }
 }

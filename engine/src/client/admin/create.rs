@@ -80,7 +80,8 @@ impl Client {
     ) -> Result<Created, ClientError> {
         let token = random_u128() as u64;
         // Whether an earlier attempt may have taken effect, and whether such an attempt had no idempotency token.
-        let (mut lost, mut lost_without_token) = (false, false);
+        let mut lost = false;
+        let mut lost_without_token = false;
         let unknown = || ClientError::Failed(GroupError::Unknown.to_string());
         let transient = |lost, obstacle: String| match lost {
             true => Failure::transient(unknown()),
@@ -100,7 +101,8 @@ impl Client {
                 Err(error) => return Err(error.into()),
             };
             let left = self.deadline().left();
-            let (wait_ms, limit) = (milliseconds(left), left.saturating_add(RESPONSE_TIMEOUT));
+            let wait_ms = milliseconds(left);
+            let limit = left.saturating_add(RESPONSE_TIMEOUT);
             let request = AdminRequest::Create { group, phase_2, replicas: replicas.cloned(), token, wait_ms };
             let mut response = self.admin(leader, directory, request, limit);
             let has_token = !response.as_ref().is_err_and(ClientError::is_older_release);
@@ -119,7 +121,8 @@ impl Client {
                     Err(failed(error, lost && !has_token).into())
                 }
                 Ok(_) | Err(_) => {
-                    (lost, lost_without_token) = (true, lost_without_token || !has_token);
+                    lost = true;
+                    lost_without_token = lost_without_token || !has_token;
                     Err(Failure::transient(unknown()))
                 }
             }
@@ -133,7 +136,8 @@ impl Client {
         (group, phase_2, replicas): (GroupId, u16, Option<&Replicas>),
         left: Duration,
     ) -> Result<AdminReply, ClientError> {
-        let (wait_ms, limit) = (milliseconds(left), left.saturating_add(RESPONSE_TIMEOUT));
+        let wait_ms = milliseconds(left);
+        let limit = left.saturating_add(RESPONSE_TIMEOUT);
         let reply = match replicas.cloned() {
             None => self.call(leader, &Request::CreateGroup { group, phase_2, wait_ms }, limit)?,
             Some(replicas) => {

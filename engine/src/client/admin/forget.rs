@@ -89,7 +89,9 @@ impl Client {
             self.fence_at(*other, forgetting)?;
         }
         self.check_unused(node, deadline)?;
-        let (mut stored, mut is_sent, mut refusal) = (Vec::new(), false, None);
+        let mut stored = Vec::new();
+        let mut is_sent = false;
+        let mut refusal = None;
         for other in forgetting.fenced.keys().copied() {
             let outcome = Deadline::after(RESPONSE_TIMEOUT).retry(|_| {
                 match self.admin(other, SHARDS, AdminRequest::Forget { node, token }, RESPONSE_TIMEOUT)? {
@@ -104,7 +106,10 @@ impl Client {
                 Ok(()) => stored.push(other),
                 // The first node's fence expires first; after that, the other fences guarantee nothing.
                 Err(error @ ClientError::Failed(_)) if !is_sent && stored.is_empty() => return Err(error),
-                Err(_) => (is_sent, refusal) = (true, Some(other)),
+                Err(_) => {
+                    is_sent = true;
+                    refusal = Some(other);
+                }
             }
         }
         match refusal {
@@ -185,7 +190,8 @@ impl Client {
         }
         let layout = self.current_layout()?;
         let leaders = self.leaders_among(&layout);
-        let (mut votes, mut replicas) = (Vec::new(), Vec::new());
+        let mut votes = Vec::new();
+        let mut replicas = Vec::new();
         for of in &layout.groups {
             if of.policy.is_some() {
                 replicas.extend(of.is_on(node).then_some(of.group));

@@ -98,8 +98,10 @@ impl Connection {
         purpose: Purpose,
         report: impl Fn(bool) + Send + 'static,
     ) -> Self {
-        let ((requests, queue), (publish, state)) = (mpsc::unbounded_channel(), watch::channel(State::Connecting));
-        let ((silence, is_silent), window) = (watch::channel(false), Arc::<Window>::default());
+        let (requests, queue) = mpsc::unbounded_channel();
+        let (publish, state) = watch::channel(State::Connecting);
+        let (silence, is_silent) = watch::channel(false);
+        let window = Arc::<Window>::default();
         let mut callers = Callers {
             queue,
             silence,
@@ -373,12 +375,15 @@ impl<'a> Task<'a> {
         while self.ticks.poll_tick(context).is_ready() {
             self.tick()?;
         }
-        let (expects_more, last_tag) = (!self.callers.in_flight.is_empty(), self.last_tag);
+        let expects_more = !self.callers.in_flight.is_empty();
+        let last_tag = self.last_tag;
         while let Poll::Ready(outgoing) = self.callers.queue.poll_recv(context) {
             let Some((bodies, waiter)) = outgoing else { return Poll::Ready(Ok(())) };
             self.idle_ticks = 0;
             self.callers.in_flight.insert(self.last_tag + 1, waiter);
-            bodies.iter().for_each(|body| self.queue_request(body));
+            for body in bodies.iter() {
+                self.queue_request(body);
+            }
         }
         // tokio runs a woken task next. On a busy connection, the other runnable tasks first get to join this write.
         self.has_yielded = expects_more && last_tag < self.last_tag && !self.has_yielded;
@@ -426,7 +431,8 @@ impl<'a> Task<'a> {
             }
             self.silent_ticks = 0;
             while let Some(frame) = self.decoder.next().map_err(|error| lost(self.member, error))? {
-                let (tag, response) = (frame.header.tag, Response::decode(frame.body));
+                let tag = frame.header.tag;
+                let response = Response::decode(frame.body);
                 let response = response.filter(|_| frame.header.kind == CLIENT_REPLY);
                 self.on_response(tag, response)?;
             }
@@ -489,7 +495,8 @@ impl<'a> Task<'a> {
 
     fn tick(&mut self) -> Result<(), CallError> {
         let bytes: usize = self.callers.in_flight.values().map(Waiter::request_bytes).sum();
-        let (now, window) = (Instant::now(), self.callers.window.state());
+        let now = Instant::now();
+        let window = self.callers.window.state();
         let intervals_max = match window.progress_ns {
             _ if bytes <= SMALL_BYTES => SILENT_INTERVALS_MAX,
             0 => LOADED_INTERVALS_MAX + bytes.min(APPEND_PART_BYTES_MAX) / SMALL_BYTES,

@@ -41,7 +41,8 @@ impl AsyncClient {
         &self,
         call: impl FnOnce(&mut Client) -> Result<T, ClientError> + Send + 'static,
     ) -> Result<T, Error> {
-        let (deadline, commands) = (self.deadline(), Arc::clone(&self.commands));
+        let deadline = self.deadline();
+        let commands = Arc::clone(&self.commands);
         let mut client = self.router.connector().client();
         let has_begun = Arc::new(AtomicBool::new(false));
         let begins = Arc::clone(&has_begun);

@@ -44,7 +44,8 @@ impl ClientLink {
 
     /// Awaits `step`, and counts the time in which the connection makes progress.
     async fn under_backpressure<T>(&self, connection: &Connection, step: impl Future<Output = T>) -> T {
-        let (mut step, mut since_ns) = (pin!(step), now_ns());
+        let mut step = pin!(step);
+        let mut since_ns = now_ns();
         loop {
             let ended = tokio::time::timeout(PROBE_INTERVAL, &mut step).await;
             let waited_ns = connection.window.state().progress_ns.saturating_sub(since_ns);

@@ -122,7 +122,8 @@ impl Cursor {
     /// reserve window space for a full response, so only a few groups could share a connection.
     async fn read_plain(&mut self, router: &Router, deadline: Deadline) -> Result<CommittedEntries, CallError> {
         let Self { group, next_index, is_at_end, .. } = *self;
-        let (earlier, cursor) = (self.ahead.take(), &*self);
+        let earlier = self.ahead.take();
+        let cursor = &*self;
         let attempt = |connection: Connection| async move {
             let wait = deadline.left().min(LONG_POLL_TIMEOUT);
             // An error is usually the poll's timeout. The read reports other errors; the sleep avoids a busy loop.
@@ -175,7 +176,8 @@ impl Cursor {
     /// The next entries that were requested ahead; `None` after any failure, which a plain read then reports.
     async fn receive_ahead(&mut self) -> Option<CommittedEntries> {
         let (connection, pipeline) = self.ahead.as_mut()?;
-        let (connection, is_bound) = (connection.clone(), pipeline.is_bound());
+        let connection = connection.clone();
+        let is_bound = pipeline.is_bound();
         let reply = loop {
             let (response, sent) = pipeline.pop()?;
             let Response::V1(reply) = response.await.ok()?.ok()? else { return None };
@@ -193,7 +195,8 @@ impl Cursor {
     }
 
     async fn read_same_group(&self, connection: Connection) -> Attempted<CommittedEntries> {
-        let (group, incarnation) = (self.group, lock(&self.incarnation).clone());
+        let group = self.group;
+        let incarnation = lock(&self.incarnation).clone();
         let (bound, before) = match incarnation {
             Incarnation::Unreported => return entries(&connection, group, self.next_index).await,
             Incarnation::Unbound => (None, self.uid_at(&connection, None).await?),
@@ -296,10 +299,13 @@ async fn entries_in(
 /// Fetches a large entry part by part; `None` if the parts add up to more than the entry size limit.
 async fn large_entry(connection: &Connection, group: GroupId, index: u64, parts: u32) -> Attempted<Option<Entries>> {
     let fetch = |part, ahead| async move {
-        let (request, sent_at) = (Request::ReadPart { group, index, part }, Instant::now());
+        let request = Request::ReadPart { group, index, part };
+        let sent_at = Instant::now();
         (query(connection, request, PART_BYTES_MAX, Duration::ZERO).await, ahead, sent_at.elapsed())
     };
-    let (mut unsent, mut replies, mut entry) = (0..parts, FuturesOrdered::new(), Vec::new());
+    let mut unsent = 0..parts;
+    let mut replies = FuturesOrdered::new();
+    let mut entry = Vec::new();
     let mut depth = Depth::new(PARTS_IN_FLIGHT);
     loop {
         for (ahead, part) in (replies.len()..depth.get()).zip(&mut unsent) {

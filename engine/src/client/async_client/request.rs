@@ -198,7 +198,8 @@ impl Request {
         let Clearance { now_ns, transit, has_queued, .. } = *clearance;
         let is_long = self.calls.iter().map(|call| call.entries.body_bytes()).sum::<usize>() > SMALL_BYTES;
         let is_late = |call: &Call| {
-            let (waited, left) = (call.waited(now_ns), call.left(now_ns));
+            let waited = call.waited(now_ns);
+            let left = call.left(now_ns);
             let expires_in_transit = is_long && left < transit.min(waited);
             expires_in_transit || has_queued && is_too_late(waited, left)
         };
@@ -303,7 +304,9 @@ fn merge(calls: &[Call]) -> Entries {
     let mut entries = Entries::new();
     entries.ends.reserve(calls.len());
     entries.bytes.reserve(calls.iter().map(|call| call.entries.bytes.len()).sum());
-    calls.iter().for_each(|call| entries.append(&call.entries));
+    for call in calls.iter() {
+        entries.append(&call.entries);
+    }
     entries
 }
 

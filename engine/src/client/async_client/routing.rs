@@ -181,8 +181,12 @@ impl Router {
     async fn look_up(&self, group: GroupId, previous: Option<NodeId>) -> Attempted<Vec<NodeId>> {
         let mut known = self.pool.nodes();
         known.sort_by_key(|node| (self.pool.failed_at(*node), Some(*node) != previous));
-        let (mut queue, mut queried) = (VecDeque::from(known.clone()), Vec::new());
-        let (mut found, mut holders, mut missing, mut errors) = (Vec::new(), Vec::new(), 0, Vec::new());
+        let mut queue = VecDeque::from(known.clone());
+        let mut queried = Vec::new();
+        let mut found = Vec::new();
+        let mut holders = Vec::new();
+        let mut missing = 0;
+        let mut errors = Vec::new();
         while let Some(node) = queue.pop_front() {
             let is_needless = !found.is_empty() && !self.is_usable(node, group);
             if queried.contains(&node) || is_needless {
@@ -205,7 +209,9 @@ impl Router {
                 }
                 Ok(View::Elsewhere(nodes)) => {
                     found.push(node);
-                    nodes.iter().rev().for_each(|holder| queue.push_front(*holder));
+                    for holder in nodes.iter().rev() {
+                        queue.push_front(*holder);
+                    }
                     holders = nodes;
                 }
                 Ok(View::Missing { catalog_leader }) if catalog_leader == Some(node) && found.is_empty() => {
@@ -213,10 +219,9 @@ impl Router {
                 }
                 Ok(View::Missing { catalog_leader }) => {
                     errors.push(CallError::no_group(group));
-                    catalog_leader
-                        .into_iter()
-                        .filter(|of| self.is_usable(*of, group))
-                        .for_each(|of| queue.push_front(of));
+                    for of in catalog_leader.into_iter().filter(|of| self.is_usable(*of, group)) {
+                        queue.push_front(of);
+                    }
                 }
                 Ok(View::MissingInFirstRelease) => missing += 1,
                 Err(error) => errors.push(error),

@@ -180,7 +180,9 @@ impl Task {
                 }
                 // The other ready requests may be newer than this error: their group may exist by now.
                 Poll::Ready(Err(Failure::Final(error))) => {
-                    boarding.requests.into_iter().for_each(|request| self.fail(request, &error));
+                    for request in boarding.requests {
+                        self.fail(request, &error);
+                    }
                 }
             }
         }
@@ -241,7 +243,9 @@ impl Task {
         if let Some(position) = self.flights.iter().position(|flight| flight.connection.is_same(connection)) {
             return position;
         }
-        let (router, group, watched) = (Arc::clone(&self.router), self.group, connection.clone());
+        let router = Arc::clone(&self.router);
+        let group = self.group;
+        let watched = connection.clone();
         let successor = async move { router.successor(group, &watched).await }.boxed();
         self.flights.push(Flight { connection: connection.clone(), requests: FxHashMap::default(), successor });
         self.flights.len() - 1
@@ -254,7 +258,9 @@ impl Task {
             return;
         }
         let now_ns = now_ns();
-        responses.into_iter().for_each(|response| self.on_response(response, now_ns));
+        for response in responses {
+            self.on_response(response, now_ns);
+        }
         // The newest flight is on the connection that later requests will take.
         if let Some(flight) = self.flights.last() {
             self.batcher.adapt(flight.connection.window.batch_bytes());

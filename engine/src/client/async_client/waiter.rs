@@ -93,7 +93,8 @@ pub(super) struct Waiter {
 
 impl Waiter {
     pub(super) fn new(bodies: &Bodies, mut reservation: Reservation, wait: Duration, respond: Respond) -> Self {
-        let (unanswered, request_bytes) = (bodies.ends.len(), bodies.bytes.len());
+        let unanswered = bodies.ends.len();
+        let request_bytes = bodies.bytes.len();
         if let Some(request) = &mut reservation.request {
             request.shrink_to(request_bytes);
         }

@@ -104,7 +104,8 @@ impl InFlight {
 
     pub(super) fn on_committed(&self, now_ns: u64) {
         let mut state = lock(&self.window.state);
-        (state.progress_ns, state.latency) = (now_ns, Duration::from_nanos(now_ns - self.sent_ns));
+        state.progress_ns = now_ns;
+        state.latency = Duration::from_nanos(now_ns - self.sent_ns);
         let fitting = (self.load as f64 * LATENCY_MAX.div_duration_f64(state.latency).min(GROWTH_MAX)) as usize;
         state.limit = if state.latency < LATENCY_MAX { state.limit.max(fitting) } else { state.limit.min(fitting) }
             .min(BYTES_MAX);
@@ -114,7 +115,8 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let mut state = lock(&self.window.state);
-        (state.bytes, state.ended) = (state.bytes - self.bytes, state.ended + 1);
+        state.bytes -= self.bytes;
+        state.ended += 1;
         drop(state);
         self.window.room.notify_one();
     }

@@ -46,8 +46,8 @@ impl Depth {
         if is_full {
             return (in_flight < self.requests).then_some(0);
         }
-        let (shares, is_long) =
-            (SPREAD_BATCHES_MAX.min(self.requests), (LONG_BASE..Duration::MAX).contains(&self.base));
+        let shares = SPREAD_BATCHES_MAX.min(self.requests);
+        let is_long = (LONG_BASE..Duration::MAX).contains(&self.base);
         (is_long && in_flight < shares).then(|| (self.base.as_nanos() as u64).div_ceil(shares as u64))
     }
 

@@ -50,7 +50,8 @@ pub(crate) struct Ordered<T> {
 
 impl<T> Ordered<T> {
     pub(crate) fn new(batches_max: usize) -> Self {
-        let (depth, merged_bytes_max) = (Depth::new(POSITIONS_MAX..=batches_max), MERGED_BYTES_MAX);
+        let depth = Depth::new(POSITIONS_MAX..=batches_max);
+        let merged_bytes_max = MERGED_BYTES_MAX;
         let (queued, batches, in_flight, retry_ns, progress_ns, attempt_ns) = Default::default();
         Self {
             queued,
@@ -113,7 +114,9 @@ impl<T> Ordered<T> {
     pub(crate) fn begin_attempt(&mut self, now_ns: u64) -> &mut Sent<T> {
         self.prepare_attempt(now_ns);
         let batch = &mut self.batches[self.in_flight];
-        (batch.open_attempts, batch.sent_ns, batch.ahead) = (batch.open_attempts + 1, now_ns, self.in_flight);
+        batch.open_attempts += 1;
+        batch.sent_ns = now_ns;
+        batch.ahead = self.in_flight;
         if self.in_flight == 0 {
             self.attempt_ns = now_ns;
         }
@@ -127,14 +130,18 @@ impl<T> Ordered<T> {
         if batch.open_attempts == 1 && !batch.entries.is_large() {
             self.depth.on_response(batch.ahead, Duration::from_nanos(now_ns - batch.sent_ns));
         }
-        (self.in_flight, self.retry_ns, self.progress_ns, self.attempt_ns) = (self.in_flight - 1, None, now_ns, now_ns);
+        self.in_flight -= 1;
+        self.retry_ns = None;
+        self.progress_ns = now_ns;
+        self.attempt_ns = now_ns;
         self.merged_bytes = self.merged_bytes_max.min(self.merged_bytes + self.merged_bytes.div_ceil(REGROWTH_DIVISOR));
         batch
     }
 
     /// Gives up on the outcomes of all attempts in flight.
     pub(crate) fn go_back(&mut self, pause: Duration, now_ns: u64) {
-        (self.in_flight, self.retry_ns) = (0, Some(now_ns + pause.as_nanos() as u64));
+        self.in_flight = 0;
+        self.retry_ns = Some(now_ns + pause.as_nanos() as u64);
     }
 
     /// Merges later calls only up to half the size of the oldest batch, which has grown too large at the leader.

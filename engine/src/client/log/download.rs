@@ -37,7 +37,8 @@ impl Log {
             LogOutcome::Checkpoint { slot, id, bytes } => Some((slot, id, bytes)),
             _ => None,
         };
-        let ((slot, id, bytes), log) = (self.backup_call(call, &[], offer_in).await?, self.clone());
+        let (slot, id, bytes) = self.backup_call(call, &[], offer_in).await?;
+        let log = self.clone();
         let piece = move |offset| {
             let data_in =
                 |outcome: &LogOutcome| if let LogOutcome::Data(data) = outcome { Some(data.clone()) } else { None };
@@ -45,7 +46,8 @@ impl Log {
             async move { log.backup_call(BackupCall::Download { slot, id, offset }, &[], data_in).await }
         };
         let offsets = stream::iter((0..bytes).step_by(PULL_BYTES_MAX as usize));
-        let (mut pieces, mut buffer) = (offsets.map(piece).buffered(PIECES_IN_FLIGHT).boxed().fuse(), VecDeque::new());
+        let mut pieces = offsets.map(piece).buffered(PIECES_IN_FLIGHT).boxed().fuse();
+        let mut buffer = VecDeque::new();
         fill(&mut buffer, HEAD_BYTES_MAX, &mut pieces).await?;
         Ok(Download { decoder: Decoder::new(buffer).map_err(damaged)?, pieces })
     }

@@ -159,7 +159,8 @@ impl Pipeline {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
-        let (epoch, index) = (self.opened_at.writer_epoch, self.opened_at.next_index + self.appended);
+        let epoch = self.opened_at.writer_epoch;
+        let index = self.opened_at.next_index + self.appended;
         let stamp = match (self.session, expected) {
             (0, Some(expected)) if expected != index => return Err(LogError::UnexpectedIndex { expected }),
             (0, _) => Stamp::Exclusive { epoch, index },
@@ -213,7 +214,8 @@ impl Pipeline {
             return None;
         }
         let batch = self.flow.begin_attempt(now_ns);
-        let (stamp, entries) = (batch.tag.stamp(), Arc::clone(&batch.entries));
+        let stamp = batch.tag.stamp();
+        let entries = Arc::clone(&batch.entries);
         Some((self.call(Operation::Append(stamp), ATTEMPT_TIMEOUT + entries.transfer_time()), entries))
     }
 
@@ -313,7 +315,8 @@ impl Pipeline {
     /// Ends the writer.
     pub(super) fn fail(&mut self, error: LogError) {
         self.doubt = self.stop(error).or(self.doubt.take());
-        (self.flow, self.bytes) = (Ordered::new(POSITIONS_MAX), 0);
+        self.flow = Ordered::new(POSITIONS_MAX);
+        self.bytes = 0;
     }
 }
 

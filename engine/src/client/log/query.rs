@@ -18,7 +18,8 @@ impl Log {
         consistency: Consistency,
         request: &[u8],
     ) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
-        let (deadline, entries) = (self.deadline(), entries_of(request));
+        let deadline = self.deadline();
+        let entries = entries_of(request);
         async move {
             match self.retry(Operation::Query(consistency), &entries?, deadline, response_in).await {
                 Ok(response) => Ok(response?),

@@ -125,7 +125,8 @@ impl Writer {
     /// [`LogError::OutcomeUnknown`] after the log's timeout; call it again then. Also if the group or the session is gone
     /// or this node has stopped: then the next exclusive writer's [`Writer::opened_at`] has the answer, or else the log.
     pub async fn settle(&mut self) -> Result<u64, LogError> {
-        let (background, time) = (&self.log.background, self.log.timeout);
+        let background = &self.log.background;
+        let time = self.log.timeout;
         // A timer of this future would panic if the client's runtime ended.
         let expiry = async { background.run(async move { sleep(time).await }).await };
         match select(pin!(self.wait_for(|shared| shared.pipeline.settled())), pin!(expiry)).await {
@@ -136,7 +137,8 @@ impl Writer {
 
     /// Like [`Log::truncate`], but fails once this writer is fenced. Appends may continue meanwhile.
     pub fn truncate(&self, before: u64) -> impl Future<Output = Result<(), LogError>> + Send + use<> {
-        let (log, epoch) = (self.log.clone(), self.opened_at.writer_epoch);
+        let log = self.log.clone();
+        let epoch = self.opened_at.writer_epoch;
         async move { log.truncate_in(Some(epoch), before).await }
     }
 
@@ -186,16 +188,22 @@ impl Driver {
 
     /// Runs until the writer is dropped, and has committed everything or stopped.
     async fn send_all(&self, link: &dyn Link) {
-        let (mut calls, mut timer, mut timer_ns) = (FuturesOrdered::new(), pin!(sleep(Duration::ZERO)), u64::MAX);
+        let mut calls = FuturesOrdered::new();
+        let mut timer = pin!(sleep(Duration::ZERO));
+        let mut timer_ns = u64::MAX;
         let mut waited_ns = link.waited_ns();
         poll_fn(|context| {
             loop {
                 let outcome = if let Poll::Ready(outcome) = calls.poll_next_unpin(context) { outcome } else { None };
-                let (mut shared, now_ns, had_outcome) = (lock(&self.0), now_ns(), outcome.is_some());
+                let mut shared = lock(&self.0);
+                let now_ns = now_ns();
+                let had_outcome = outcome.is_some();
                 let Shared { pipeline, is_dropped, driver, owner, .. } = &mut *shared;
                 let earlier_ns = std::mem::replace(&mut waited_ns, link.waited_ns());
                 pipeline.on_backpressure(waited_ns - earlier_ns, now_ns);
-                outcome.into_iter().for_each(|outcome| pipeline.on_outcome(outcome, now_ns));
+                if let Some(outcome) = outcome {
+                    pipeline.on_outcome(outcome, now_ns);
+                }
                 pipeline.expire(now_ns);
                 pipeline.hurry(owner.is_some(), context.waker());
                 if !pipeline.awaits_outcomes() && !calls.is_empty() {
@@ -231,7 +239,8 @@ impl Driver {
 fn wake_callers(mut shared: MutexGuard<'_, Shared>) {
     let used = shared.pipeline.bytes();
     shared.memory.shrink_to(used);
-    let (wakers, owner) = (shared.pipeline.take_wakers(), shared.owner.take());
+    let wakers = shared.pipeline.take_wakers();
+    let owner = shared.owner.take();
     drop(shared);
     wakers.into_iter().chain(owner).for_each(Waker::wake);
 }

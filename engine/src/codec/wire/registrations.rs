@@ -34,7 +34,8 @@ pub(crate) fn decode_node(bytes: &[u8; NODE_BYTES]) -> Result<(Member, bool), Ma
     let (node, rest) = bytes.split_first_chunk::<8>().expect("it is longer");
     let (octets, rest) = rest.split_first_chunk::<16>().expect("it is longer");
     let (scope, rest) = rest.split_first_chunk::<4>().expect("it is longer");
-    let (ip, scope) = (Ipv6Addr::from(*octets), u32::from_le_bytes(*scope));
+    let ip = Ipv6Addr::from(*octets);
+    let scope = u32::from_le_bytes(*scope);
     let port = u16::from_le_bytes([rest[0], rest[1]]);
     let address = match ip.to_canonical() {
         IpAddr::V4(_) if scope != 0 => return Err(Malformed("the scope of an address")),

@@ -102,7 +102,9 @@ fn scan() {
     loop {
         thread::sleep(SCAN_INTERVAL);
         is_notified.store(false, Ordering::SeqCst);
-        let (now_ns, mut due, mut is_idle) = (now_ns(), Vec::new(), true);
+        let now_ns = now_ns();
+        let mut due = Vec::new();
+        let mut is_idle = true;
         for mut alarms in stripes.iter().map(Stripe::lock) {
             due.extend(alarms.pending.extract_if(|_, (at_ns, _)| *at_ns <= now_ns).map(|(_, (_, waker))| waker));
             is_idle &= alarms.pending.is_empty();

@@ -64,7 +64,8 @@ impl Link for HandleLink {
             }
             let posted = self.handle.large.admit(&entries).and_then(|permit| {
                 self.handle.request(Target::Group(self.group), LogOutcome::Unknown, |reply| {
-                    let (entries, caller) = (Arc::unwrap_or_clone(entries), Caller::Callback(reply));
+                    let entries = Arc::unwrap_or_clone(entries);
+                    let caller = Caller::Callback(reply);
                     ShardRequest::LogCall(CallRequest { call, entries, permit, received_ns: now_ns(), caller }.into())
                 })
             });

@@ -18,7 +18,8 @@ impl Handle {
     /// of the group's catalog.
     #[doc(alias = "place")]
     pub fn place_replicas(&self, order: PlacementCommand, timeout: Duration) -> Pending<PlacementOutcome> {
-        let (target, wait_ns) = (Target::Catalog(order.key()), nanoseconds(timeout));
+        let target = Target::Catalog(order.key());
+        let wait_ns = nanoseconds(timeout);
         self.request_or_reject(target, PlacementError::Unknown, |reply| match order {
             PlacementCommand::Create { group, replicas, phase_2 } => ShardRequest::GroupCommand {
                 command: GroupCommand::CreateOn { group, replicas, phase_2 },

@@ -63,7 +63,8 @@ impl Handle {
         if entries.is_empty() {
             return Err(Rejection::TooLarge);
         }
-        let (permit, submitted_ns) = (self.large.admit(&entries)?, now_ns());
+        let permit = self.large.admit(&entries)?;
+        let submitted_ns = now_ns();
         self.request_direct(Target::Group(group), Err(ProposeError::Unknown), |reply| {
             ShardRequest::Write(WriteRequest::Propose {
                 entries,

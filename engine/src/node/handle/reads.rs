@@ -141,7 +141,8 @@ impl Handle {
         timeout: Duration,
         reply_by: impl FnOnce(Completer<Result<T, ReadError>>) -> IndexReadReply,
     ) -> Pending<Result<T, ReadError>> {
-        let (wait_ns, client) = (nanoseconds(timeout), ClientLiveness::default());
+        let wait_ns = nanoseconds(timeout);
+        let client = ClientLiveness::default();
         let asked = self.request_direct(Target::Group(group), Err(ReadError::Stopping), |completer| {
             ShardRequest::ReadPoint { consistency, wait_ns, client, reply: reply_by(completer) }
         });

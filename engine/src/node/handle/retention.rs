@@ -53,7 +53,8 @@ impl Handle {
     /// pin holds until the node stops.
     #[doc(alias = "pin")]
     pub fn pin_log(&self, group: GroupId, name: &str, index: u64, age: Duration) -> Result<(), Error> {
-        let (age_ns, index) = (nanoseconds(age), index.max(1));
+        let age_ns = nanoseconds(age);
+        let index = index.max(1);
         let noted = StoredPin { group, name: name.to_owned(), index, age_ns };
         let name = name.to_owned();
         self.request_blocking(group, |reply| ShardRequest::Pin { name, index: Some((index, age_ns)), reply })?;
@@ -189,7 +190,9 @@ impl Handle {
     }
 
     fn step_cursor(&self, of: &CursorUpdate, step: CursorStep) -> Result<u128, Error> {
-        let (group, binding, name) = (of.group, of.binding.clone(), of.name.clone());
+        let group = of.group;
+        let binding = of.binding.clone();
+        let name = of.name.clone();
         self.request_blocking(group, |reply| ShardRequest::PlaceReader { binding, name, step, reply })
     }
 

@@ -193,7 +193,8 @@ impl Session {
 
     fn try_send(&self, sequence: u64, entries: Entries) -> Result<Pending<Outcome>, Rejection> {
         let permit = self.handle.large.admit(&entries)?;
-        let (unacked, session) = (Arc::clone(&self.unacked), Some((self.id, sequence)));
+        let unacked = Arc::clone(&self.unacked);
+        let session = Some((self.id, sequence));
         self.handle.request(Target::Group(self.group), Err(ProposeError::Unknown), |reply| {
             let reply = ProposalReply::Callback(Box::new(move |outcome: Outcome| {
                 lock(&unacked).on_outcome(sequence, &outcome);

@@ -122,7 +122,9 @@ impl CallBatch {
     /// Empties the batch. The entries are copied, so that no buffer is allocated on one core and freed on another.
     #[inline]
     pub(crate) fn drain(&mut self, mut take: impl FnMut(GroupId, ShardRequest)) {
-        let (proposed, submitted, mut numbers) = (self.proposed.take(), self.submitted.take(), 0..0);
+        let proposed = self.proposed.take();
+        let submitted = self.submitted.take();
+        let mut numbers = 0..0;
         for Run { group, is_submit, time_ns, calls, id } in self.runs.drain(..) {
             numbers = numbers.end..numbers.end + calls;
             let entries = self.entries.slice(numbers.start as usize..numbers.end as usize);
@@ -190,7 +192,8 @@ impl CallBatches {
             batches.push_back(batch);
             Some(response)
         })?;
-        (*calls, *last_calls) = (*calls + 1, *last_calls + 1);
+        *calls += 1;
+        *last_calls += 1;
         Some(response)
     }
 
@@ -205,7 +208,8 @@ impl CallBatches {
     pub(super) fn take(&self, spare: &mut Option<CallBatch>, drain: impl FnOnce(&mut CallBatch)) -> usize {
         let mut queue = self.lock();
         let batch = queue.batches.pop_front().expect("each token has a batch");
-        let (calls, has_room) = (batch.entries.len(), queue.spares.len() < SPARES_MAX);
+        let calls = batch.entries.len();
+        let has_room = queue.spares.len() < SPARES_MAX;
         queue.calls -= calls;
         queue.spares.extend(spare.take_if(|_| has_room));
         drop(queue);

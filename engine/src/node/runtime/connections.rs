@@ -83,7 +83,8 @@ impl Driver {
             read: Signal::default(),
             closed: Cell::new(false),
         });
-        let (mut old, mut refused) = (None, false);
+        let mut old = None;
+        let mut refused = false;
         self.event(|shard| match peer {
             Some((node, hello)) => {
                 old = shard.connection_to(node, hello.shard);

@@ -45,7 +45,9 @@ impl Driver {
             Mail::Spawn(task) => self.spawner.spawn(task),
             Mail::Revoked => {
                 let links: Vec<u64> = self.links.borrow().keys().copied().collect();
-                links.into_iter().for_each(|id| self.close_if_revoked(id));
+                for id in links {
+                    self.close_if_revoked(id);
+                }
             }
             Mail::Stop => {
                 self.stop_by_ns.set(now_ns() + crate::shard::SHUTDOWN_TIMEOUT_NS);

@@ -25,7 +25,8 @@ impl Driver {
     /// Posts a client's request to its target shard. The response comes back through this shard's mailbox.
     pub(super) fn forward(&self, connection: u64, request: u64, asked: ClientRequest) {
         let shard = self.shard.borrow();
-        let (target, back) = (shard.target_of(&asked), self.senders[shard.number()].clone());
+        let target = shard.target_of(&asked);
+        let back = self.senders[shard.number()].clone();
         let to = &self.senders[shard.shard_for(target)];
         let budget = asked.is_read().then(|| shard.send_budget());
         let back = move |response: Response| {

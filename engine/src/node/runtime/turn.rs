@@ -95,7 +95,9 @@ impl Driver {
             }
             // The network path is longer, so send first.
             self.send_all(&mut shard);
-            outputs.disk.drain(..).for_each(|op| disk.submit(op));
+            for op in outputs.disk.drain(..) {
+                disk.submit(op);
+            }
             disk.poll(&mut outputs.done);
             if outputs.done.is_empty() {
                 break;
@@ -118,7 +120,9 @@ impl Driver {
         drop(disk);
         drop(shard);
         if !outputs.notices.is_empty() {
-            outputs.notices.drain(..).for_each(|notice| self.on_notice(notice));
+            for notice in outputs.notices.drain(..) {
+                self.on_notice(notice);
+            }
         }
         self.send_migration_messages();
         Ok(writes == WRITES_PER_TURN_MAX)

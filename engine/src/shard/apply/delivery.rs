@@ -165,7 +165,8 @@ impl Applier {
             group.delivery.responses.keep([(delivery.first_index, entries.len())].into_iter());
         }
         if let (false, Some(machine)) = (self.scheduler.has_threads(), &mut group.delivery.machine) {
-            let (id, batch) = (group.ids.id, delivery.batch(entries, &**machine, &group.delivery.responses));
+            let id = group.ids.id;
+            let batch = delivery.batch(entries, &**machine, &group.delivery.responses);
             if let Err(error) = self.scheduler.slow_applies.measure(id, || machine.apply(&batch)) {
                 cx.fail(apply_error(id, delivery.slot, &error));
             }
@@ -252,7 +253,9 @@ impl Applier {
         let mut blocked = Vec::from_iter(std::mem::take(&mut self.scheduler.blocked));
         let priority = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
         blocked.sort_by_key(|idx| groups[*idx].delivery.queue.as_deref().map(priority));
-        blocked.into_iter().for_each(|idx| self.replay_to_machine(idx, cx, groups, peers, storage));
+        for idx in blocked {
+            self.replay_to_machine(idx, cx, groups, peers, storage);
+        }
     }
 
     /// Drops the apply queue of a group that leaves the shard. Its state machine must not be in a job.

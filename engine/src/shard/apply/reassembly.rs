@@ -116,7 +116,8 @@ impl Applier {
         debug_assert!(first < last, "a large entry has several parts");
         let number = self.reassembly.next_job;
         self.reassembly.next_job += 1;
-        let (next, bytes) = (first, Vec::new());
+        let next = first;
+        let bytes = Vec::new();
         let job = ReassemblyJob { number, group: idx, index, first, last, next, bytes, reading: false, consumer };
         self.reassembly.jobs.push_back(job);
     }
@@ -181,8 +182,10 @@ impl Applier {
             ReassemblyConsumer::Machine => {
                 debug_assert!(group.delivery.replaying && group.delivery.reassembling_from.is_some());
                 mark(Mark::LargeHandedOver);
-                (group.delivery.replaying, group.delivery.reassembling_from) = (false, None);
-                let (needed_index, large) = (group.delivery.machine_next, Some((bytes.len() as u32).to_le_bytes()));
+                group.delivery.replaying = false;
+                group.delivery.reassembling_from = None;
+                let needed_index = group.delivery.machine_next;
+                let large = Some((bytes.len() as u32).to_le_bytes());
                 self.deliver(
                     &mut groups[idx],
                     Delivery { slot: last, first_index: index, needed_index, large, bytes },
@@ -191,7 +194,8 @@ impl Applier {
                 self.replay_to_machine(idx, cx, groups, peers, storage);
             }
             ReassemblyConsumer::Reader(request) => {
-                let (next_index, is_sealed) = (group.apply.next_index, group.apply.control().is_sealed());
+                let next_index = group.apply.next_index;
+                let is_sealed = group.apply.control().is_sealed();
                 let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
                 let response = CommittedEntries { first_index: index, entries, next_index, parts: 0, is_sealed };
                 clients.send_response(request.reply, Ok(response), cx);

@@ -37,7 +37,9 @@ impl Applier {
             return group.retention.replay_awaits_repair = true;
         }
         if group.delivery.machine_next < group.first_index() {
-            let (id, next, first) = (group.ids.id, group.delivery.machine_next, group.first_index());
+            let id = group.ids.id;
+            let next = group.delivery.machine_next;
+            let first = group.first_index();
             if group.checkpoints.supported && group.is_loading() {
                 group.checkpoints.needs_fetch = true;
             } else if group.checkpoints.supported && !peers.is_empty() {

@@ -48,7 +48,9 @@ impl Shard {
                 if near.replica.leads() {
                     self.prefetch(PrefetchFor::Apply, far);
                 } else {
-                    far.into_iter().for_each(|idx| self.groups.prefetch(PrefetchFor::Apply, idx));
+                    if let Some(idx) = far {
+                        self.groups.prefetch(PrefetchFor::Apply, idx);
+                    }
                 }
                 near.prefetch_next_batch();
                 self.writes.forwarding.prefetch(near.ids.id);
@@ -74,7 +76,8 @@ impl Shard {
         let slot = group.apply.slot.next();
         debug_assert!(slot <= group.replica.log().chosen(), "only chosen slots are applied");
         let value = &group.replica.log().get(slot).expect("unapplied chosen slots are in memory").value;
-        let (origin, leads) = (value.origin, group.replica.leads());
+        let origin = value.origin;
+        let leads = group.replica.leads();
         // A witness (a vote-only replica) stores no payloads and has no state machine.
         let batch = match &value.body {
             Body::Batch(batch) if !value.is_stub() => Some(batch.header()),
@@ -177,7 +180,9 @@ impl Shard {
     #[inline(always)]
     fn deliver_entries(&mut self, idx: GroupIdx, (batch, origin): (BatchHeader, Ballot), committed: Committed) {
         let Self { cx, groups, peers, storage, applier, catch_up, writes, .. } = self;
-        let (group, slot, first_index) = (&mut groups[idx], Slot(committed.slot), committed.first_index);
+        let group = &mut groups[idx];
+        let slot = Slot(committed.slot);
+        let first_index = committed.first_index;
         group.indexes.push(slot, batch.slots(), first_index);
         if group.replica.leads() {
             writes.expect_responses(group, slot, origin, first_index);
@@ -221,7 +226,8 @@ impl Shard {
 
     /// Advances the reassemblies of large entries. Called once per event loop turn.
     pub(crate) fn step_reassemblies(&mut self) {
-        let (mut position, mut parts) = (0, GATHER_PARTS_PER_TURN);
+        let mut position = 0;
+        let mut parts = GATHER_PARTS_PER_TURN;
         self.applier.reassembly.has_more_work = false;
         while position < GATHERS_MAX.min(self.applier.reassembly.jobs.len())
             && let Some(mut job) = self.applier.reassembly.jobs.remove(position)
@@ -296,7 +302,8 @@ impl Shard {
             }
             (ReassemblyConsumer::Machine, None) => {
                 // The state machine has restored, or will restore, a checkpoint that covers the entry.
-                (group.delivery.replaying, group.delivery.reassembling_from) = (false, None);
+                group.delivery.replaying = false;
+                group.delivery.reassembling_from = None;
                 self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             }
             (ReassemblyConsumer::Reader(request), Some(reason)) => {

@@ -105,7 +105,9 @@ impl GroupFactory {
     /// # Errors
     /// If the user's factory fails.
     pub(crate) fn delete_data(&self, id: GroupId) -> Result<(), String> {
-        self.machine(id, OldData::Keep)?.into_iter().for_each(|mut machine| machine.dropped());
+        if let Some(mut machine) = self.machine(id, OldData::Keep)? {
+            machine.dropped();
+        }
         Ok(())
     }
 }
@@ -217,7 +219,8 @@ impl DynamicGroups {
 
     /// Unregisters a replica that moves to another node. Any `meta` file entry stays until the group is dropped.
     pub(super) fn unregister_moved(&mut self, group: &Group, slot: Slot) {
-        let (id, key) = (group.ids.id, (group.ids.home, slot));
+        let id = group.ids.id;
+        let key = (group.ids.home, slot);
         let initial = self.migrated.remove_entry(&key);
         self.unregister(key);
         self.migrated.extend(initial);
@@ -298,8 +301,10 @@ impl Catalog {
         storage: &Storage,
     ) -> GroupIdx {
         debug_assert!(groups.find(id).is_none(), "an earlier group with this id is removed first");
-        let (factory, kind) = (&self.dynamic.factory, GroupKind::from_creation_slot(slot));
-        let (uid, home) = (cx.config.uid_of_group(id, slot), cx.shard_map.home(id));
+        let factory = &self.dynamic.factory;
+        let kind = GroupKind::from_creation_slot(slot);
+        let uid = cx.config.uid_of_group(id, slot);
+        let home = cx.shard_map.home(id);
         let members = self.dynamic.initial_members.get(&cx.shard_map.catalog(id)).cloned();
         let genesis = match kind {
             GroupKind::Static => members.and_then(|members| members.with_phase_2(cx.config.phase_2)),
@@ -310,9 +315,11 @@ impl Catalog {
         let replica_id = replica_in(factory.replica_id(uid, home), incarnation);
         let replica = factory.replica(replica_id, genesis, Recovered::default());
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), None);
-        let (ids, log) = (GroupIds { id, uid, home }, Default::default());
+        let ids = GroupIds { id, uid, home };
+        let log = Default::default();
         let mut group = Group::new(ids, replica, ApplyState::default(), log, machine, checkpoints, 0);
-        (group.kind, group.incarnation) = (kind, incarnation);
+        group.kind = kind;
+        group.incarnation = incarnation;
         group.retention.first_generation = storage.writer().newest_generation();
         group.migration = self.dynamic.vacated.get(&(home, slot)).map_or(0, |(_, number)| *number);
         let idx = groups.push(group);
@@ -361,7 +368,8 @@ impl Catalog {
         groups: &Groups,
     ) -> Option<GroupOutcome> {
         let timed_out = cx.now_ns >= command.deadline_ns || cx.stopping;
-        let (id, catalog) = (command.change.group(), &groups[command.catalog].apply.catalog);
+        let id = command.change.group();
+        let catalog = &groups[command.catalog].apply.catalog;
         let outcome = *command.outcome.lock().expect("no holder panics");
         let describe = |slot, dropping| describe_group(id, slot, dropping, cx);
         match (outcome, command.created_slot) {

@@ -306,7 +306,9 @@ impl Catalog {
         let replica_ids = &mut self.dynamic.factory.replica_ids;
         if replica_ids.override_of(uid).is_some() {
             replica_ids.forget(uid);
-            peers.indexes().for_each(|peer| peers.send_replica_id(peer, uid, 0));
+            for peer in peers.indexes() {
+                peers.send_replica_id(peer, uid, 0);
+            }
         }
     }
 

@@ -93,7 +93,8 @@ const GROUPS_PER_SEGMENT_MIB: u64 = 1024;
 impl Catalog {
     /// Sends the initial placement messages on a new connection.
     pub(crate) fn greet(&self, peer: PeerIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        (peers[peer].profile, peers[peer].profile_requested_ns) = (None, cx.now_ns);
+        peers[peer].profile = None;
+        peers[peer].profile_requested_ns = cx.now_ns;
         peers[peer].has_roster = None;
         peers.identity_mut(peer).incarnations.clear();
         peers[peer].lacks_initial_members = false;
@@ -105,7 +106,8 @@ impl Catalog {
         for chunk in incarnations.chunks(INCARNATIONS_PER_FRAME).chain(self.placing.in_use.then_some(&[][..])) {
             peers.send_placement(peer, &PlacementMessage::Stays(chunk.to_vec()));
         }
-        (peers[peer].needed_by_peer, peers[peer].needed_ns) = (true, cx.now_ns);
+        peers[peer].needed_by_peer = true;
+        peers[peer].needed_ns = cx.now_ns;
         if !peers[peer].needed {
             peers.send_placement(peer, &PlacementMessage::Needs(false));
         }

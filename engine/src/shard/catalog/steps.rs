@@ -134,8 +134,12 @@ impl Shard {
                 dynamic.deleting = Some(frame);
             }
         }
-        orphans.into_iter().for_each(|(slot, id)| self.forget_vacated(id, slot));
-        gone.into_iter().for_each(|idx| self.delete_group(idx));
+        for (slot, id) in orphans {
+            self.forget_vacated(id, slot);
+        }
+        for idx in gone {
+            self.delete_group(idx);
+        }
         for (slot, id) in new {
             if let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) {
                 let idx = self.catalog.add_group((id, slot), 0, machine, &self.cx, &mut self.groups, &self.storage);
@@ -146,7 +150,9 @@ impl Shard {
         let is_dropping = |slot| self.groups[catalog_idx].apply.catalog.get(slot).is_none_or(|group| group.dropping);
         let dropping = self.catalog.dynamic.by_slot.range(keys).filter(|((_, slot), _)| is_dropping(*slot));
         let dropping: Vec<GroupIdx> = dropping.map(|(_, idx)| *idx).collect();
-        dropping.into_iter().for_each(|idx| self.catalog.begin_drop(idx, &mut self.groups, &mut self.writes));
+        for idx in dropping {
+            self.catalog.begin_drop(idx, &mut self.groups, &mut self.writes);
+        }
     }
 
     /// Forgets a dropped group that has migrated to this shard, if only its entry in the `meta` file is left.
@@ -194,7 +200,9 @@ impl Shard {
         self.remove_group(idx, TransferError::UnknownGroup(id), change, &ReadError::UnknownGroup(id));
         self.catalog.dynamic.unregister((home, slot));
         self.catalog.withdraw_replica_id(uid, &mut self.peers);
-        self.peers.indexes().for_each(|peer| self.peers.identity_mut(peer).replica_ids.forget(uid));
+        for peer in self.peers.indexes() {
+            self.peers.identity_mut(peer).replica_ids.forget(uid);
+        }
         self.writes.forwarding.forget_groups(|other| other == id);
         if has_migrated {
             self.catalog.schedule_meta_deletion(idx, id, slot);
@@ -400,7 +408,8 @@ impl Shard {
         let found = catalog.find(id).map(|(slot, group)| (slot, group.dropping));
         let busy = self.catalog.dynamic.has_command_for(id);
         let configuration = self.groups[idx].replica.configuration();
-        let (voters, is_valid) = (configuration.voters.len(), |phase_2| configuration.resize(phase_2).is_some());
+        let voters = configuration.voters.len();
+        let is_valid = |phase_2| configuration.resize(phase_2).is_some();
         let (command, slot) = match (change, found) {
             (GroupChange::Migrate(..), _) if busy => return Err(GroupError::Busy),
             (GroupChange::Migrate(..), None) if !is_static => return Err(GroupError::UnknownGroup(id)),

@@ -113,7 +113,8 @@ impl CatchUp {
     /// Counts an applied batch towards the checkpoint thresholds.
     #[inline(always)]
     pub(crate) fn count_towards_checkpoint(&mut self, group: &mut Group, entries: u64, bytes: u64, cx: &Context) {
-        let (policy, checkpoints) = (&self.checkpoints.policy, &mut group.checkpoints);
+        let policy = &self.checkpoints.policy;
+        let checkpoints = &mut group.checkpoints;
         if checkpoints.is_periodic() {
             checkpoints.entries += entries;
             checkpoints.bytes += bytes;
@@ -269,7 +270,9 @@ impl CatchUp {
             storage.index().segment_slots(generation).filter_map(move |entry| blocking_group(generation, entry))
         };
         let blocking: Vec<GroupIdx> = expiring.into_iter().flat_map(blocking_in).collect();
-        blocking.into_iter().for_each(|idx| self.schedule_checkpoint(&mut groups[idx], cx));
+        for idx in blocking {
+            self.schedule_checkpoint(&mut groups[idx], cx);
+        }
     }
 
     fn take_checkpoint(
@@ -281,7 +284,8 @@ impl CatchUp {
         storage: &mut Storage,
         applier: &mut Applier,
     ) {
-        let (large, is_ahead) = (self.may_be_large(&groups[idx]), may_checkpoint_ahead(&groups[idx], peers));
+        let large = self.may_be_large(&groups[idx]);
+        let is_ahead = may_checkpoint_ahead(&groups[idx], peers);
         let group = &mut groups[idx];
         let has_machine = group.has_machine();
         let checkpoints = &mut group.checkpoints;
@@ -297,7 +301,9 @@ impl CatchUp {
         }
         if checkpoints.slot() >= group.apply.entry_boundary() {
             let index = checkpoints.index();
-            checkpoints.waiters.drain(..).for_each(|reply| reply(Ok(index)));
+            for reply in checkpoints.waiters.drain(..) {
+                reply(Ok(index));
+            }
             return;
         }
         debug_assert!(!checkpoints.writing, "a group writes one checkpoint at a time");
@@ -332,7 +338,9 @@ impl CatchUp {
                 return checkpoint_failed(&mut groups[idx], &reason, cx);
             }
         };
-        formats.into_iter().for_each(|format| storage.require_format(format, cx));
+        for format in formats {
+            storage.require_format(format, cx);
+        }
         if storage.format_failed() {
             return;
         }
@@ -341,7 +349,8 @@ impl CatchUp {
         let checkpoints = &mut group.checkpoints;
         // Entries applied after `state` count towards the next checkpoint.
         checkpoints.entries = group.apply.next_index - state.next_index;
-        (checkpoints.bytes, checkpoints.taken_ns) = (0, cx.now_ns);
+        checkpoints.bytes = 0;
+        checkpoints.taken_ns = cx.now_ns;
         tracing::debug!(group = group.ids.id, slot = %state.slot, "writing a checkpoint");
         self.checkpoints.ops.push(StoreOp::Write(WriteRequest { group: idx, uid: group.ids.uid, state, ahead, view }));
     }
@@ -364,13 +373,16 @@ impl CatchUp {
         storage: &mut Storage,
     ) {
         mark(Mark::CheckpointWritten);
-        let (group, index) = (&mut groups[idx], kept.index());
+        let group = &mut groups[idx];
+        let index = kept.index();
         self.checkpoints.last_bytes = kept.bytes;
         self.register_checkpoint(group, kept, cx, storage);
         offer_demanded_checkpoint(group, cx, peers);
         cx.emit_event(Event::CheckpointTaken { group: group.ids.id, index });
         let GroupCheckpoints { waiters, covered_waiters, .. } = &mut group.checkpoints;
-        waiters.drain(..waiters.len().min(*covered_waiters)).for_each(|reply| reply(Ok(index)));
+        for reply in waiters.drain(..waiters.len().min(*covered_waiters)) {
+            reply(Ok(index));
+        }
         if !waiters.is_empty() {
             self.schedule_checkpoint(&mut groups[idx], cx);
         }
@@ -398,7 +410,8 @@ impl CatchUp {
 
     /// Deletes all but the newest checkpoints and those being fetched: a peer that kept restarting would never finish.
     fn drop_old_checkpoints(&mut self, group: &mut Group, kept_max: usize, cx: &Context) {
-        let (uid, checkpoints) = (group.ids.uid, &mut group.checkpoints);
+        let uid = group.ids.uid;
+        let checkpoints = &mut group.checkpoints;
         checkpoints.served.retain(|_, served| served.until_ns > cx.now_ns);
         let mut older = checkpoints.retained.len().saturating_sub(kept_max);
         checkpoints.retained.retain(|kept| {
@@ -417,10 +430,9 @@ impl CatchUp {
     pub(crate) fn forget_checkpoints(&mut self, uid: u128, checkpoints: GroupCheckpoints) {
         self.delete_damaged_checkpoints(uid, Slot(u64::MAX));
         self.checkpoints.ops.extend(checkpoints.supported.then_some(StoreOp::RemoveGroup { uid }));
-        checkpoints
-            .waiters
-            .into_iter()
-            .for_each(|reply| reply(Err(Error::new(ErrorKind::Unavailable, "the group is no longer on this shard"))));
+        for reply in checkpoints.waiters {
+            reply(Err(Error::new(ErrorKind::Unavailable, "the group is no longer on this shard")));
+        }
     }
 
     /// Cancels the scheduled checkpoint, because the state machine will skip past it or the group is being removed.
@@ -437,7 +449,9 @@ pub(super) fn checkpoint_failed(group: &mut Group, reason: &str, cx: &Context) {
     group.checkpoints.not_before_ns = cx.now_ns + RETRY_NS;
     tracing::error!(group = group.ids.id, reason, "checkpoint failed: the log grows until a retry succeeds");
     let reason = Error::new(ErrorKind::Other, format!("no checkpoint could be taken: {reason}"));
-    group.checkpoints.waiters.drain(..).for_each(|reply| reply(Err(reason.clone())));
+    for reply in group.checkpoints.waiters.drain(..) {
+        reply(Err(reason.clone()));
+    }
 }
 
 /// Retains the checkpoint at `slot` for a peer that was offered it or is fetching it.

@@ -36,7 +36,8 @@ impl CatchUp {
         for name in &packs {
             tracing::error!(name, "a checkpoint pack is damaged: it is kept until every group has its state");
         }
-        (self.damage.packs, self.damage.found) = (packs.len(), packs.len() + checkpoints.len());
+        self.damage.packs = packs.len();
+        self.damage.found = packs.len() + checkpoints.len();
         self.damage.checkpoints.extend(checkpoints);
     }
 
@@ -103,7 +104,8 @@ impl CatchUp {
         let survives_restart =
             |group: &Group| !group.checkpoints.supported || group.restored_index() + 1 >= group.first_index();
         if damage.rewritten < damage.found && damage.checkpoints.is_empty() && groups.iter().all(survives_restart) {
-            (damage.packs, damage.rewritten) = (0, damage.found);
+            damage.packs = 0;
+            damage.rewritten = damage.found;
             self.checkpoints.ops.push(StoreOp::RewriteDamagedPacks);
         }
         let counters = &mut cx.counters.damage.checkpoint;

@@ -151,7 +151,8 @@ impl CatchUp {
     /// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.
     fn on_divergence(&mut self, group: &Group, own: SlotChecksum, cx: &mut Context, peers: &Peers) {
         let remotes = &mut self.divergence[group.idx].peer_checksums;
-        let (id, configuration) = (group.ids.id, group.replica.configuration());
+        let id = group.ids.id;
+        let configuration = group.replica.configuration();
         let is_voter = |remote: &&PeerChecksum| configuration.voter(peers.member_id_of(group, remote.peer)).is_some();
         let from_voters: Vec<&PeerChecksum> =
             remotes.iter().filter(|remote| remote.sum.slot == own.slot).filter(is_voter).collect();
@@ -167,7 +168,8 @@ impl CatchUp {
         }
         for remote in remotes.iter_mut().filter(|remote| remote.sum.slot == own.slot && !remote.reported) {
             remote.reported = true;
-            let (node, slot) = (peers[remote.peer].node, own.slot.0);
+            let node = peers[remote.peer].node;
+            let slot = own.slot.0;
             tracing::error!(group = id, node, slot, "replicas have diverged: a peer's checksum differs");
             cx.emit_event(Event::ReplicasDiffer { group: id, slot, node });
         }

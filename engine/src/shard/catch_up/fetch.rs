@@ -101,7 +101,8 @@ impl CatchUp {
         groups: &Groups,
         peers: &mut Peers,
     ) {
-        let (group, now_ns) = (&groups[idx], cx.now_ns);
+        let group = &groups[idx];
+        let now_ns = cx.now_ns;
         let timeout_ns = cx.timeouts.scaled(FETCH_TIMEOUT_NS);
         let part = FetchId { uid: group.ids.uid, slot: offer.slot().0, id: offer.id };
         if let Some(fetch) = self.fetches.get_mut(&group.idx) {
@@ -110,7 +111,10 @@ impl CatchUp {
             if is_stalled && is_same && fetch.peer != peer {
                 // Resume from another peer that has the same checkpoint.
                 mark(Mark::FetchGoesOnElsewhere);
-                (fetch.peer, fetch.requested, fetch.progress_ns, fetch.retries) = (peer, fetch.appended, now_ns, 0);
+                fetch.peer = peer;
+                fetch.requested = fetch.appended;
+                fetch.progress_ns = now_ns;
+                fetch.retries = 0;
             } else if is_stalled && !is_same && fetch.retries >= RETRIES_MAX {
                 mark(Mark::FetchGivenUp);
                 let stalled_peer = fetch.peer;
@@ -125,7 +129,9 @@ impl CatchUp {
         }
         if !self.is_fetching(idx) {
             mark(Mark::FetchBegins);
-            let (from, slot, bytes) = (peers[peer].node, part.slot, offer.bytes);
+            let from = peers[peer].node;
+            let slot = part.slot;
+            let bytes = offer.bytes;
             tracing::info!(group = group.ids.id, from, slot, bytes, "missing slots are trimmed: fetching a checkpoint");
             let fetch = CheckpointFetch {
                 peer,
@@ -162,8 +168,11 @@ impl CatchUp {
                 if offset > 0 {
                     mark(Mark::FetchResumed);
                 }
-                (fetch.begun, fetch.progress_ns) = (true, cx.now_ns);
-                (fetch.requested, fetch.appended, fetch.stored) = (offset, offset, offset);
+                fetch.begun = true;
+                fetch.progress_ns = cx.now_ns;
+                fetch.requested = offset;
+                fetch.appended = offset;
+                fetch.stored = offset;
                 self.finish_or_pull(idx, cx, groups, peers);
             }
             Err(reason) => self.fetch_failed(&groups[idx], &reason, peers),
@@ -172,11 +181,14 @@ impl CatchUp {
 
     /// Requests checkpoint chunks, up to the in-flight limit and the rate limit.
     fn request_chunks(&mut self, group: &Group, cx: &Context, peers: &mut Peers) {
-        let (now_ns, policy) = (cx.now_ns, self.checkpoints.policy);
+        let now_ns = cx.now_ns;
+        let policy = self.checkpoints.policy;
         loop {
             let transfers = &mut self.checkpoints.transfers;
             let Some(fetch) = self.fetches.get_mut(&group.idx) else { return };
-            let (part, offset, peer) = (fetch.part, fetch.requested, fetch.peer);
+            let part = fetch.part;
+            let offset = fetch.requested;
+            let peer = fetch.peer;
             let bytes = u64::from(policy.pull_bytes).min(fetch.offer.bytes.saturating_sub(offset));
             let in_flight = offset - fetch.stored;
             let round_trip_ns =
@@ -211,7 +223,9 @@ impl CatchUp {
         if !fetch.begun || fetch.peer != peer || offset != fetch.appended || end > fetch.requested {
             return;
         }
-        (fetch.appended, fetch.progress_ns, fetch.retries) = (end, cx.now_ns, 0);
+        fetch.appended = end;
+        fetch.progress_ns = cx.now_ns;
+        fetch.retries = 0;
         self.checkpoints.ops.push(StoreOp::Append { group: idx, part, offset, bytes });
     }
 
@@ -250,7 +264,8 @@ impl CatchUp {
 
     /// Retries stalled checkpoint fetches and requests missing checkpoints. Called on ticks.
     pub(crate) fn tick_checkpoint_transfers(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        let (now_ns, timeout_ns) = (cx.now_ns, cx.timeouts.scaled(FETCH_TIMEOUT_NS));
+        let now_ns = cx.now_ns;
+        let timeout_ns = cx.timeouts.scaled(FETCH_TIMEOUT_NS);
         for idx in Vec::from_iter(self.fetches.keys().copied()) {
             let group = &groups[idx];
             let chosen = group.replica.log().chosen();
@@ -262,11 +277,14 @@ impl CatchUp {
                 self.cancel_fetch(idx);
                 continue;
             }
-            let (part, end, peer) = (fetch.part, fetch.offer.bytes, fetch.peer);
+            let part = fetch.part;
+            let end = fetch.offer.bytes;
+            let peer = fetch.peer;
             let busy = !fetch.begun || fetch.finishing || fetch.stored != fetch.appended;
             if busy && now_ns >= fetch.retry_ns {
                 // The local store is busy. A keepalive makes the peer retain the checkpoint and the log after it.
-                (fetch.retry_ns, fetch.progress_ns) = (now_ns + FETCH_TIMEOUT_NS, now_ns);
+                fetch.retry_ns = now_ns + FETCH_TIMEOUT_NS;
+                fetch.progress_ns = now_ns;
                 send_checkpoint(group, peer, &CheckpointMessage::Pull { part, offset: end, bytes: 0 }, peers);
             } else if !busy && now_ns > fetch.progress_ns + timeout_ns && now_ns >= fetch.retry_ns {
                 fetch.retry_ns = now_ns + FETCH_TIMEOUT_NS;
@@ -304,7 +322,8 @@ impl CatchUp {
     pub(super) fn fetch_failed(&mut self, group: &Group, reason: &str, peers: &Peers) {
         mark(Mark::FetchFailed);
         if let Some(fetch) = self.fetches.remove(&group.idx) {
-            let (group, from) = (group.ids.id, peers[fetch.peer].node);
+            let group = group.ids.id;
+            let from = peers[fetch.peer].node;
             tracing::error!(group, from, slot = fetch.part.slot, reason, "checkpoint fetch failed: retrying");
         }
     }

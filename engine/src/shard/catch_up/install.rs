@@ -63,8 +63,10 @@ impl CatchUp {
             && let Some(machine) = group.delivery.take_machine()
         {
             debug_assert!(!group.checkpoints.restoring, "the store holds the state machine during a restore");
-            (group.checkpoints.restore, group.checkpoints.restoring) = (None, true);
-            let (uid, slot) = (group.ids.uid, group.checkpoints.slot().0);
+            group.checkpoints.restore = None;
+            group.checkpoints.restoring = true;
+            let uid = group.ids.uid;
+            let slot = group.checkpoints.slot().0;
             self.checkpoints.ops.push(StoreOp::Restore { group: idx, uid, slot, machine });
             self.cancel_queued_checkpoint(idx, groups);
         }

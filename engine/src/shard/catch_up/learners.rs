@@ -59,7 +59,8 @@ impl CatchUp {
         cx: &Context,
         peers: &mut Peers,
     ) {
-        let (from, redirects) = (group.replica.log().chosen().next(), &mut self.learning[group.idx].redirects);
+        let from = group.replica.log().chosen().next();
+        let redirects = &mut self.learning[group.idx].redirects;
         if group.replica.votes() || redirects.from == from && cx.now_ns < redirects.due_ns {
             return;
         }

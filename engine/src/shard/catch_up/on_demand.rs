@@ -67,7 +67,9 @@ impl CatchUp {
 pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: &mut Peers) {
     if group.checkpoints.on_demand {
         let waiting: Vec<PeerIdx> = group.checkpoints.served.keys().copied().collect();
-        waiting.into_iter().for_each(|peer| offer_newest(group, peer, cx, peers));
+        for peer in waiting {
+            offer_newest(group, peer, cx, peers);
+        }
     }
 }
 

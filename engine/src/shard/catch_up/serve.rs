@@ -53,7 +53,8 @@ impl CatchUp {
         let uid = group.ids.uid;
         retain_for_peer(group, peer, Slot(part.slot), cx);
         // Ignore duplicates: the peer retries even while the store is still verifying a large file.
-        let (transfers, read) = (&mut self.checkpoints.transfers, (peer, idx, part, offset));
+        let transfers = &mut self.checkpoints.transfers;
+        let read = (peer, idx, part, offset);
         let is_new = bytes > 0 && !transfers.reads.values().any(|in_flight| *in_flight == read);
         if is_new && transfers.reads.len() < TRANSFER_READS_MAX {
             let request = transfers.next_read;
@@ -162,7 +163,8 @@ pub(crate) fn on_learn_read(
     peers: &mut Peers,
 ) {
     let uid = group.ids.uid;
-    let (mut values, count) = (Vec::new(), result.len());
+    let mut values = Vec::new();
+    let count = result.len();
     for record in result {
         let record = match record {
             Ok(record) => record,
@@ -183,7 +185,8 @@ pub(crate) fn on_learn_read(
 
 /// The chosen values in memory from slot `from` on: as many as fit `bytes_max`, but at least one if there is any.
 pub(super) fn cached_values(group: &Group, from: Slot, bytes_max: usize) -> Vec<(Slot, Value<Payload>)> {
-    let (log, mut bytes) = (group.replica.log(), 0);
+    let log = group.replica.log();
+    let mut bytes = 0;
     let last = log.chosen();
     let value_in = |slot| {
         let value = &log.get(slot).expect("slots above the floor are in memory").value;
@@ -197,7 +200,8 @@ pub(super) fn cached_values(group: &Group, from: Slot, bytes_max: usize) -> Vec<
 pub(super) fn send_learned(group: &Group, peer: PeerIdx, values: &[(Slot, Value<Payload>)], peers: &mut Peers) {
     let Some((through, _)) = values.last() else { return };
     for (slot, value) in values {
-        let (value, mut record) = (peers.value_for_peer(group, peer, value), Vec::new());
+        let value = peers.value_for_peer(group, peer, value);
+        let mut record = Vec::new();
         wire::append_learned(&mut record, group.ids.uid, *slot, *through, group.replica.log().chosen(), &value);
         peers.send_records(peer, record);
     }

@@ -104,7 +104,8 @@ impl Shard {
     /// Whether to try the other replicas' logs before a peer's checkpoint. Installing discards the log, so a gap in the
     /// entries that an archive has claimed would spread from one replica to all.
     fn awaits_claimed_log(&mut self, idx: GroupIdx, peer: PeerIdx, offered: &ApplyState) -> bool {
-        let (group, now_ns) = (&mut self.groups[idx], self.cx.now_ns);
+        let group = &mut self.groups[idx];
+        let now_ns = self.cx.now_ns;
         let claimed = offered.backup().claim().map_or(u64::MAX, |claim| claim.next_index);
         if claimed >= offered.next_index || claimed > group.apply.next_index {
             return false;
@@ -133,7 +134,8 @@ impl Shard {
         self.catch_up.register_checkpoint(group, kept, &mut self.cx, &mut self.storage);
         // Always restore from the newest checkpoint, which may be one fetched just before a crash.
         let Some(newest) = group.checkpoints.newest() else { return };
-        let (state, index) = (newest.state.clone(), newest.index());
+        let state = newest.state.clone();
+        let index = newest.index();
         // The state machine may have caught up from the log in the meantime.
         let is_needed = group.delivery.machine_next <= index;
         if group.replica.can_install(state.slot) {
@@ -312,10 +314,12 @@ impl Shard {
         let first_missing = if group.has_machine() { group.delivery.machine_next } else { group.apply.next_index };
         if first_missing < state.next_index && !group.replica.is_witness() {
             let now_ns = self.cx.now_ns;
-            let (has_machine, missing) = (group.has_machine(), &mut self.catch_up.missing[idx]);
+            let has_machine = group.has_machine();
+            let missing = &mut self.catch_up.missing[idx];
             let is_new_report = missing.on_trimmed(first_missing, peer, state.next_index, now_ns);
             let has_longest_log = missing.lowest_first_index == state.next_index;
-            let (trimmed_by, since_ns) = (&missing.trimmed_by, missing.since_ns);
+            let trimmed_by = &missing.trimmed_by;
+            let since_ns = missing.since_ns;
             let has_trimmed = |peer: PeerIdx| trimmed_by.contains(&peer);
             if has_machine {
                 if !replica_peers.into_iter().all(has_trimmed) {
@@ -332,7 +336,8 @@ impl Shard {
                     }
                     return;
                 }
-                let (id, trimmed) = (group.ids.id, state.next_index - 1);
+                let id = group.ids.id;
+                let trimmed = state.next_index - 1;
                 self.cx.fail(format!(
                     "the state machine of group {id} needs index {first_missing}, and the other replicas have trimmed \
                      their logs up to index {trimmed}: restore its data from a backup that holds index {trimmed} or \
@@ -368,7 +373,8 @@ impl Shard {
         debug_assert!(group.replica.can_install(state.slot), "the state is ahead of the commit index");
         // Checkpoints, and states from older releases, lack the retention policy.
         state.keep = state.keep.or(group.apply.keep);
-        let (slot, configuration) = (state.slot, state.configuration.clone().unwrap_or_default());
+        let slot = state.slot;
+        let configuration = state.configuration.clone().unwrap_or_default();
         if !group.has_machine() {
             group.delivery.machine_next = state.next_index;
         }

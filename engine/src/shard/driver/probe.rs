@@ -27,7 +27,8 @@ impl Shard {
 
     /// The names of the structures that hold state of dynamic groups.
     pub(crate) fn memory_of_dynamic_groups(&mut self) -> Vec<&'static str> {
-        let (config, statics) = (&self.cx.config, self.cx.shard_map.groups);
+        let config = &self.cx.config;
+        let statics = self.cx.shard_map.groups;
         let mut overrides = self.peers.iter().flat_map(|peer| peer.identity().replica_ids.named().map(|(uid, _)| uid));
         let mut incarnations = self
             .peers
@@ -60,7 +61,9 @@ impl Shard {
     /// Lowers the limits on elections and outboxes.
     pub(crate) fn tighten(&mut self) {
         self.leadership.limit_elections(1);
-        self.peers.iter_mut().for_each(|peer| peer.outbox = PeerOutbox::new(PEER_OUTBOX_BYTES_MAX / 2));
+        for peer in self.peers.iter_mut() {
+            peer.outbox = PeerOutbox::new(PEER_OUTBOX_BYTES_MAX / 2);
+        }
     }
 
     /// Corrupts a group's chained checksum, as a memory fault would.

@@ -108,7 +108,8 @@ impl ApplyQueue {
         let durable_index = machine.durable_index();
         self.job =
             Some(JobInFlight { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
-        let (responses, queries) = (Arc::clone(responses), std::mem::take(&mut self.queries));
+        let responses = Arc::clone(responses);
+        let queries = std::mem::take(&mut self.queries);
         let checkpoint = self.checkpoint.take_if(|_| takes_checkpoint);
         Some(ApplyJob { idx, group, machine, responses, queries, batches, checkpoint })
     }

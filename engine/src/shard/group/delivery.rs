@@ -88,7 +88,8 @@ impl GroupDelivery {
     pub(crate) fn return_machine(&mut self, machine: Box<dyn StateMachine>, restored: Option<u64>) {
         assert!(self.machine.replace(machine).is_none(), "a group has one state machine");
         if let Some(index) = restored {
-            (self.machine_next, self.responses_from) = (index + 1, index + 1);
+            self.machine_next = index + 1;
+            self.responses_from = index + 1;
         }
     }
 
@@ -144,7 +145,9 @@ impl Group {
     /// Shrinks the backlog of unapplied proposals after the state machine has applied entries or was restored.
     pub(crate) fn on_machine_progress(&mut self) {
         let next_index = self.applied_next();
-        self.delivery.queue.iter_mut().for_each(|queue| queue.release_backlog(next_index));
+        for queue in self.delivery.queue.iter_mut() {
+            queue.release_backlog(next_index);
+        }
     }
 
     /// The last index that the state machine has persisted.

@@ -56,7 +56,8 @@ impl GroupRecords {
 
     /// Continues the count of WAL bytes where recovery ended.
     pub(crate) fn resume(&mut self, written: u64, counted: Slot) {
-        (self.written, self.counted) = (written, counted);
+        self.written = written;
+        self.counted = counted;
     }
 }
 
@@ -104,7 +105,9 @@ impl GroupRetention {
 
     /// Restores the anchors and copies that recovery found.
     pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, copied: Copied) {
-        (self.anchors, self.bases, self.copied) = (anchors, bases, copied);
+        self.anchors = anchors;
+        self.bases = bases;
+        self.copied = copied;
     }
 
     /// Records that a reader has requested this index.

@@ -47,10 +47,12 @@ impl Groups {
         let group = self.all.as_ptr().wrapping_add(idx.position()).cast::<u8>();
         // A group is aligned, so the number of lines is a constant.
         let fields = |from: usize, to: usize| {
-            (from / LINE_BYTES..to.div_ceil(LINE_BYTES))
-                .for_each(|line| fetch_line(group.wrapping_add(line * LINE_BYTES)))
+            for line in from / LINE_BYTES..to.div_ceil(LINE_BYTES) {
+                fetch_line(group.wrapping_add(line * LINE_BYTES));
+            }
         };
-        let (replica, applied) = (offset_of!(Group, replica), offset_of!(Group, apply) + ApplyState::HOT_START);
+        let replica = offset_of!(Group, replica);
+        let applied = offset_of!(Group, apply) + ApplyState::HOT_START;
         match work {
             PrefetchFor::Record => fields(0, LINE_BYTES),
             PrefetchFor::Submit => fields(0, offset_of!(Group, routes)),
@@ -78,7 +80,9 @@ impl Group {
         if self.replica.leads() {
             fetch_one(&*self.delivery.responses);
         }
-        self.delivery.machine().into_iter().for_each(|machine| fetch_line(std::ptr::from_ref(machine).cast()));
+        if let Some(machine) = self.delivery.machine() {
+            fetch_line(std::ptr::from_ref(machine).cast());
+        }
         let next = self.replica.log().get(self.apply.slot.next());
         if let Some(Body::Batch(Payload::Framed(frame, start))) = next.map(|entry| &entry.value.body) {
             fetch(frame.with_bytes(<[u8]>::as_ptr).wrapping_add(*start as usize), 3 * LINE_BYTES);

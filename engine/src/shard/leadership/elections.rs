@@ -82,7 +82,8 @@ pub(crate) struct Elections {
 
 impl Default for Elections {
     fn default() -> Self {
-        let (timers, due) = (BTreeSet::new(), VecDeque::new());
+        let timers = BTreeSet::new();
+        let due = VecDeque::new();
         Self { timers, due, running: 0, max: ELECTIONS_MAX, sync_ns: 0, silent_peers: Default::default() }
     }
 }
@@ -174,7 +175,8 @@ impl Leadership {
 
     /// Follows another leader. This ends the effect of a manual leadership transfer to this node.
     pub(crate) fn follow(&mut self, idx: GroupIdx, leader: Option<PeerIdx>) {
-        (self.histories[idx].follows, self.preferences[idx].transferred_here) = (leader, None);
+        self.histories[idx].follows = leader;
+        self.preferences[idx].transferred_here = None;
     }
 
     pub(crate) fn forget_leader(&mut self, idx: GroupIdx) {
@@ -197,7 +199,9 @@ impl Leadership {
         peers: &Peers,
         catch_up: &CatchUp,
     ) {
-        let (idx, armed, wanted) = (group.idx, self.timers[group.idx].timer.0, group.replica.timer());
+        let idx = group.idx;
+        let armed = self.timers[group.idx].timer.0;
+        let wanted = group.replica.timer();
         if rearm || wanted != armed {
             let deadline = match wanted {
                 Timer::Off => None,
@@ -213,7 +217,8 @@ impl Leadership {
     #[inline(never)]
     #[cold]
     fn election_deadline(&self, group: &Group, cx: &mut Context, peers: &Peers) -> u64 {
-        let (armed, election) = (self.timers[group.idx].timer.0, self.timers[group.idx].state);
+        let armed = self.timers[group.idx].timer.0;
+        let election = self.timers[group.idx].state;
         let is_new = group.replica.promised() == Ballot::ZERO;
         // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
         let defers = self.avoids_leadership() || self.transfer(group.idx).is_some();

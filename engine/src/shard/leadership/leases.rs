@@ -244,7 +244,8 @@ impl Leadership {
 
     /// The lease state for the current ballot; `None` unless this replica leads and accepts proposals.
     pub(crate) fn lease_state(&mut self, group: &Group, peers: &Peers) -> Option<&mut LeaseState> {
-        let (ballot, state) = (group.replica.epoch()?, &mut self.leases[group.idx].state);
+        let ballot = group.replica.epoch()?;
+        let state = &mut self.leases[group.idx].state;
         if state.ballot != ballot {
             *state = LeaseState { ballot, ..LeaseState::default() };
         }
@@ -341,7 +342,8 @@ impl Leadership {
         confirmed.round = confirmed.round.max(round);
         if let Some(epoch) = promise_epoch {
             mark(Mark::VoterBound);
-            (confirmed.epoch, confirmed.requested_ns) = (epoch, sent_ns);
+            confirmed.epoch = epoch;
+            confirmed.requested_ns = sent_ns;
         }
     }
 

@@ -79,7 +79,8 @@ fn membership_under(group: &Group, configuration: &Configuration, cx: &Context, 
         peers.replica_peers(group).into_iter().map(|peer| peers[peer].node).chain([cx.node]).collect();
     learners.retain(|node| !voters.contains(node));
     learners.sort_unstable();
-    let (Quorums { phase_1, phase_2 }, majority) = (configuration.quorums(), configuration.phase_2 == 0);
+    let Quorums { phase_1, phase_2 } = configuration.quorums();
+    let majority = configuration.phase_2 == 0;
     let witnesses = configuration.voters.iter().filter(|voter| voter.is_witness()).map(|voter| voter.node).collect();
     Membership { version: configuration.version, phase_1, phase_2, majority, voters, witnesses, learners }
 }
@@ -129,8 +130,10 @@ pub(super) fn check_change(
         MembershipChange::Add(node) | MembershipChange::AddWitness(node)
             if configuration.add(node, ReplicaId(0).of_kind(is_witness(node))).is_none() =>
         {
-            let (voters, witnesses) = (configuration.voters.len() + 1, configuration.witnesses() + 1);
-            let (has_room, is_witness) = (voters <= VOTERS_MAX, is_witness(node));
+            let voters = configuration.voters.len() + 1;
+            let witnesses = configuration.witnesses() + 1;
+            let has_room = voters <= VOTERS_MAX;
+            let is_witness = is_witness(node);
             Err(if has_room && is_witness {
                 quorum_error(configuration.phase_2, voters, witnesses)
             } else {
@@ -185,7 +188,8 @@ fn move_outcome(
 }
 
 fn too_few_reachable(group: &Group, next: &Configuration, cx: &Context, peers: &Peers) -> MembershipError {
-    let (voters, needed) = (next.voters.len(), next.quorums().both());
+    let voters = next.voters.len();
+    let needed = next.quorums().both();
     MembershipError::TooFew { voters, needed, reached: peers.reachable(group, next, cx) }
 }
 
@@ -198,7 +202,8 @@ pub(super) fn change_outcome(
     peers: &Peers,
 ) -> Option<MembershipOutcome> {
     let group = &groups[idx];
-    let (chosen, leads) = (group.replica.log().chosen(), group.replica.epoch().is_some());
+    let chosen = group.replica.log().chosen();
+    let leads = group.replica.epoch().is_some();
     let current = group.replica.configuration();
     if let ChangeStage::Proposed(next, _) = &pending.stage
         && current.version >= next.version
@@ -257,7 +262,8 @@ pub(crate) fn on_reconfigured(group: &Group, cx: &Context) {
     let configuration = group.replica.configuration();
     if configuration.version > 0 {
         let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
-        let (version, votes) = (configuration.version, group.replica.votes());
+        let version = configuration.version;
+        let votes = group.replica.votes();
         tracing::info!(group = group.ids.id, version, ?voters, votes, "membership changed");
         report_configuration(group, cx);
     }

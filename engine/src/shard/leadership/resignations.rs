@@ -38,7 +38,9 @@ impl Leadership {
             && due_ns <= cx.now_ns
         {
             self.resignations.0.pop_front();
-            peers.indexes().for_each(|peer| self.send_resignation(&groups[idx], peer, peers));
+            for peer in peers.indexes() {
+                self.send_resignation(&groups[idx], peer, peers);
+            }
         }
     }
 

@@ -266,7 +266,8 @@ impl Shard {
             return;
         }
         self.propose_change(idx, Some(peer));
-        let (node, replica) = (self.peers[peer].node, self.peers.replica_of(&self.groups[idx], peer));
+        let node = self.peers[peer].node;
+        let replica = self.peers.replica_of(&self.groups[idx], peer);
         let group = &self.groups[idx];
         // Wait until enough voters of the new configuration are reachable: otherwise it could not elect a leader.
         let next = group.replica.configuration().replace(node, replica);
@@ -317,12 +318,17 @@ impl Shard {
             current.stage == placements::Stage::Settled && current.version >= group.apply.catalog.followed()
         };
         let assignment = assignment.filter(is_stable).ok_or(MembershipError::Busy)?;
-        let (id, mut nodes) = (group.ids.id, assignment.nodes());
+        let id = group.ids.id;
+        let mut nodes = assignment.nodes();
         match change {
             MembershipChange::Quorum(_) => return Ok(ChangeStage::Waiting),
             MembershipChange::Add(node) | MembershipChange::AddWitness(node) => nodes.push(node),
             MembershipChange::Remove(node) => nodes.retain(|other| *other != node),
-            MembershipChange::Replace(old, node) => nodes.iter_mut().filter(|id| **id == old).for_each(|id| *id = node),
+            MembershipChange::Replace(old, node) => {
+                for id in nodes.iter_mut().filter(|id| **id == old) {
+                    *id = node;
+                }
+            }
         }
         // A catalog on another shard ignores a request for an ineligible node, which then times out.
         let catalog = self.groups.catalog_of(id).into_iter();
@@ -579,7 +585,9 @@ impl Shard {
     pub(crate) fn begin_leaving(&mut self, on_left: OnLeft) {
         self.leadership.start_leaving(on_left, self.cx.now_ns);
         if self.cx.started {
-            self.peers.indexes().for_each(|peer| self.send_heartbeat(peer));
+            for peer in self.peers.indexes() {
+                self.send_heartbeat(peer);
+            }
         }
     }
 

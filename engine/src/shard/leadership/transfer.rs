@@ -204,8 +204,10 @@ impl Leadership {
         storage: &Storage,
         writes: &Writes,
     ) -> Condition {
-        let (disk, releases) = (&self.transfers.disk, peers[peer].fitness.is_released());
-        let (leaving, refusals) = (self.is_leaving(), self.refusal_flags(cx, groups, storage, writes));
+        let disk = &self.transfers.disk;
+        let releases = peers[peer].fitness.is_released();
+        let leaving = self.is_leaving();
+        let refusals = self.refusal_flags(cx, groups, storage, writes);
         Condition {
             sync_us: disk.typical_us(),
             disk: disk.speed(),
@@ -237,12 +239,15 @@ impl Leadership {
         let Some(LeaderTransfer { peer, reply, .. }) = self.transfers.groups.remove(&group.idx) else { return };
         if result.is_ok() {
             mark(Mark::Transferred);
-            self.transfers.leaving.iter_mut().for_each(|leaving| leaving.count_transfer(cx.now_ns));
+            for leaving in self.transfers.leaving.iter_mut() {
+                leaving.count_transfer(cx.now_ns);
+            }
         } else {
             if reply.is_none() && !self.is_leaving() {
                 self.transfers.evacuation.back_off(cx.now_ns);
             }
-            (self.transfers.failback_limit, self.transfers.failback_full) = (FAILBACK_GROUPS_MIN, false);
+            self.transfers.failback_limit = FAILBACK_GROUPS_MIN;
+            self.transfers.failback_full = false;
             peers[peer].healthy_since_ns = cx.now_ns + FAILBACK_BACKOFF_NS - HEALTHY_NS;
         }
         tracing::debug!(group = group.ids.id, to = peers[peer].node, ?result, "leadership transfer ended");
@@ -278,7 +283,8 @@ impl Leadership {
             // The last round of transfers reached the limit and had no failure.
             self.transfers.failback_limit = (2 * self.transfers.failback_limit).min(FAILBACK_GROUPS_MAX);
         }
-        let (mut in_progress, limit) = (self.transfers.groups.len(), self.transfers.failback_limit);
+        let mut in_progress = self.transfers.groups.len();
+        let limit = self.transfers.failback_limit;
         let mut unpreferred = std::mem::take(&mut self.transfers.unpreferred);
         unpreferred.retain(|idx| {
             if in_progress >= limit {
@@ -289,8 +295,8 @@ impl Leadership {
                 self.preferences[*idx].leads_unpreferred = false;
                 return false;
             }
-            let (preferred, transferred_here) =
-                (self.preferences[*idx].preferred, self.preferences[*idx].transferred_here);
+            let preferred = self.preferences[*idx].preferred;
+            let transferred_here = self.preferences[*idx].transferred_here;
             let is_pinned = transferred_here == Some(peers.boot_of(preferred));
             if !is_pinned
                 && can_take_over(group, preferred, cx, peers)
@@ -326,7 +332,8 @@ impl Leadership {
 pub(super) fn pauses_proposals(transfer: &mut LeaderTransfer, group: &Group, lag: Option<u64>, cx: &Context) -> bool {
     let now_ns = cx.now_ns;
     let Some(lag) = lag else { return false };
-    let (last, (proposed, since_ns)) = (group.replica.log().last(), transfer.round);
+    let last = group.replica.log().last();
+    let (proposed, since_ns) = transfer.round;
     if !transfer.pauses_proposals && last.0 - lag >= proposed.0 {
         if now_ns < since_ns + KEEPS_UP_NS {
             transfer.pauses_proposals = true;

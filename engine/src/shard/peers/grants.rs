@@ -78,7 +78,8 @@ impl Peers {
     /// Handles a heartbeat response.
     pub(crate) fn on_heartbeat_response(&mut self, peer: PeerIdx, epoch: u64, sent_ns: u64, cx: &Context) {
         let peer = &mut self[peer];
-        (peer.acked_ns, peer.round_trip_ns) = (cx.now_ns, cx.now_ns.checked_sub(sent_ns));
+        peer.acked_ns = cx.now_ns;
+        peer.round_trip_ns = cx.now_ns.checked_sub(sent_ns);
         if let Some(took_ns) = peer.round_trip_ns {
             peer.link.on_heartbeat_response(took_ns);
         }

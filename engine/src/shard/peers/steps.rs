@@ -52,7 +52,8 @@ impl Shard {
                 self.mark_peer_down(peer);
             }
             self.peers.revoke_lease_grants(peer);
-            (self.peers[peer].shard, self.peers[peer].needed) = (None, false);
+            self.peers[peer].shard = None;
+            self.peers[peer].needed = false;
             self.peers.revision += 1;
         }
         self.peers.nodes.retired[node_idx].append(&mut self.peers.nodes.peers[node_idx]);
@@ -65,7 +66,9 @@ impl Shard {
             list.iter().filter(|entry| !configured(entry) && !entry.is_tombstone()).copied().collect();
         self.peers.registry.list = list;
         let peers = self.peers.len();
-        others.into_iter().for_each(|entry| self.peers.register_node(entry, &mut self.cx));
+        for entry in others {
+            self.peers.register_node(entry, &mut self.cx);
+        }
         let mut has_changed = self.peers.len() > peers;
         for node in self.peers.forgotten_nodes().collect::<Vec<_>>() {
             has_changed |= self.forget_node(node);
@@ -75,7 +78,9 @@ impl Shard {
             self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
             self.cx.due.mark(Part::Catalog);
         }
-        self.peers.indexes().for_each(|peer| self.peers.send_registrations(peer));
+        for peer in self.peers.indexes() {
+            self.peers.send_registrations(peer);
+        }
     }
 
     /// Updates all groups after the set of nodes changed: learners may query new nodes, and preferred leaders may
@@ -88,7 +93,8 @@ impl Shard {
             }
             let group = &mut self.groups[idx];
             group.replica.set_peer_count(self.peers.nodes.len());
-            let (id, config) = (group.ids.id, &self.cx.config);
+            let id = group.ids.id;
+            let config = &self.cx.config;
             // A placed group prefers one of its own nodes.
             if group.kind.is_user_group() && group.placed.is_none() {
                 self.leadership.prefer(idx, config.preferred(id));
@@ -182,25 +188,32 @@ impl Shard {
         self.storage.check_resharded_log(node, lost, &mut self.cx);
         self.peers.identity_mut(peer).replica_ids = replica_ids;
         let state = &mut self.peers[peer];
-        state.connection.into_iter().for_each(|replaced| self.writes.forwarding.forget_connection(replaced));
+        if let Some(replaced) = state.connection {
+            self.writes.forwarding.forget_connection(replaced);
+        }
         state.disconnect();
         state.connection = Some(connection);
         state.boot = boot;
         if state.log != log {
             // A different WAL has its own sequence numbers.
-            (state.log, state.log_end) = (log, 0);
+            state.log = log;
+            state.log_end = 0;
         }
         state.has_connected = true;
         let now_ns = self.cx.now_ns;
-        (state.received_ns, state.heartbeat_ns, state.acked_ns, state.healthy_since_ns) =
-            (now_ns, now_ns, now_ns, now_ns);
+        state.received_ns = now_ns;
+        state.heartbeat_ns = now_ns;
+        state.acked_ns = now_ns;
+        state.healthy_since_ns = now_ns;
         state.fitness.update(None, now_ns);
         // Send a heartbeat at once: this shard's leaders need the peer's lease grant.
         state.heartbeat_due_ns = now_ns;
         self.catalog.greet(peer, &self.cx, &self.groups, &mut self.peers);
         self.catalog.send_replica_ids(peer, &mut self.peers);
         self.peers.send_registrations(peer);
-        self.groups.indexes().for_each(|idx| self.notify_connected(idx, peer));
+        for idx in self.groups.indexes() {
+            self.notify_connected(idx, peer);
+        }
     }
 
     /// Notifies a group's replica that a peer is reachable.

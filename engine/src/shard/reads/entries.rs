@@ -103,7 +103,8 @@ pub(crate) fn on_part_read(
 /// fit.
 pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> Result<CommittedEntries, ReadError> {
     let slots = group.indexes.iter_from(start).take_while(|(slot, _)| group.indexes.slots(*slot) == 1);
-    let (mut batches, mut bytes) = (SmallVec::<[_; 4]>::new(), 0);
+    let mut batches = SmallVec::<[_; 4]>::new();
+    let mut bytes = 0;
     for (slot, first) in slots {
         let Some(entry) = group.replica.log().get(slot) else { break };
         let Body::Batch(payload) = &entry.value.body else { unreachable!("only batches have indexes") };
@@ -127,7 +128,8 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
 /// Whether the entries from position `start` in the group's `indexes` to the log's end are in memory, and make a short
 /// response.
 pub(super) fn is_short_tail(group: &Group, start: usize) -> bool {
-    let (log, mut bytes) = (group.replica.log(), 0);
+    let log = group.replica.log();
+    let mut bytes = 0;
     group.indexes.iter_from(start).all(|(slot, _)| {
         let entry = (slot > log.floor()).then(|| log.get(slot)).flatten();
         let Some(Body::Batch(payload)) = entry.map(|entry| &entry.value.body) else { return false };
@@ -138,6 +140,7 @@ pub(super) fn is_short_tail(group: &Group, start: usize) -> bool {
 
 /// The response to a read that found these entries.
 pub(crate) fn response_to(request: &ReadRequest, entries: Entries, group: &Group) -> CommittedEntries {
-    let (next_index, is_sealed) = (group.apply.next_index, group.apply.control().is_sealed());
+    let next_index = group.apply.next_index;
+    let is_sealed = group.apply.control().is_sealed();
     CommittedEntries { first_index: request.from_index, entries, next_index, parts: 0, is_sealed }
 }

@@ -156,7 +156,9 @@ impl Reads {
         peers: &Peers,
         leadership: &mut Leadership,
     ) {
-        let (idx, now_ns, number) = (group.idx, cx.now_ns, self.read_index.next);
+        let idx = group.idx;
+        let now_ns = cx.now_ns;
+        let number = self.read_index.next;
         let needs = |read: &IndexRead| {
             read.read_index.is_none() && matches!(read.consistency, Consistency::Linearizable | Consistency::Quorum)
         };
@@ -178,7 +180,10 @@ impl Reads {
                     ReadRequestSent::Voters(sent_ballot, _, sent_ns) if *sent_ballot == ballot => {
                         due |= resend(sent_ns)
                     }
-                    sent => (*sent, due) = (ReadRequestSent::Voters(ballot, number, now_ns), true),
+                    sent => {
+                        *sent = ReadRequestSent::Voters(ballot, number, now_ns);
+                        due = true;
+                    }
                 }
             }
             wants_promise &= leadership.may_lease(group, peers);
@@ -195,7 +200,8 @@ impl Reads {
         if leaders.is_empty() {
             return;
         }
-        let (mut due, mut quorum) = (false, false);
+        let mut due = false;
+        let mut quorum = false;
         for read in reads.iter_mut().filter(|read| needs(read)) {
             if matches!(read.reply, IndexReadReply::Peer(..)) {
                 // The requesting follower finds the new leader itself.
@@ -204,7 +210,10 @@ impl Reads {
             quorum |= read.consistency == Consistency::Quorum;
             match &mut read.sent {
                 ReadRequestSent::Leader(_, sent_ns) => due |= resend(sent_ns),
-                sent => (*sent, due) = (ReadRequestSent::Leader(number, now_ns), true),
+                sent => {
+                    *sent = ReadRequestSent::Leader(number, now_ns);
+                    due = true;
+                }
             }
         }
         if due {
@@ -288,8 +297,9 @@ pub(super) fn assign_read_indexes(
     let Some(ballot) = group.replica.epoch().filter(|_| group.apply.slot == group.replica.log().chosen()) else {
         return false;
     };
-    let (leased, confirmed, mut by_lease) =
-        (leadership.holds_lease(group, cx, peers), leadership.confirmed_round(group, peers), false);
+    let leased = leadership.holds_lease(group, cx, peers);
+    let confirmed = leadership.confirmed_round(group, peers);
+    let mut by_lease = false;
     for read in reads.iter_mut().filter(|read| read.read_index.is_none()) {
         match (read.consistency, read.sent) {
             (Consistency::Stale | Consistency::AtLeast(_), _) => continue,

@@ -43,7 +43,8 @@ impl Shard {
             return self.clients.send_response(reply, failed(&error.to_string()), &mut self.cx);
         };
         let group = &self.groups[idx];
-        let (first_index, next_index) = (group.visible_first_index(), group.apply.next_index);
+        let first_index = group.visible_first_index();
+        let next_index = group.apply.next_index;
         if group.apply.backup().hides(next_index) {
             return self.clients.send_response(reply, failed(RESTORING), &mut self.cx);
         }
@@ -147,7 +148,8 @@ impl Shard {
             (_, Consistency::AtLeast(index)) => (index <= ready).then(|| point(ready, None)),
             _ => read.read_index.filter(|(index, _)| *index <= ready).map(|(_, ballot)| point(ready, Some(ballot))),
         };
-        let (mut served, mut expired) = (Vec::new(), Vec::new());
+        let mut served = Vec::new();
+        let mut expired = Vec::new();
         let end = group.apply.control().is_sealed().then_some(group.apply.next_index);
         let is_futile = |read: &IndexRead| match (read.consistency, end) {
             (Consistency::AtLeast(index), Some(end)) => index >= end,

@@ -85,7 +85,8 @@ impl Shard {
         (last, entry): (BackupCommand, Vec<u8>),
         caller: Caller,
     ) {
-        let (name, submitted_ns) = ((self.groups[idx].ids.id, self.groups[idx].ids.uid), self.cx.now_ns);
+        let name = (self.groups[idx].ids.id, self.groups[idx].ids.uid);
+        let submitted_ns = self.cx.now_ns;
         let served = move |outcome| Served::Proposal(Operation::Backup(BackupCall::Command(last)), 0, outcome);
         let reply = self.writes.forwarding.relay.on_served(name, caller, served);
         let run =
@@ -152,7 +153,8 @@ impl Shard {
 
     /// Bypasses admission, so that an overload leaves no group unprotected.
     fn queue_claim(&mut self, idx: GroupIdx, command: BackupCommand) {
-        let (reply, submitted_ns) = (ProposalReply::Callback(Box::new(drop)), self.cx.now_ns);
+        let reply = ProposalReply::Callback(Box::new(drop));
+        let submitted_ns = self.cx.now_ns;
         let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
         let entries = Entries::one(b"").expect("an empty entry always fits");
         self.queue_proposal(idx, entries, Some(BatchKind::Backup(command).header()), run);
@@ -162,7 +164,8 @@ impl Shard {
         let shares_slots = self.shares_slots(Some(idx));
         let Self { cx, groups, peers, catch_up, .. } = self;
         let group = &mut groups[idx];
-        let (uid, is_restoring) = (group.ids.uid, group.apply.backup().is_restoring());
+        let uid = group.ids.uid;
+        let is_restoring = group.apply.backup().is_restoring();
         match call {
             BackupCall::State { .. } if is_restoring => Err(LogOutcome::State(group.backup_state(u64::MAX, cx).into())),
             BackupCall::State { since } if group.missing_requests().is_some_and(|missing| missing.end > since) => {
@@ -228,7 +231,9 @@ impl Shard {
             }
             BackupCall::Checkpoint { index } => match group.checkpoints.newest().filter(|kept| kept.index() >= index) {
                 Some(kept) => {
-                    let (slot, id, bytes) = (kept.slot(), kept.id, kept.bytes);
+                    let slot = kept.slot();
+                    let id = kept.id;
+                    let bytes = kept.bytes;
                     group.checkpoints.streams.retain(slot, cx);
                     Err(LogOutcome::Checkpoint { slot: slot.0, id, bytes })
                 }

@@ -128,7 +128,9 @@ impl Shard {
             // On the budget for proposals, uploads would keep out the submission that they all wait for.
             let take = if SubmitRequest::is_submit(bytes) { LargeBudget::take_submitted } else { LargeBudget::take };
             let permit = take(writes.large_budget(), total as usize);
-            permit.into_iter().for_each(|permit| clients.begin_upload(connection, key, permit, cx.now_ns));
+            if let Ok(permit) = permit {
+                clients.begin_upload(connection, key, permit, cx.now_ns);
+            }
         }
         if !clients.has_upload(connection) {
             // The client acts only on the response to the last fragment.
@@ -162,7 +164,9 @@ impl Shard {
         };
         let entries = Entries { ends: smallvec::smallvec![total], bytes };
         if self.cx.shard_table.shard(group) == self.cx.shard {
-            let (permit, reply, submitted_ns) = (Some(permit), ProposalReply::Client(connection, request), now_ns);
+            let permit = Some(permit);
+            let reply = ProposalReply::Client(connection, request);
+            let submitted_ns = now_ns;
             let propose = WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
             self.on_write(group, propose);
         } else {

@@ -58,8 +58,11 @@ impl Shard {
     }
 
     fn serve_log_call(&mut self, idx: GroupIdx, request: CallRequest) {
-        let (deadline_ns, CallRequest { call, entries, permit, caller, .. }) = (request.deadline_ns(), request);
-        let (group, operation, count) = (&self.groups[idx], call.operation, entries.len());
+        let deadline_ns = request.deadline_ns();
+        let CallRequest { call, entries, permit, caller, .. } = request;
+        let group = &self.groups[idx];
+        let operation = call.operation;
+        let count = entries.len();
         let reason = |entry| self.writes.reasons().find(group.ids.uid, entry).unwrap_or_default().into();
         let known = operation
             .refused_entry()
@@ -70,8 +73,10 @@ impl Shard {
         if let Some(outcome) = known {
             return self.respond_to(caller, outcome);
         }
-        let (name @ (id, _), submitted_ns) = ((group.ids.id, group.ids.uid), self.cx.now_ns);
-        let (relay, client) = (&mut self.writes.forwarding.relay, ClientLiveness::default());
+        let name @ (id, _) = (group.ids.id, group.ids.uid);
+        let submitted_ns = self.cx.now_ns;
+        let relay = &mut self.writes.forwarding.relay;
+        let client = ClientLiveness::default();
         let served = move |outcome| Served::Proposal(operation, count, outcome);
         let reply = |caller| ProposalReply::Callback(relay.on_served(name, caller, served));
         let request = match operation {
@@ -81,7 +86,8 @@ impl Shard {
                     .start_index_read(id, IndexRead::new(Consistency::Linearizable, deadline_ns, client, reply));
             }
             Operation::Read { from_index } => {
-                let (reply, bytes_max) = (relay.on_served(name, caller, Served::Read).into(), READ_BYTES_MAX);
+                let reply = relay.on_served(name, caller, Served::Read).into();
+                let bytes_max = READ_BYTES_MAX;
                 let read =
                     ReadRequest { from_index, bytes_max, wait_until_ns: deadline_ns, whole: true, client, reply };
                 return self.read_at(idx, read);

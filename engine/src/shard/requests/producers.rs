@@ -112,7 +112,8 @@ impl Producers {
 
 impl Shard {
     pub(crate) fn complete_producer(&mut self, producer: u32, idx: GroupIdx, tag: u64, count: u32, outcome: Outcome) {
-        let (group, now_ns) = (self.groups[idx].ids.id, self.cx.now_ns);
+        let group = self.groups[idx].ids.id;
+        let now_ns = self.cx.now_ns;
         if let Some(Some(producer)) = self.producers.all.get_mut(producer as usize) {
             producer.completed(group, tag, count, outcome, now_ns);
             self.producers.due = true;

@@ -21,7 +21,8 @@ const LONG_POLL_MS: u64 = 1000;
 
 impl Shard {
     pub(super) fn relay_call(&mut self, id: GroupId, request: CallRequest) {
-        let (deadline_ns, CallRequest { call, entries, caller, .. }) = (request.deadline_ns(), request);
+        let deadline_ns = request.deadline_ns();
+        let CallRequest { call, entries, caller, .. } = request;
         let Self { cx, groups, peers, catalog, .. } = &*self;
         // A drop waits for the group's archiver, which must still reach the leader.
         let is_backup = matches!(call.operation, Operation::Backup(_)) && call.uid.is_some();
@@ -64,7 +65,8 @@ impl Shard {
         call: LogCall,
         entries: &Entries,
     ) -> Result<(PeerIdx, u64), LogOutcome> {
-        let (forwarding, peers) = (&mut self.writes.forwarding, &mut self.peers);
+        let forwarding = &mut self.writes.forwarding;
+        let peers = &mut self.peers;
         let connection = peers[peer].connection.ok_or(LogOutcome::NotLeader(None))?;
         let message = ForwardMessage::Call { number: forwarding.relay.next_number(), call };
         match peers.runs(peer, call.operation.release()) {

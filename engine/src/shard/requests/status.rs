@@ -163,7 +163,8 @@ impl Shard {
         if group.leader_node().is_none() {
             return Some(Risk::NoLeader);
         }
-        let (configuration, health) = (group.replica.configuration(), self.replica_health(idx));
+        let configuration = group.replica.configuration();
+        let health = self.replica_health(idx);
         let quorum = configuration.quorums().both();
         if health.voters_available < health.voters.min(quorum + 1) {
             return Some(Risk::Unavailable(health));
@@ -206,7 +207,8 @@ impl Shard {
     /// The lag follows each voter's persisted commit index. Acknowledgements would hide a dead voter's lag: a new leader
     /// counts all earlier slots as acknowledged.
     fn followers(&self, group: &Group) -> Vec<FollowerMetrics> {
-        let (replica, indexes) = (&group.replica, &group.indexes);
+        let replica = &group.replica;
+        let indexes = &group.indexes;
         let followers = replica.members().iter().zip(replica.progress()).filter_map(|(member, (_, persisted))| {
             let node = replica.voter(*member).filter(|voter| voter.node != self.cx.node)?.node;
             let missing = indexes.get(indexes.partition_point(|(slot, _)| *slot <= persisted.max(replica.low())));
@@ -277,7 +279,9 @@ impl Shard {
                 metrics.directory_catching_up |= self.is_recovering(idx);
                 continue;
             }
-            let (leader, lag, checkpoints) = (group.leader_node(), group.replica.lag(), &group.checkpoints);
+            let leader = group.leader_node();
+            let lag = group.replica.lag();
+            let checkpoints = &group.checkpoints;
             let state = self.group_state(idx);
             if group.lacks_state()
                 && !self.catch_up.is_fetching(idx)

@@ -134,7 +134,8 @@ impl Shard {
                 Ok(ShardRequest::Uid { reply: caller.callback_with(|uid| Response::Submit(SubmitResponse::Uid(uid))) })
             }
             ClientRequest::Submit(SubmitRequest::Log { call, entries, .. }) => {
-                let (permit, received_ns) = (self.writes.large_budget().admit(&entries)?, self.cx.now_ns);
+                let permit = self.writes.large_budget().admit(&entries)?;
+                let received_ns = self.cx.now_ns;
                 let caller = match caller.callback {
                     None => Caller::Client(caller.connection, caller.request),
                     Some(_) => {

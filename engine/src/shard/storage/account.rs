@@ -74,7 +74,8 @@ pub(super) struct Cut {
 impl Storage {
     /// The last durable anchor at which a group's log may begin, or else its start.
     pub(super) fn cut_anchor(&self, group: &Group, may_begin: impl Fn(LogPosition) -> bool) -> LogPosition {
-        let (start, durable) = (group.log_start(), self.writer.durable_through());
+        let start = group.log_start();
+        let durable = self.writer.durable_through();
         let is_fit =
             |anchor: &Anchor| anchor.slot > start.slot && anchor.sequence <= durable && may_begin(anchor.position());
         group.last_anchors(is_fit).max_by_key(|anchor| anchor.slot).map_or(start, Anchor::position)
@@ -82,7 +83,8 @@ impl Storage {
 
     /// The last anchor or entry after which a group's log may begin.
     pub(super) fn cut(&self, group: &Group, may_begin: impl Fn(LogPosition) -> bool) -> Cut {
-        let (anchor, Group { retention, apply, indexes, .. }) = (self.cut_anchor(group, &may_begin), group);
+        let anchor = self.cut_anchor(group, &may_begin);
+        let Group { retention, apply, indexes, .. } = group;
         let later = [&retention.anchors, &retention.bases].map(|all| all.first_from(anchor.slot.next(), 0, u64::MAX));
         let log_end = LogPosition { slot: apply.slot, next_index: apply.next_index, written: group.records.written };
         let end = later.into_iter().flatten().min_by_key(|next| next.slot).map_or(log_end, Anchor::position);
@@ -96,13 +98,19 @@ impl Storage {
             let next_index = indexes.get(number + 1).map_or(apply.next_index, |(_, index)| index);
             LogPosition { slot, next_index, written: end.written.saturating_sub(newer).max(anchor.written) }
         };
-        let (mut cut, mut numbers) =
-            (Cut { anchor, position: anchor, blocked: end }, group.batches_to(anchor.slot)..batches);
+        let mut cut = Cut { anchor, position: anchor, blocked: end };
+        let mut numbers = group.batches_to(anchor.slot)..batches;
         while !numbers.is_empty() {
             let middle = numbers.start.midpoint(numbers.end);
             match after_batch(middle) {
-                position if may_begin(position) => (cut.position, numbers.start) = (position, middle + 1),
-                position => (cut.blocked, numbers.end) = (position, middle),
+                position if may_begin(position) => {
+                    cut.position = position;
+                    numbers.start = middle + 1;
+                }
+                position => {
+                    cut.blocked = position;
+                    numbers.end = middle;
+                }
             }
         }
         cut

@@ -23,8 +23,11 @@ impl Storage {
                 "raise `wal_mib_max`",
             ),
         };
-        let (account, window) = (self.account(cx, groups), self.retention_window(groups));
-        let (shard, live, size) = (cx.shard, account.live >> 20, account.size >> 20);
+        let account = self.account(cx, groups);
+        let window = self.retention_window(groups);
+        let shard = cx.shard;
+        let live = account.live >> 20;
+        let size = account.size >> 20;
         let state = format!("shard {shard} is out of space: {cause}, with {live} MiB live in a WAL of {size} MiB");
         if let Some((id, text)) = self.advice_without_reserve(cx, groups) {
             return (id, format!("{state}, and {text}"));
@@ -33,7 +36,8 @@ impl Storage {
             self.segment_blocker(group, self.oldest_generation(), window, cx) == Some(TrimBlocker::Unchosen)
         };
         if let Some(group) = groups.iter().find(is_undecided).filter(|_| self.is_full()) {
-            let (id, remedy) = (group.ids.id, remedy(TrimBlocker::Unchosen, group, cx));
+            let id = group.ids.id;
+            let remedy = remedy(TrimBlocker::Unchosen, group, cx);
             return (id, format!("{state}. In {}, {remedy}, or {more_room}", name_of(id)));
         }
         let counts = |group: &Group| {
@@ -45,7 +49,8 @@ impl Storage {
                 if limit == Overload::Index { group.apply.slot.0.saturating_sub(cut.position.slot.0) } else { *bytes }
             });
         let Some((group, cut, bytes)) = largest else { return (0, format!("{state}: {more_room}")) };
-        let (id, mib) = (group.ids.id, bytes >> 20);
+        let id = group.ids.id;
+        let mib = bytes >> 20;
         let text = match self.retainer(group, cut.blocked, window, cx) {
             _ if self.free_bytes() == 0 && (self.compaction.is_active() || account.needs_compaction(0)) => {
                 format!("{state}. Compaction is freeing {} MiB: wait, or {more_room}", account.dead >> 20)
@@ -67,12 +72,14 @@ impl Storage {
         if !self.compaction_lacks_room() {
             return None;
         }
-        let (oldest, window) = (self.oldest_generation(), self.retention_window(groups));
+        let oldest = self.oldest_generation();
+        let window = self.retention_window(groups);
         let blocking =
             groups.user_groups().filter_map(|group| Some((group, self.segment_blocker(group, oldest, window, cx)?)));
         let (group, blocker) = blocking
             .max_by_key(|(group, _)| self.value_bytes(group, Slot::ZERO, self.last_slot_in_segment(group, oldest)))?;
-        let (id, remedy) = (group.ids.id, remedy(blocker, group, cx));
+        let id = group.ids.id;
+        let remedy = remedy(blocker, group, cx);
         // A repair can use up the reserve, and only a new WAL gets it back.
         let has_peers = groups.user_groups().all(|group| group.replica.configuration().voters.len() > 2);
         let rebuild = if has_peers {
@@ -90,7 +97,9 @@ impl Storage {
 }
 
 fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
-    let (node, id, end) = (cx.node, group.ids.id, group.apply.next_index);
+    let node = cx.node;
+    let id = group.ids.id;
+    let end = group.apply.next_index;
     let trim = format!("run `synod trim --node {node} --group {id} --before INDEX` with an index up to {end}");
     // A pin forbids the trim.
     let pin = group.pinned_below(end);

@@ -34,7 +34,8 @@ impl Group {
     /// Whether the leader of a group that is being dropped may end its log: the archive, if any, has all entries. A slot
     /// that is not applied could hold more entries, or a first claim.
     pub(crate) fn is_ready_to_end(&self) -> bool {
-        let (backup, log) = (self.apply.backup(), self.replica.log());
+        let backup = self.apply.backup();
+        let log = self.replica.log();
         let is_archived = backup.claim().is_none_or(|claim| claim.next_index.max(1) >= self.apply.next_index);
         log.last() == log.chosen() && !self.has_chosen_slots && (is_archived || backup.is_restoring())
     }

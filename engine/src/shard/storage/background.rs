@@ -79,7 +79,9 @@ impl BackgroundReads {
         }
         if !self.held.is_empty() {
             let new = self.held.iter_mut().rev().take_while(|read| read.until_ns.is_none());
-            new.for_each(|read| read.until_ns = Some(now_ns + HELD_NS_MAX));
+            for read in new {
+                read.until_ns = Some(now_ns + HELD_NS_MAX);
+            }
             while self.due_ns() <= now_ns {
                 submit(self.take_oldest());
             }

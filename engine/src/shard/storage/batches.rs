@@ -36,7 +36,8 @@ pub(crate) fn append_stored(entries: &mut Entries, body: &[u8], skip: usize) -> 
 
 /// The entries of the [first batches](batches_within), except for the first `skip` entries.
 pub(super) fn entries_of(records: &ReadRecords, mut skip: usize, bytes_max: usize) -> Result<Entries, ReadError> {
-    let (records, mut entries) = (&records[..batches_within(records, bytes_max)], Entries::new());
+    let records = &records[..batches_within(records, bytes_max)];
+    let mut entries = Entries::new();
     entries.bytes.reserve_exact(plain_sizes(records).sum());
     for record in records {
         let record = record.as_ref().map_err(|error| ReadError::Disk(error.to_string()))?;

@@ -34,7 +34,8 @@ impl Storage {
         }
         let mut total = 0;
         let fits = |idx: &GroupIdx| {
-            let (group, log) = (&groups[*idx], groups[*idx].replica.log());
+            let group = &groups[*idx];
+            let log = groups[*idx].replica.log();
             let bytes = total + self.unchosen_bytes(group);
             let fits = log.last() > log.chosen()
                 && group.records.are_durable()

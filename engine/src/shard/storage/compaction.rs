@@ -156,7 +156,8 @@ impl Storage {
             return;
         }
         let storage = &*self;
-        let (generation, is_for_trim) = (oldest.generation, self.is_trim_requested(oldest.generation, groups));
+        let generation = oldest.generation;
+        let is_for_trim = self.is_trim_requested(oldest.generation, groups);
         let range = |idx: &GroupIdx| {
             let group = &groups[*idx];
             let to = self.log_start_without_copies(group, generation).expect("no summary is missing");
@@ -198,7 +199,8 @@ impl Storage {
         self.compaction.too_large = (!fits).then_some(generation);
         if fits {
             mark(Mark::SegmentCleaned);
-            (self.compaction.generation, self.compaction.queue) = (generation, plans);
+            self.compaction.generation = generation;
+            self.compaction.queue = plans;
         }
     }
 
@@ -280,7 +282,10 @@ impl Storage {
     fn start_compaction_batch(&mut self, cx: &Context, groups: &Groups) {
         assert!(self.compaction.batch.is_none(), "one compaction batch at a time");
         let generation = self.compaction.generation;
-        let (mut items, mut locations, mut completed, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut locations = Vec::new();
+        let mut completed = Vec::new();
+        let mut bytes = 0;
         while let Some(mut plan) = self.compaction.queue.pop_front() {
             let CopyPlan { idx, uid, cut, to, .. } = plan;
             let group = &groups[idx];
@@ -365,7 +370,8 @@ impl Storage {
         groups: &Groups,
     ) {
         let Some(CompactionBatch { items, records, .. }) = &mut self.compaction.batch else { return };
-        let (items, mut read) = (std::mem::take(items), result.into_iter());
+        let items = std::mem::take(items);
+        let mut read = result.into_iter();
         let mut records = std::mem::take(records).into_iter().filter_map(|kept| kept.map(Ok).or_else(|| read.next()));
         let mut frame = 0;
         for (idx, uid, item) in items {
@@ -374,7 +380,9 @@ impl Storage {
             if !groups[idx].may_copy(uid) {
                 // The plan cannot continue after a skipped step, even if the migration is called off.
                 self.compaction.queue.retain(|plan| plan.idx != idx);
-                self.compaction.batch.iter_mut().for_each(|batch| batch.completed.retain(|(of, ..)| *of != idx));
+                for batch in self.compaction.batch.iter_mut() {
+                    batch.completed.retain(|(of, ..)| *of != idx);
+                }
                 continue;
             }
             let copied = match record.transpose() {

@@ -155,7 +155,9 @@ impl Storage {
         bytes_max: usize,
     ) -> (Vec<(Slot, u64)>, Vec<RecordPlace>) {
         let bytes_max = bytes_max / usize::from(group.records.expansion.max(1));
-        let (mut slots, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut slots = Vec::new();
+        let mut locations = Vec::new();
+        let mut bytes = 0;
         for (slot, first) in group.indexes.iter_from(start) {
             if slot > group.replica.log().floor() || group.indexes.slots(slot) > 1 {
                 break;

@@ -62,7 +62,9 @@ impl Storage {
     /// Records the formats that a group's state machine needs after a restore.
     pub(crate) fn require_formats_of_state(&mut self, group: &Group, cx: &mut Context) {
         let formats = group.delivery.machine().map(|machine| machine.formats_of_state());
-        formats.into_iter().flatten().for_each(|format| self.require_format(format, cx));
+        for format in formats.into_iter().flatten() {
+            self.require_format(format, cx);
+        }
     }
 
     /// Marks the formats that a value's record needs, before it is appended.
@@ -88,12 +90,16 @@ impl Storage {
 
     /// Likewise, for a state that was installed from a peer.
     pub(super) fn guard_state(&mut self, state: &ApplyState, cx: &mut Context) {
-        of_state(state).for_each(|format| self.require_format(format, cx));
+        for format in of_state(state) {
+            self.require_format(format, cx);
+        }
         self.fence_if(state.keep.is_some());
     }
 
     fn guard_kind(&mut self, kind: BatchKind, cx: &mut Context) {
-        of_batch(kind).into_iter().for_each(|format| self.require_format(format, cx));
+        if let Some(format) = of_batch(kind) {
+            self.require_format(format, cx);
+        }
         self.fence_if(matches!(
             kind,
             BatchKind::Command(Command::Keep(_)) | BatchKind::Catalog(CatalogCommand::Piece(_))
@@ -109,7 +115,9 @@ impl Storage {
             (None, parts) => take_needed_by_batch(unused, parts, &mut needed),
         }
         records.unused_formats.take_if(|unused| unused.is_empty());
-        needed.into_iter().for_each(|format| self.require_format(format, cx));
+        for format in needed {
+            self.require_format(format, cx);
+        }
     }
 
     /// Repeats the downgrade fence in a new segment, because the segment with the previous fence may be reclaimed.
@@ -147,5 +155,7 @@ fn take_needed_by_batch(unused: &mut Formats, parts: &[&[u8]], needed: &mut Vec<
         [head, bytes] => Ok(Batch::of_parts(head, bytes)),
         _ => Batch::decode(&body),
     };
-    batch.iter().flat_map(Batch::iter).for_each(|entry| unused.take_needed(entry, needed));
+    for entry in batch.iter().flat_map(Batch::iter) {
+        unused.take_needed(entry, needed);
+    }
 }

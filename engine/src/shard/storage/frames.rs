@@ -170,7 +170,8 @@ impl WalFrames {
     /// The WAL frame for the next record, opened or grown as needed.
     fn frame_for(&mut self, body_len: usize) -> &mut OpenFrame {
         let needed = record_bytes(body_len);
-        let (expected, bytes_max) = (self.expected_bytes, self.frame_bytes_max);
+        let expected = self.expected_bytes;
+        let bytes_max = self.frame_bytes_max;
         let bytes_after = |used: usize| (used + needed).max(bytes_max.min(used + expected));
         if self.open.is_empty() || !self.fits(body_len) {
             let bytes = FRAME_BYTES_MIN.max(bytes_after(FRAME_HEADER_BYTES));
@@ -228,10 +229,10 @@ impl WalFrames {
 
     /// Drops all pending work of a removed group.
     pub(super) fn remove_group(&mut self, idx: GroupIdx) {
-        self.open.iter_mut().for_each(|open| {
+        for open in self.open.iter_mut() {
             open.values.retain(|value| value.group != idx);
             open.tracked.retain(|(group, ..)| *group != idx);
-        });
+        }
         let waiters =
             self.open.iter_mut().map(|f| &mut f.waiters).chain(self.in_flight.iter_mut().map(|f| &mut f.waiters));
         for waiters in waiters {

@@ -44,8 +44,8 @@ impl Group {
     /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
     pub(super) fn set_pin(&mut self, name: String, pin: Option<(u64, u64)>, cx: &Context) -> Result<(), Error> {
         // A pin that is restored at startup may be older than the last truncation.
-        let (id, first_index) =
-            (self.ids.id, if cx.started { self.first_readable_index() } else { self.first_index() });
+        let id = self.ids.id;
+        let first_index = if cx.started { self.first_readable_index() } else { self.first_index() };
         let pins = &mut self.retention.pins.by_name;
         let Some((index, ttl_ns)) = pin else {
             pins.remove(&name);
@@ -74,7 +74,8 @@ impl Group {
     /// Performs one step of updating a reader's cursor.
     pub(super) fn step_cursor(&mut self, name: String, step: CursorStep) -> Result<(), Error> {
         let truncated = self.first_readable_index().min(self.apply.control().first_index());
-        let (id, pins) = (self.ids.id, &mut self.retention.pins.by_name);
+        let id = self.ids.id;
+        let pins = &mut self.retention.pins.by_name;
         match (step, pins.get_mut(&name)) {
             (_, Some(Pin { until_ns: Some(_), .. })) => {
                 return Err(Error::new(
@@ -91,7 +92,10 @@ impl Group {
                 ));
             }
             (CursorStep::Drop | CursorStep::End, _) => drop(pins.remove(&name)),
-            (CursorStep::Advance(index), Some(pin)) => (pin.index, pin.is_durable) = (index, true),
+            (CursorStep::Advance(index), Some(pin)) => {
+                pin.index = index;
+                pin.is_durable = true;
+            }
             // The cursor was deleted between the `Hold` and `Advance` steps.
             (CursorStep::Advance(_), None) => {}
             (CursorStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
@@ -120,7 +124,8 @@ impl Group {
 
     /// Why a pin or a pause forbids trimming the group's log before an index, if one does.
     pub(crate) fn pinned_below(&self, before: u64) -> Option<String> {
-        let (id, retention) = (self.ids.id, &self.retention);
+        let id = self.ids.id;
+        let retention = &self.retention;
         if retention.pins.trimming_paused {
             return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
         }
@@ -204,7 +209,8 @@ impl Storage {
         cx: &Context,
     ) -> Result<(), String> {
         // Cannot collide: reader names have no control characters.
-        let (name, has_room) = (format!("\0{id:x}"), self.has_room_for_holds());
+        let name = format!("\0{id:x}");
+        let has_room = self.has_room_for_holds();
         let until_ns = Some(cx.now_ns + lease_ns.min(HOLD_LEASE_NS_MAX));
         let index = index.max(group.first_readable_index());
         let pins = &mut group.retention.pins.by_name;
@@ -233,7 +239,8 @@ impl Storage {
         if group.retention.pins.by_name.is_empty() {
             return;
         }
-        let (id, has_room) = (group.ids.id, self.has_room_for_holds());
+        let id = group.ids.id;
+        let has_room = self.has_room_for_holds();
         group.retention.pins.by_name.retain(|name, pin| {
             let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > cx.now_ns);
             if pin.is_hold {

@@ -100,7 +100,8 @@ impl Storage {
         cx: &mut Context,
     ) -> (Payload, RecordSpan) {
         self.guard_value(records, header, body, cx);
-        let ((open, span), slot) = (self.frames.push(header, body), Slot(header.numbers[0]));
+        let (open, span) = self.frames.push(header, body);
+        let slot = Slot(header.numbers[0]);
         open.values.push(records.on_value(last.group, header, span));
         if slot <= records.last_recorded {
             records.reappended = Some((records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot)), open.id));
@@ -198,10 +199,11 @@ impl Storage {
             while let Some(record) = tracked.next_if(|(.., span)| span.start < value.start) {
                 self.record_location(record, (generation, offset), sequence, groups);
             }
-            let (group, header) = (&mut groups[value.group], header_of(value));
+            let group = &mut groups[value.group];
+            let header = header_of(value);
             let RecordHeader { uid, numbers: [slot, ballot, ..], .. } = header;
-            let (offset, record) =
-                (offset + u64::from(value.start), &sealed[value.start as usize..][..header.record_bytes()]);
+            let offset = offset + u64::from(value.start);
+            let record = &sealed[value.start as usize..][..header.record_bytes()];
             let location = SlotLocation { generation, offset, bytes: record.len() as u32, ballot };
             self.index.insert_at(&mut group.records.index_row, uid, slot, location);
             self.scattered.offer((generation, offset), record, self.memory.cache_bytes);
@@ -213,7 +215,9 @@ impl Storage {
                 cached.push((value.group, Slot(slot)));
             }
         }
-        tracked.for_each(|record| self.record_location(record, (generation, offset), sequence, groups));
+        for record in tracked {
+            self.record_location(record, (generation, offset), sequence, groups);
+        }
         self.cached.push_back(cached);
         send_accepts(open.sends.drain(..), &open.values, groups, peers);
         let frame = InFlightFrame {
@@ -225,7 +229,8 @@ impl Storage {
         };
         self.frames.in_flight.push_back(frame);
         open.values.clear();
-        (self.frames.spare.values, self.frames.spare.sends) = (open.values, open.sends);
+        self.frames.spare.values = open.values;
+        self.frames.spare.sends = open.sends;
         used as usize
     }
 
@@ -317,7 +322,8 @@ impl GroupRecords {
             Some(last) if last.group == record.group => *last = record,
             _ => open.waiters.last_records.push(record),
         }
-        (self.appended, self.last_frame) = (record.seq, open.id);
+        self.appended = record.seq;
+        self.last_frame = open.id;
     }
 }
 #[cfg(test)]

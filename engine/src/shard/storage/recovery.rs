@@ -319,7 +319,8 @@ impl RecoveredGroup {
             return None;
         }
         let [slot, ballot, _, _, chosen, _, _] = header.numbers;
-        let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
+        let slot = Slot(slot);
+        let ballot = Ballot::unpack(ballot);
         let value = || value_with(header, body, PayloadLocation::Owned(body.into())).ok();
         match header.kind {
             kind::PROMISE => self.promised = self.promised.max(ballot),
@@ -340,7 +341,8 @@ impl RecoveredGroup {
             }
             kind::SUMMARY => {
                 let summary = Summary::decode(header, body)?;
-                let (slot, next_index) = (summary.apply.slot, summary.apply.next_index);
+                let slot = summary.apply.slot;
+                let next_index = summary.apply.next_index;
                 let anchor = Anchor { slot, next_index, written: self.written(), location, sequence };
                 self.promised = self.promised.max(summary.promised);
                 self.advance_to(summary.apply.slot);
@@ -365,7 +367,9 @@ impl RecoveredGroup {
                     self.anchors.insert(anchor);
                 }
                 self.chosen = self.chosen.max(summary.chosen);
-                (self.migration, self.incarnation, self.arriving) = (summary.arrival, summary.stay, false);
+                self.migration = summary.arrival;
+                self.incarnation = summary.stay;
+                self.arriving = false;
             }
             // All earlier records belong to a previous incarnation of the group in this WAL.
             kind::ARRIVAL if header.numbers[5] > 0 => {
@@ -376,7 +380,8 @@ impl RecoveredGroup {
             }
             kind::BASE => {
                 let (apply, _) = base_of(header, body)?;
-                let (slot, next_index) = (apply.slot, apply.next_index);
+                let slot = apply.slot;
+                let next_index = apply.next_index;
                 let anchor = Anchor { slot, next_index, written: self.written(), location, sequence };
                 self.copies.bases.insert(slot, anchor);
             }

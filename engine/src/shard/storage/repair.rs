@@ -122,7 +122,8 @@ impl Storage {
         let mut left: HashSet<RecordPlace> = failed.iter().map(|(location, _)| *location).collect();
         let generations: HashSet<u64> = left.iter().map(|location| location.generation).collect();
         for idx in groups.indexes() {
-            let (group, before) = (&mut groups[idx], left.len());
+            let group = &mut groups[idx];
+            let before = left.len();
             if group.is_vacant() {
                 continue;
             }
@@ -143,7 +144,8 @@ impl Storage {
                     repair.search = Search::from(Slot(slot));
                 }
             }
-            let (records, error) = ((before - left.len()) as u64, failed[0].1);
+            let records = (before - left.len()) as u64;
+            let error = failed[0].1;
             if records > 0 {
                 tracing::error!(group = group.ids.id, records, %error, "found damaged WAL records: repairing them");
                 cx.counters.damage.wal.found += records;
@@ -162,7 +164,8 @@ impl Storage {
             self.writer.seal_segment(&mut self.disk_ops);
         } else if segment.sealed && self.repairs.damaged_through < generation {
             // Compaction reads each live record, and so has it repaired.
-            (self.repairs.damaged_through, self.repairs.needs_summaries) = (generation, true);
+            self.repairs.damaged_through = generation;
+            self.repairs.needs_summaries = true;
         } else {
             return;
         }
@@ -181,7 +184,8 @@ impl Storage {
 
     /// Whether a group's retention policy covers entries before the start of its log.
     pub(super) fn misses_retained_entries(&self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
-        let (group, window) = (&groups[idx], self.retention_window(groups));
+        let group = &groups[idx];
+        let window = self.retention_window(groups);
         self.policy_covers(group, group.log_start(), window, cx)
     }
 
@@ -203,7 +207,8 @@ impl Storage {
     pub(crate) fn repair_of_entry(&self, idx: GroupIdx, index: u64, group: &Group) -> Option<RepairState> {
         let repair = self.repairs.groups.get(&idx)?;
         let Some(position) = group.indexes.partition_point(|(_, first)| *first <= index).checked_sub(1) else {
-            let (start, state) = (repair.damage.start?, repair.search.state());
+            let start = repair.damage.start?;
+            let state = repair.search.state();
             let is_lost = start.is_evident && index >= group.released_index();
             return (is_lost || state == RepairState::Pending).then_some(state);
         };
@@ -239,7 +244,8 @@ impl Storage {
 
     /// Puts a group's durable replacements to use, and forgets the damage that the log no longer includes.
     fn use_replacements(&mut self, repair: &mut GroupRepair, group: &mut Group, cx: &mut Context) {
-        let (GroupRepair { damage, search, appended }, uid) = (repair, group.ids.uid);
+        let GroupRepair { damage, search, appended } = repair;
+        let uid = group.ids.uid;
         let start = group.retention.reclaimed_to;
         damage.values.retain(|slot, _| *slot > start && self.index.get(uid, slot.0).is_none());
         damage.spans.retain(|span| *span.slots().end() > start);
@@ -271,9 +277,11 @@ impl Storage {
             for slot in span.confirm(&mut damage.candidates) {
                 self.index.restore(uid, slot.0, damage.candidates[&slot].location);
             }
-            let (slots, runs) = (span.slots(), span.advance(&damage.candidates));
+            let slots = span.slots();
+            let runs = span.advance(&damage.candidates);
             if span.is_inconsistent() {
-                let (id, slot) = (group.ids.id, slots.end());
+                let id = group.ids.id;
+                let slot = slots.end();
                 return cx
                     .fail(format!("the replicas of group {id} differ at or before slot {slot}: replace this node"));
             }
@@ -293,7 +301,9 @@ impl Storage {
         group: &mut Group,
     ) {
         let Some(lost) = damage.start.take() else { return };
-        let (slot, next_index, span) = (state.slot, state.next_index, Span::new(state, lost.end));
+        let slot = state.slot;
+        let next_index = state.next_index;
+        let span = Span::new(state, lost.end);
         let oldest = self.oldest_generation();
         damage.candidates.retain(|_, candidate| candidate.location.generation >= oldest);
         let mut written = group.log_start().written;
@@ -302,7 +312,8 @@ impl Storage {
             written -= u64::from(of.location.bytes);
         }
         group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
-        (group.retention.reclaimed_to, group.retention.copied) = (slot, Copied::default());
+        group.retention.reclaimed_to = slot;
+        group.retention.copied = Copied::default();
         damage.spans.insert(0, span);
     }
 }

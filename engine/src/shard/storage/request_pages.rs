@@ -45,7 +45,8 @@ impl PageQueue {
 impl Group {
     /// The first remembered requests before an index that have no page whose place `counts`.
     fn unsaved_requests(&self, before: u64, counts: impl Fn(Option<PagePlace>) -> bool) -> Option<Range<u64>> {
-        let (span, saved) = (self.apply.request_span(), &self.requests.saved);
+        let span = self.apply.request_span();
+        let saved = &self.requests.saved;
         let needed = span.start..span.end.min(before.max(saved.needed_before()));
         self.requests.known_within(needed).find_map(|known| saved.first_gap(known, &counts))
     }
@@ -99,7 +100,9 @@ impl Storage {
         let used: u64 = self.writer.segments().map(|segment| segment.bytes_used).sum();
         let is_awaited = self.is_trim_requested(oldest.generation, groups) || self.is_purging_damage();
         if is_awaited || used >= spacing * page_bytes(groups) {
-            holders.for_each(|idx| self.move_requests_out(&mut groups[idx], oldest.generation));
+            for idx in holders {
+                self.move_requests_out(&mut groups[idx], oldest.generation);
+            }
         }
     }
 

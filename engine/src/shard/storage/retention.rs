@@ -106,7 +106,8 @@ impl Group {
     pub(crate) fn continue_migrated(&mut self, tombstone: &mut Self, generation: u64, pins: Pins) {
         self.records.resume(tombstone.records.written, tombstone.records.counted);
         self.retention.bases = std::mem::take(&mut tombstone.retention.anchors);
-        (self.retention.first_generation, self.retention.pins) = (generation, pins);
+        self.retention.first_generation = generation;
+        self.retention.pins = pins;
     }
 }
 
@@ -431,7 +432,8 @@ impl Storage {
         if up_to.next_index <= group.released_index().max(1) {
             return false;
         }
-        let (newer_bytes, newer_slots) = (group.records.written - up_to.written, group.apply.slot.0 - up_to.slot.0);
+        let newer_bytes = group.records.written - up_to.written;
+        let newer_slots = group.apply.slot.0 - up_to.slot.0;
         match retention_policy(group, cx) {
             None => false,
             Some(Retention::UntilTrimmed) => true,
@@ -479,13 +481,17 @@ impl Storage {
             let why =
                 self.segment_blocker(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
             reasons.push(why);
-            let (slot, start) = (
-                self.last_slot_in_segment(group, oldest.generation).0,
-                self.log_start_after_reclaim(group, oldest.generation),
-            );
-            let (low, restored, covered) = (group.replica.low().0, group.restored_index(), group.checkpoints.slot().0);
-            let (id, reclaimed_to, progress) = (group.ids.id, group.retention.reclaimed_to, group.replica.progress());
-            let (leader, last, timer) = (group.replica.leader(), group.replica.log().last(), group.replica.timer());
+            let slot = self.last_slot_in_segment(group, oldest.generation).0;
+            let start = self.log_start_after_reclaim(group, oldest.generation);
+            let low = group.replica.low().0;
+            let restored = group.restored_index();
+            let covered = group.checkpoints.slot().0;
+            let id = group.ids.id;
+            let reclaimed_to = group.retention.reclaimed_to;
+            let progress = group.replica.progress();
+            let leader = group.replica.leader();
+            let last = group.replica.log().last();
+            let timer = group.replica.timer();
             Some(format!(
                 "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} slot {slot} low \
                  {low} gone {reclaimed_to} begin {start:?} restored {restored}"
@@ -512,16 +518,19 @@ pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Retention>
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
 fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
     let is_window = retention_policy(group, cx) == Some(Retention::Window);
-    let (first, end) = (first_before.max(group.retention.unread.next).max(group.released_index()), group.first_index());
+    let first = first_before.max(group.retention.unread.next).max(group.released_index());
+    let end = group.first_index();
     if first < end && is_window && !group.has_machine() {
         let lost = &mut group.retention.unread.lost;
         *lost = if lost.1 == 0 { (first, end) } else { (lost.0.min(first), end) };
     }
     let UnreadEntries { lost: (first, end), reported_ns, .. } = group.retention.unread;
     if end > 0 && (reported_ns == 0 || cx.now_ns >= reported_ns + UNREAD_REPORT_NS) {
-        (group.retention.unread.lost, group.retention.unread.reported_ns) = ((0, 0), cx.now_ns);
+        group.retention.unread.lost = (0, 0);
+        group.retention.unread.reported_ns = cx.now_ns;
         assert!(first < end, "the range of unread entries is not empty");
-        let (id, last) = (group.ids.id, end - 1);
+        let id = group.ids.id;
+        let last = end - 1;
         tracing::warn!(
             group = id,
             first,

@@ -48,7 +48,8 @@ impl ScatteredRecords {
         {
             debug_assert!(self.records.back().is_none_or(|(last, _)| *last < location), "records come in WAL order");
             self.records.push_back((location, record.into()));
-            (self.bulk_bytes, self.bytes) = (rest, self.bytes + footprint(record));
+            self.bulk_bytes = rest;
+            self.bytes += footprint(record);
         }
     }
 

@@ -82,7 +82,9 @@ impl Storage {
             visits += 1;
             let value = index.get(group.ids.uid, slot.0).map(|location| location.record());
             if group.is_vacant() || slot > *pass.last_slot.get_or_insert(group.apply.slot) {
-                (pass.group, pass.slot, pass.last_slot) = (pass.group + 1, Slot::ZERO, None);
+                pass.group += 1;
+                pass.slot = Slot::ZERO;
+                pass.last_slot = None;
                 continue;
             }
             let states = [&group.retention.anchors, &group.retention.bases].map(|anchors| anchors.at(slot));

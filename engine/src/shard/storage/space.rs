@@ -190,7 +190,8 @@ impl Storage {
     }
 
     fn room_beside_windows(&self, window: RetentionWindow, cx: &Context, groups: &Groups) -> u64 {
-        let (mut kept, mut others) = (0, 0);
+        let mut kept = 0;
+        let mut others = 0;
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
                 Some(Retention::UntilTrimmed) => kept += self.untrimmed_bytes(group),
@@ -206,7 +207,8 @@ impl Storage {
     pub(super) fn measure_space(&mut self, queued_bytes: usize, cx: &Context, groups: &Groups) {
         self.space.log_bytes = self.writer.bytes_live();
         if !self.is_over_budget(groups) && self.space.log_bytes < self.writer.bytes_max() / 8 {
-            (self.space.until_trimmed_left, self.space.full_since_ns) = (u64::MAX, None);
+            self.space.until_trimmed_left = u64::MAX;
+            self.space.full_since_ns = None;
             return;
         }
         self.space.until_trimmed_left = self.room_until_trimmed(cx, groups);

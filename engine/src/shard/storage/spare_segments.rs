@@ -74,7 +74,8 @@ impl Storage {
         }
         self.size_reserve(groups);
         let requested = if self.wal_end.recovered_end == 0 { target } else { 0 };
-        (self.spares.target, self.spares.requested) = (target, requested);
+        self.spares.target = target;
+        self.spares.requested = requested;
         self.writer.allow_packing();
         self.writer.start(&mut self.disk_ops);
         self.writer.prepare_ahead(requested, &mut self.disk_ops);
@@ -95,7 +96,8 @@ impl Storage {
 
     /// Adapts the reserve and the spare segments to the WAL's size.
     pub(super) fn size_reserve(&mut self, groups: &Groups) {
-        let (capacity, size) = (self.writer.segment_capacity(), self.writer.bytes_live());
+        let capacity = self.writer.segment_capacity();
+        let size = self.writer.bytes_live();
         // A segment is freed once the copies reach a summary of its last values. That is not the next summary if they
         // were in flight at the roll.
         self.spares.summarized = self.spares.summarized.split_off(&self.oldest_generation());
@@ -203,7 +205,8 @@ impl Storage {
         };
         assert!(self.spares.requested <= self.spares.target, "no more spare segments are requested than configured");
         if self.spares.requested < self.spares.target && cx.now_ns >= self.spares.next_ns {
-            (self.spares.requested, self.spares.next_ns) = (self.spares.requested + 1, cx.now_ns + SPARE_EVERY_NS);
+            self.spares.requested += 1;
+            self.spares.next_ns = cx.now_ns + SPARE_EVERY_NS;
             self.writer.prepare_ahead(self.spares.requested, &mut self.disk_ops);
         }
     }
@@ -288,7 +291,8 @@ impl Storage {
         let was_full = std::mem::replace(&mut self.spares.is_reported_full, self.writer.out_of_space().is_some());
         match self.writer.out_of_space() {
             Some(cause) if !was_full => {
-                (self.spares.retry_ns, self.spares.reserve_until_ns) = (cx.now_ns + RETRY_PREALLOCATION_NS, u64::MAX);
+                self.spares.retry_ns = cx.now_ns + RETRY_PREALLOCATION_NS;
+                self.spares.reserve_until_ns = u64::MAX;
                 let (_, advice) = self.advice(Overload::Disk, cx, groups);
                 tracing::error!(%cause, advice, "disk full: no room for a further segment of the WAL. Proposals are rejected");
                 cx.emit_event(Event::DiskFull { shard: cx.shard });

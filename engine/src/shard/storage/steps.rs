@@ -233,7 +233,8 @@ impl Shard {
 
     /// Re-appends a group's unchosen values that are in the oldest segment, once per segment.
     fn rewrite_unchosen(&mut self, idx: GroupIdx, generation: u64) {
-        let (group, storage @ Storage { index, .. }) = (&mut self.groups[idx], &self.storage);
+        let group = &mut self.groups[idx];
+        let storage @ Storage { index, .. } = &self.storage;
         let is_old = |slot: &Slot| index.get(group.ids.uid, slot.0).is_some_and(|at| at.generation <= generation);
         let log = group.replica.log();
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(is_old).collect();
@@ -258,8 +259,9 @@ impl Shard {
                 Closing::Votes => {
                     for idx in self.storage.groups_to_copy(&self.groups) {
                         self.step_replica(idx, &[], |r, out| {
-                            (r.log().chosen().0 + 1..=r.log().last().0)
-                                .for_each(|slot| r.append_again(Slot(slot), out));
+                            for slot in r.log().chosen().0 + 1..=r.log().last().0 {
+                                r.append_again(Slot(slot), out);
+                            }
                         });
                     }
                     Closing::Summaries(None, 0)

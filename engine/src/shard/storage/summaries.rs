@@ -157,7 +157,8 @@ impl Storage {
         if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS || self.end() == checked_end && !follows_votes {
             return;
         }
-        let ((generation, offset), last) = (self.end(), self.summaries.interim_at);
+        let (generation, offset) = self.end();
+        let last = self.summaries.interim_at;
         self.summaries.checked = (cx.now_ns, (generation, offset));
         let growth = if generation == last.0 { offset - last.1 } else { offset };
         let bytes = summaries_bytes(groups);
@@ -171,7 +172,8 @@ impl Storage {
     pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups) {
         if self.has_room_for_redundancy(|| summaries_bytes(groups)) {
             self.summaries.interim = groups.live_groups().collect();
-            (self.summaries.interim_at, self.summaries.has_votes) = (self.end(), false);
+            self.summaries.interim_at = self.end();
+            self.summaries.has_votes = false;
         }
     }
 

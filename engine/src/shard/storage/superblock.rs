@@ -42,7 +42,8 @@ impl SuperblockUpdates {
     }
 
     pub(super) fn on_trim(&mut self) {
-        (self.has_trims, self.due_ns) = (true, 0);
+        self.has_trims = true;
+        self.due_ns = 0;
     }
 
     /// Whether all trims and reclaimed segments are recorded, and the operations on their files are with the driver.
@@ -100,7 +101,8 @@ impl Storage {
         // A finished trim matters less, but a crash can bring its segments back.
         trimmed.sort_by_key(|group| group.retention.trim_index <= group.first_index());
         let end = (self.writer.newest_generation(), self.wal_end.essential, self.writer.durable_through());
-        let (oldest, (newest, essential, durable)) = (self.oldest_generation(), self.needed_found_end().unwrap_or(end));
+        let oldest = self.oldest_generation();
+        let (newest, essential, durable) = self.needed_found_end().unwrap_or(end);
         debug_assert!(oldest <= newest, "the superblock names a reclaimed segment");
         Superblock {
             oldest,
@@ -121,8 +123,10 @@ impl Storage {
             return None;
         }
         self.superblock.found_end = self.needed_found_end();
-        let (superblock, updates) = (self.superblock(groups, peers), &mut self.superblock);
-        (updates.due_ns, updates.is_in_flight) = (cx.now_ns + INTERVAL_NS, superblock != updates.latest);
+        let superblock = self.superblock(groups, peers);
+        let updates = &mut self.superblock;
+        updates.due_ns = cx.now_ns + INTERVAL_NS;
+        updates.is_in_flight = superblock != updates.latest;
         updates.latest = superblock;
         updates.is_in_flight.then(|| Box::new(updates.latest.clone()))
     }

@@ -63,7 +63,8 @@ impl DeferredRequests {
         mark(Mark::ProposalDeferred);
         let (requests, group_bytes) = self.groups.entry(group).or_default();
         requests.push_back(request);
-        (*group_bytes, self.bytes) = (*group_bytes + bytes, self.bytes + bytes);
+        *group_bytes += bytes;
+        self.bytes += bytes;
         None
     }
 
@@ -72,7 +73,8 @@ impl DeferredRequests {
         let (requests, group_bytes) = self.groups.get_mut(&group)?;
         let (_, bytes) = requests.front().map(age_and_bytes).filter(|(submitted_ns, _)| is_ready(*submitted_ns))?;
         let request = requests.pop_front();
-        (*group_bytes, self.bytes) = (*group_bytes - bytes, self.bytes - bytes);
+        *group_bytes -= bytes;
+        self.bytes -= bytes;
         if requests.is_empty() {
             assert_eq!(*group_bytes, 0);
             self.groups.remove(&group);

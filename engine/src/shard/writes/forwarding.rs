@@ -206,7 +206,9 @@ impl Forwarding {
 
     fn on_request_verdicts(&mut self, (group, attempt, verdicts): RequestVerdicts, now_ns: u64) {
         self.notify_requests((group, None), |submitter| {
-            verdicts.iter().for_each(|(client, verdict)| submitter.on_verdict(attempt, *client, verdict, now_ns));
+            for (client, verdict) in verdicts.iter() {
+                submitter.on_verdict(attempt, *client, verdict, now_ns);
+            }
         });
     }
 
@@ -240,9 +242,12 @@ impl Forwarding {
 
     /// Fails all submissions because the node is stopping.
     pub(crate) fn fail_all(&mut self) {
-        self.submitters.drain().for_each(|mut submitter| submitter.fail_all(Rejection::Stopping.into()));
+        for mut submitter in self.submitters.drain() {
+            submitter.fail_all(Rejection::Stopping.into());
+        }
         // A peer may be in the middle of a message.
-        let (fragments, deduplication) = (std::mem::take(&mut self.fragments), std::mem::take(&mut self.deduplication));
+        let fragments = std::mem::take(&mut self.fragments);
+        let deduplication = std::mem::take(&mut self.deduplication);
         *self = Self { number: self.number, fragments, deduplication, ..Self::default() };
     }
 }

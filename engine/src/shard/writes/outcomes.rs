@@ -29,7 +29,9 @@ impl Writes {
         cx: &mut Context,
         applier: &mut Applier,
     ) {
-        let (idx, now_ns, session_prefix) = (group.idx, cx.now_ns, group.kind.session_id_prefix());
+        let idx = group.idx;
+        let now_ns = cx.now_ns;
+        let session_prefix = group.kind.session_id_prefix();
         while let in_flight = &mut self.queues[idx].in_flight
             && let Some(batch) = in_flight.get_mut(0).filter(|batch| batch.slot <= slot)
         {

@@ -200,8 +200,8 @@ impl Writes {
     ) {
         let bytes = entries.body_bytes() - 4;
         cx.phases.queue.record_weighted(cx.now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
-        let (entries_max, bytes_max) =
-            (self.admission.batch_entries_max, self.scheduler.sharing.batch_bytes_max(cx.now_ns));
+        let entries_max = self.admission.batch_entries_max;
+        let bytes_max = self.scheduler.sharing.batch_bytes_max(cx.now_ns);
         let open = &mut self.queues[idx].open;
         if let Some(OpenBatch { entries: earlier, requests: Some(earlier_block), runs, .. }) = open.back_mut()
             && earlier.has_room(entries.len(), entries.bytes.len() + earlier_block.bytes() + block.bytes(), entries_max)
@@ -211,7 +211,8 @@ impl Writes {
             earlier_block.append(&block);
             runs.push(run);
         } else {
-            let (session, requests) = (Some(BatchKind::SharedRequests.header()), Some(Box::new(block)));
+            let session = Some(BatchKind::SharedRequests.header());
+            let requests = Some(Box::new(block));
             open.push_back(OpenBatch {
                 entries,
                 runs: [run].into(),
@@ -304,7 +305,9 @@ impl Writes {
             self.proposals.slot_bytes -= batch.bytes;
             mark(Mark::FlightUnknown);
             let error = ProposeError::Unknown;
-            batch.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error));
+            for run in batch.runs {
+                self.queue_failure(idx, run, error);
+            }
         }
         assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
         let group = &groups[idx];
@@ -324,7 +327,9 @@ impl Writes {
         self.proposals.lent_entries += 1;
         let spares = &mut self.proposals.spare_entries;
         // With many groups, the buffers have left the CPU's cache by now.
-        spares.iter().nth_back(4).into_iter().for_each(|later| fetch_bytes(&later.bytes));
+        if let Some(later) = spares.iter().nth_back(4) {
+            fetch_bytes(&later.bytes);
+        }
         spares.pop().unwrap_or_default()
     }
 

@@ -89,7 +89,9 @@ impl Group {
             let entry = self.rewrite_entry(entry, reasons)?;
             if rewritten.is_none() && matches!(entry, Cow::Owned(_)) {
                 let mut before = Entries::new();
-                entries.iter().take(position).for_each(|entry| before.append_one(entry));
+                for entry in entries.iter().take(position) {
+                    before.append_one(entry);
+                }
                 rewritten = Some(before);
             }
             if let Some(rewritten) = &mut rewritten {

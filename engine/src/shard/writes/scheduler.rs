@@ -63,7 +63,8 @@ impl Scheduler {
         storage: &Storage,
         now_ns: u64,
     ) -> Step {
-        let (open, is_due) = (storage.frames().open(), self.next_frame_ns(queued, storage, now_ns) <= now_ns);
+        let open = storage.frames().open();
+        let is_due = self.next_frame_ns(queued, storage, now_ns) <= now_ns;
         let proposes = queued > 0 && self.delays_proposals(queued, now_ns).is_none();
         // Only this shard's proposals count: other leaders can keep the frames full for as long as they like.
         let has_backlog = self.filled_frames > 1;

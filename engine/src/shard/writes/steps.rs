@@ -28,7 +28,9 @@ type Rejected = (ProposalRun, Rejection);
 impl Shard {
     /// Delivers outcomes to proposers, then wakes this shard's producers so that they can propose again in this turn.
     pub(crate) fn deliver_completions(&mut self) {
-        let (mut callers, mut took_ns, mut totals) = (0, 0, Repeats::default());
+        let mut callers = 0;
+        let mut took_ns = 0;
+        let mut totals = Repeats::default();
         while !self.writes.proposals.completions.is_empty() {
             let mut completions = std::mem::take(&mut self.writes.proposals.completions);
             for (run, idx, outcome) in completions.drain(..) {
@@ -60,7 +62,8 @@ impl Shard {
                         | ProposalReply::Client(..)
                 );
                 if is_caller && outcome.is_ok() {
-                    (callers, took_ns) = (callers + run.reply.calls(), latency_ns);
+                    callers += run.reply.calls();
+                    took_ns = latency_ns;
                 }
                 match run.reply {
                     ProposalReply::Local(producer) | ProposalReply::FailedLocal(producer, _) => {
@@ -95,7 +98,9 @@ impl Shard {
             completions.append(&mut self.writes.proposals.completions);
             self.writes.proposals.completions = completions;
         }
-        totals.take().into_iter().for_each(|(ns, entries)| self.cx.phases.total.record_weighted(ns, entries));
+        if let Some((ns, entries)) = totals.take() {
+            self.cx.phases.total.record_weighted(ns, entries);
+        }
         let submitted = self.writes.forwarding.take_completed();
         let took_ns = if submitted.calls > 0 { self.cx.now_ns.saturating_sub(submitted.sent_ns) } else { took_ns };
         self.writes.scheduler.on_responses(callers + submitted.calls, took_ns, self.cx.now_ns);
@@ -129,7 +134,8 @@ impl Shard {
                 }
             }
             WriteRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
-                let (count, proposer) = (entries.len() as u32, handle.map(|(id, _)| id));
+                let count = entries.len() as u32;
+                let proposer = handle.map(|(id, _)| id);
                 let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: proposer };
                 let proposed = match self.groups.find(group) {
                     None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
@@ -138,7 +144,9 @@ impl Shard {
                             Err((run, Rejection::HandleClosed))
                         }
                         _ => self.propose_user_entries(idx, entries, session, run, permit).inspect_err(|_| {
-                            proposer.into_iter().for_each(|id| self.writes.close_proposer(id));
+                            if let Some(id) = proposer {
+                                self.writes.close_proposer(id);
+                            }
                             self.writes.expiry.spare_session(&self.groups[idx], session);
                         }),
                     },
@@ -189,7 +197,8 @@ impl Shard {
 
     fn resume_group(&mut self, group: GroupId) {
         let awaits = awaits_rewrite_hook(group, &self.cx, &self.groups);
-        let (admission, now_ns) = (self.writes.admission, self.cx.now_ns);
+        let admission = self.writes.admission;
+        let now_ns = self.cx.now_ns;
         let is_ready = |submitted_ns| !awaits || admission.has_timed_out(submitted_ns, now_ns);
         while let Some(request) = self.writes.deferred.pop(group, is_ready) {
             self.propose_request(group, request);
@@ -281,8 +290,10 @@ impl Shard {
             _permit: permit,
             _counter: Rc::clone(&self.writes.large.counter),
         };
-        let (group, weight) = (&mut self.groups[idx], large.weight());
-        let (session, large) = (group.convert_session_id(session), Some(Box::new(large)));
+        let group = &mut self.groups[idx];
+        let weight = large.weight();
+        let session = group.convert_session_id(session);
+        let large = Some(Box::new(large));
         let batch = OpenBatch { runs: [run].into(), session, opened_ns: self.cx.now_ns, large, ..Default::default() };
         self.writes.queues[idx].open.push_back(batch);
         self.writes.add_queued_bytes(idx, weight);
@@ -325,7 +336,8 @@ impl Shard {
         run: ProposalRun,
     ) {
         let session = self.groups[idx].convert_session_id(session);
-        let (now_ns, bytes) = (self.cx.now_ns, entries.body_bytes() - 4);
+        let now_ns = self.cx.now_ns;
+        let bytes = entries.body_bytes() - 4;
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         if session.is_some() {
             // No other entries join this batch, so nothing needs to be copied.
@@ -444,11 +456,14 @@ impl Shard {
             }
         }
         while let Some((idx, deadline)) = self.writes.expiry.requests.take_due(self.cx.now_ns) {
-            let (apply, expiry) = (&self.groups[idx].apply, &mut self.writes.expiry.requests);
+            let apply = &self.groups[idx].apply;
+            let expiry = &mut self.writes.expiry.requests;
             if !expiry.has_deadline(idx) {
                 expiry.cover(idx, apply, self.cx.now_ns);
             }
-            deadline.commands(apply).for_each(|command| self.propose_expiry(idx, command));
+            for command in deadline.commands(apply) {
+                self.propose_expiry(idx, command);
+            }
         }
     }
 

@@ -195,7 +195,9 @@ impl Directory {
 
     /// Records a failed sync: the OS may drop the dirty pages, and reports the error only once.
     pub(super) fn sync_file_failed(&mut self, name: Name) -> io::Result<()> {
-        self.file_mut(name)?.unsynced.iter_mut().for_each(|write| write.dropped = true);
+        for write in self.file_mut(name)?.unsynced.iter_mut() {
+            write.dropped = true;
+        }
         Ok(())
     }
 
@@ -207,7 +209,9 @@ impl Directory {
     }
 
     pub(super) fn sync_failed(&mut self) {
-        self.unsynced.iter_mut().for_each(|change| change.dropped = true);
+        for change in self.unsynced.iter_mut() {
+            change.dropped = true;
+        }
     }
 
     /// The sector count and bytes of each unsynced write, in the order in which a crash decides on them.

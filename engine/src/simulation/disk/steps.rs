@@ -103,7 +103,8 @@ impl Job {
                 [(Step::Remove, name), (Step::SyncDirectory, name)].into()
             }
             Op::Prepare { generation, recycle } => {
-                let (target, unfinished) = (Name::Segment(*generation), Name::Unfinished(*generation));
+                let target = Name::Segment(*generation);
+                let unfinished = Name::Unfinished(*generation);
                 let old = recycle.filter(|_| !disk.keeps_old_segments).map(Name::Segment);
                 let found = old.and_then(|old| Some((old, disk.directory.file(old).ok()?.current.len())));
                 let mut steps = VecDeque::new();

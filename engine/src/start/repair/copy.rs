@@ -30,7 +30,8 @@ fn failed(error: impl ToString) -> RepairError {
 fn reset() -> Payload {
     let (client, sequence) = Command::Reset.pieces()[0].header();
     let body = Entries::one(b"").expect("nothing fits everywhere").parts(&mut Vec::new()).concat();
-    let (bytes, crc) = (body.len() as u32, body_crc(&[&body]));
+    let bytes = body.len() as u32;
+    let crc = body_crc(&[&body]);
     Payload::new(
         BatchHeader { entries: 1, bytes, crc, client, sequence, part: None },
         PayloadLocation::Owned(body.into()),
@@ -40,7 +41,8 @@ fn reset() -> Payload {
 /// A value whose body fails its checksum. It stands for a lost one, so that the node treats the slot as damaged.
 fn lost_value() -> Value<Payload> {
     let body = Entries::one(b"").expect("nothing fits everywhere").parts(&mut Vec::new()).concat();
-    let (bytes, crc) = (body.len() as u32, !body_crc(&[&body]));
+    let bytes = body.len() as u32;
+    let crc = !body_crc(&[&body]);
     let header = BatchHeader { entries: 1, bytes, crc, client: 0, sequence: 0, part: None };
     Value { origin: Ballot::ZERO, body: Body::Batch(Payload::new(header, PayloadLocation::Owned(body.into()))) }
 }
@@ -76,7 +78,9 @@ impl ShardWriter {
         if !self.log.has_room(body.len()) {
             // Group summaries cover only the preceding records, so they exclude the record being appended.
             let summary = |Written { uid, promised, state }: &Written| {
-                let (promised, chosen, apply) = (*promised, state.slot, state.at_entry_boundary());
+                let promised = *promised;
+                let chosen = state.slot;
+                let apply = state.at_entry_boundary();
                 Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(*uid)
             };
             self.log.flush_and_summarize(self.groups.iter().map(summary)).map_err(failed)?;
@@ -91,7 +95,8 @@ impl ShardWriter {
     /// Writes a chosen value into the next slot of the group.
     fn learn(&mut self, value: &Value<Payload>) -> Result<(), RepairError> {
         let Written { uid, state, .. } = self.group();
-        let (uid, slot) = (*uid, state.slot.next());
+        let uid = *uid;
+        let slot = state.slot.next();
         self.push_learned(uid, slot, value)?;
         self.group().state.apply(slot, value);
         // A trim and a new replica can begin the log only at a summary.
@@ -115,7 +120,9 @@ impl ShardWriter {
 
     /// Writes a summary, so that the group's log can begin after `state`.
     fn begin_at(&mut self, uid: u128, state: ApplyState) -> Result<(), RepairError> {
-        let (promised, chosen, apply) = (Ballot::ZERO, state.slot, state.clone());
+        let promised = Ballot::ZERO;
+        let chosen = state.slot;
+        let apply = state.clone();
         let (header, body) = Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(uid);
         self.push(&header, &body)?;
         self.group().state = state;
@@ -132,13 +139,18 @@ impl ShardWriter {
         plan: &Plan<Payload>,
     ) -> Result<ApplyState, RepairError> {
         self.groups.push(Written { uid, promised: Ballot::ZERO, state: ApplyState::default() });
-        let (mut state, mut added) = (found.apply.clone(), plan.kept.clone());
-        added.iter().for_each(|value| _ = state.apply(state.slot.next(), value));
+        let mut state = found.apply.clone();
+        let mut added = plan.kept.clone();
+        for value in added.iter() {
+            _ = state.apply(state.slot.next(), value);
+        }
         let reset = [Body::EpochStart, Body::Batch(reset())].map(|body| Value { origin: plan.ballot, body });
         let is_placed = state.catalog.placements().is_some();
         if is_placed && catalog_number(id).is_some() {
             // A node that joins must not replay the assignments that are now void: it would delete its replicas.
-            reset.iter().for_each(|value| _ = state.apply(state.slot.next(), value));
+            for value in reset.iter() {
+                _ = state.apply(state.slot.next(), value);
+            }
             self.begin_at(uid, state)?;
             added.clear();
         } else {
@@ -168,7 +180,8 @@ impl ShardWriter {
                 read(Slot(slot)).ok_or_else(|| failed(format!("slot {slot} of {} is missing", name_of(id))))?;
             value_in(record?, Slot(slot))
         };
-        let (gone, base) = (found.evidence.gone, &found.base);
+        let gone = found.evidence.gone;
+        let base = &found.base;
         if base.slot > gone {
             // Use the WAL layout of a migrated group: its summary record, then the values that are still readable.
             self.push(&arrival_header(uid, 0), &[])?;

@@ -75,7 +75,8 @@ impl GroupFragments {
     /// The value that is known to be chosen in a slot, or else the one with the highest ballot, if a copy is intact.
     /// Also returns whether it is known to be chosen.
     pub(super) fn value(&self, slot: Slot) -> Option<(&Fragment, bool)> {
-        let (chosen, votes) = (self.chosen.get(&slot), self.votes.get(&slot).into_iter().flatten());
+        let chosen = self.chosen.get(&slot);
+        let votes = self.votes.get(&slot).into_iter().flatten();
         let origin = chosen.or(votes.clone().max_by_key(|vote| vote.ballot))?.origin;
         let mut copies = chosen.into_iter().chain(votes).filter(|vote| vote.origin == origin);
         Some((copies.find_map(|vote| vote.fragment.as_ref())?, chosen.is_some()))
@@ -98,7 +99,8 @@ impl GroupFragments {
             false => (None, matches!(header.flags, BATCH | PART).then_some(found)),
         };
         let [slot, ballot, origin, _, commit, ..] = header.numbers;
-        let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
+        let slot = Slot(slot);
+        let ballot = Ballot::unpack(ballot);
         match header.kind {
             kind::ACCEPT | kind::LEARNED | kind::KEPT => {
                 scan.continues_from(Slot(slot.0.saturating_sub(1)));
@@ -127,7 +129,8 @@ impl GroupFragments {
             _ => return,
         }
         scan.commit = scan.commit.max(Slot(commit));
-        (self.promised, self.commit) = (self.promised.max(ballot), self.commit.max(scan.commit));
+        self.promised = self.promised.max(ballot);
+        self.commit = self.commit.max(scan.commit);
         while let Some(first) = scan.pending.first_entry().filter(|first| *first.key() <= scan.commit) {
             let (slot, vote) = first.remove_entry();
             self.choose(slot, vote);
@@ -142,7 +145,9 @@ impl GroupFragments {
     }
 
     fn keep_votes(&mut self, votes: impl IntoIterator<Item = (Slot, Vote)>) {
-        votes.into_iter().for_each(|(slot, vote)| self.votes.entry(slot).or_default().push(vote));
+        for (slot, vote) in votes {
+            self.votes.entry(slot).or_default().push(vote);
+        }
     }
 }
 
@@ -158,7 +163,9 @@ pub(super) struct Fragments {
 impl Fragments {
     /// Adds the records of a node's WAL.
     pub(super) fn add_log(&mut self, node: NodeId, dir: &Path, expect: Expect) -> Result<(), RepairError> {
-        let (log, groups, mut scans) = (self.logs.len(), &mut self.groups, HashMap::<u128, GroupScan>::new());
+        let log = self.logs.len();
+        let groups = &mut self.groups;
+        let mut scans = HashMap::<u128, GroupScan>::new();
         self.logs.push((node, dir.to_owned()));
         let salvaged = salvage(&mut FileSource::new(dir), expect, &mut |found| match found {
             Salvaged::Record { place, header, body, is_intact, .. } => {

@@ -78,10 +78,12 @@ struct Sources<'a> {
 
 impl Sources<'_> {
     fn run_from(&self, base: ApplyState, mut from: Option<NodeId>) -> Result<Run, RepairError> {
-        let (mut read, mut state) = (self.all.reader(), base.clone());
+        let mut read = self.all.reader();
+        let mut state = base.clone();
         // The state before the first value that is still unconfirmed.
         let mut confirmed = None;
-        let (mut readable, mut lost) = (Vec::new(), Vec::new());
+        let mut readable = Vec::new();
+        let mut lost = Vec::new();
         // A large entry is lost with any of its parts.
         let mut last_damaged = Slot::ZERO;
         loop {
@@ -151,7 +153,8 @@ pub(super) fn merge(
     let group = all.groups.get(&uid).unwrap_or(&none);
     let sources = Sources { all, group, checkpoints, passes_damage };
     let mut best = sources.run_from(ApplyState::default(), None)?;
-    let (mut end, mut skipped) = (best.last, None);
+    let mut end = best.last;
+    let mut skipped = None;
     // The end of a lagging replica's log is no damage.
     let trimmed = replicas.iter().map(|replica| replica.evidence.gone).fold(group.trimmed, Slot::max);
     let mut earlier = EarlierRuns::default();
@@ -171,7 +174,8 @@ pub(super) fn merge(
         }
     }
     let Run { base, confirmed: apply, last, from, lost, .. } = best;
-    let (mut read, mut accepted) = (all.reader(), Vec::new());
+    let mut read = all.reader();
+    let mut accepted = Vec::new();
     for slot in (apply.slot.0 + 1..=last.0).map(Slot) {
         let fragment = group.record(slot).expect("the run has passed this slot");
         // At this ballot the plan prefers the value to every single replica's.
@@ -200,7 +204,9 @@ pub(super) fn merge(
     };
     let mut requests = RequestTable::default();
     for replica in replicas {
-        replica.requests.pages(base.request_span()).for_each(|page| requests.insert_page(page));
+        for page in replica.requests.pages(base.request_span()) {
+            requests.insert_page(page);
+        }
     }
     let group = FoundGroup { id, uid, stay: 0, evidence, base, readable, apply, requests, holes: earlier.holes };
     Ok(MergedLog { group, from, skipped, lost: [earlier.lost, lost].concat() })

@@ -97,7 +97,8 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
     let voters: Vec<&ReplicaState<P>> = evidence.iter().filter(|of| votes(of) || of.replica == MERGED).collect();
     let first = evidence[base].chosen.next();
     let mut kept: Vec<Value<P>> = Vec::new();
-    let (mut slot, mut stopped) = (first, false);
+    let mut slot = first;
+    let mut stopped = false;
     while !stopped && let Some((_, value)) = highest(&voters, slot) {
         stopped = matches!(value.body, Body::Configuration(_));
         kept.push(value.clone());

@@ -82,7 +82,9 @@ impl SetAsideLogs {
         }
         let config = &Config { first_shards: Some(found.first.len()), ..config.clone() };
         let peers = open_peers(&config.dir, &found)?;
-        let (mut meta, mut findings, mut returning) = (found.clone(), Vec::new(), Vec::new());
+        let mut meta = found.clone();
+        let mut findings = Vec::new();
+        let mut returning = Vec::new();
         for shard in (0..config.shards).filter(|shard| found.is_renewed(*shard)) {
             let entries = match examine_shard(config, &found, &peers, shard)? {
                 Ok((log, entries)) => {
@@ -158,7 +160,8 @@ fn examine_shard(
     peers: &Peers,
     shard: usize,
 ) -> Result<Result<(Returning, u64), String>, RepairError> {
-    let (logs, replacement) = (meta::era_dir(&config.dir, meta.era), meta.logs[shard].log);
+    let logs = meta::era_dir(&config.dir, meta.era);
+    let replacement = meta.logs[shard].log;
     let all = all_log_files(&config.dir, &logs, shard).map_err(at(&config.dir))?;
     let is_accounted_for = all.iter().any(|files| files.log == replacement)
         || meta::aside_dir(&config.dir, shard, replacement).is_dir()
@@ -241,7 +244,8 @@ fn all_log_files(dir: &Path, logs: &Path, shard: usize) -> io::Result<Vec<LogFil
 
 /// The WAL in a directory, if a segment's header is intact.
 pub(super) fn log_files(path: PathBuf) -> io::Result<Option<LogFiles>> {
-    let (mut log, mut has_truncated_segment) = (None, false);
+    let mut log = None;
+    let mut has_truncated_segment = false;
     for generation in FileSource::new(&path).generations()? {
         let mut file = File::open(path.join(segment_name(generation)))?;
         let mut page = [0; PAGE_BYTES];

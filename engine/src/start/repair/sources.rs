@@ -85,7 +85,8 @@ impl Sources {
 
     /// The newest intact checkpoint of a group in each store, and whether any newer one is unusable.
     fn checkpoints(&mut self, subject: &SourceGroup, uid: u128) -> (Vec<FoundCheckpoint>, bool) {
-        let (mut intact, warnings) = (Vec::new(), self.warnings.len());
+        let mut intact = Vec::new();
+        let warnings = self.warnings.len();
         for (node, dir, store) in &mut self.stores {
             for slot in store.slots(uid) {
                 match store.check(uid, slot) {
@@ -112,7 +113,8 @@ impl Sources {
         meta: &MetaV8,
         subject: SourceGroup,
     ) -> Result<(Planned, GroupFinding, ApplyState), RepairError> {
-        let (uid, home) = (subject.uid(config), subject.home(config));
+        let uid = subject.uid(config);
+        let home = subject.home(config);
         let (checkpoints, has_lost_checkpoint) = self.checkpoints(&subject, uid);
         let mut logs = Vec::from_iter(survivors.iter().map(|of| of.group(uid)));
         // A checkpoint shows that the group has a state machine, which cannot apply a log with holes.
@@ -127,7 +129,8 @@ impl Sources {
         logs.push(&merged.group);
         let evidence = Vec::from_iter(logs.iter().map(|log| log.evidence.clone()));
         let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
-        let (base, survivor) = (logs[plan.base], survivors.get(plan.base));
+        let base = logs[plan.base];
+        let survivor = survivors.get(plan.base);
         let from = survivor.map(|of| of.meta.node).or(merged.from).unwrap_or(config.node);
         let (mut finding, after) = finding(&subject, from, &evidence, &base.apply, &plan);
         // With replica placement, no single node has all groups.
@@ -138,7 +141,8 @@ impl Sources {
         // A voter's replica id is lost when its WAL is set aside.
         finding.votes |= finding.accepted > 0 && self.damaged.iter().any(|node| plan.before.voter_on(*node).is_some());
 
-        let (name, first) = (name_of(subject.id), base.first_index());
+        let name = name_of(subject.id);
+        let first = base.first_index();
         let has_entries = catalog_number(subject.id).is_none() && !subject.ending;
         if has_entries && !self.damaged.is_empty() && first > 1 {
             self.warnings.push(match merged.skipped {

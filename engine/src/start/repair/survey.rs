@@ -179,7 +179,8 @@ impl Survivor {
 
     /// Adds an empty entry for a group that only other surviving nodes know.
     pub(crate) fn meet(&mut self, config: &Config, subject: &SourceGroup) {
-        let (uid, home) = (subject.uid(config), subject.home(config));
+        let uid = subject.uid(config);
+        let home = subject.home(config);
         if self.shards.iter().all(|log| !log.groups.contains_key(&uid)) {
             let shard = &mut self.shards[(home % self.meta.logs.len() as u64) as usize];
             let genesis = subject.genesis(&shard.founders[(home % self.meta.first.len() as u64) as usize], 0);
@@ -210,7 +211,9 @@ impl ShardLog {
             ));
         }
         if log.damage.is_some() {
-            log.groups.values_mut().for_each(|group| group.evidence.sound = false);
+            for group in log.groups.values_mut() {
+                group.evidence.sound = false;
+            }
         }
         Ok(log)
     }
@@ -260,7 +263,10 @@ impl ShardLog {
                         torn = Some(format!("{file} ends with a torn tail at byte {offset}, which is left out"));
                     }
                 }
-                Err(error @ RecoverError::Damaged { .. }) => (empty, damage) = (false, Some(error.to_string())),
+                Err(error @ RecoverError::Damaged { .. }) => {
+                    empty = false;
+                    damage = Some(error.to_string());
+                }
                 Err(error) => return Err(RepairError::Refused(error.to_string())),
             }
         }
@@ -281,7 +287,9 @@ impl ShardLog {
         let absent = recoverer.absent(&Config { node: meta.node, ..config.clone() }, &meta.roster);
         let mut left = subjects(config, meta, shard);
         while let Some(subject) = left.pop_front() {
-            let (id, uid, home) = (subject.id, subject.uid(config), subject.home(config));
+            let id = subject.id;
+            let uid = subject.uid(config);
+            let home = subject.home(config);
             if absent.contains(&uid) {
                 groups.insert(uid, FoundGroup::nothing((id, uid), ReplicaId(0), Configuration::default(), true));
                 continue;
@@ -379,7 +387,8 @@ impl FoundGroup {
             told: Slot::ZERO,
             accepted: Vec::new(),
         };
-        let (base, apply) = (ApplyState::default(), ApplyState::default());
+        let base = ApplyState::default();
+        let apply = ApplyState::default();
         let requests = RequestTable::default();
         Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply, requests, holes: Vec::new() }
     }

@@ -109,7 +109,8 @@ impl<'a> Survey<'a> {
     pub(crate) fn finish(self, mut roster: Roster, segment_bytes: u64) -> Result<NewLayout, String> {
         self.check_catalogs()?;
         self.enroll_separated(&mut roster);
-        let (config, mut shards) = (&self.old.config, self.home_shards(&roster));
+        let config = &self.old.config;
+        let mut shards = self.home_shards(&roster);
         let mut moved = self.old.moved.clone();
         for moved in &mut moved {
             // The `meta` file must not name a WAL that gets none of the group's records, except its home's.
@@ -152,7 +153,8 @@ impl<'a> Survey<'a> {
 
     /// Adds to the roster the placed static groups that the new shard count separates from their catalogs.
     fn enroll_separated(&self, roster: &mut Roster) {
-        let (config, shard_map) = (&self.old.config, self.old.config.shard_map());
+        let config = &self.old.config;
+        let shard_map = self.old.config.shard_map();
         for id in (1..=config.groups).filter(|id| !shard_map.is_with_catalog(*id)) {
             let catalog = self.recoverer.group(config.catalog_uid(shard_map.catalog(id)));
             let entry = catalog.and_then(|of| of.apply.catalog.assignment(id)).map(|of| of.roster_entry(config.node));
@@ -162,11 +164,13 @@ impl<'a> Survey<'a> {
 
     /// The new home shards of all existing groups, by uid.
     fn home_shards(&self, roster: &Roster) -> HashMap<u128, usize> {
-        let (config, shard_map) = (&self.old.config, self.old.config.shard_map());
+        let config = &self.old.config;
+        let shard_map = self.old.config.shard_map();
         let mut by_uid: HashMap<u128, usize> =
             (1..=config.groups).map(|id| (config.group_uid(id), shard_map.shard(id))).collect();
         for number in 0..shard_map.first_shards {
-            let (uid, shard) = (config.catalog_uid(number), shard_map.shard_of(number));
+            let uid = config.catalog_uid(number);
+            let shard = shard_map.shard_of(number);
             by_uid.insert(uid, shard);
             let made = self.recoverer.group(uid).into_iter().flat_map(|group| group.apply.catalog.iter());
             by_uid.extend(made.map(|(slot, made)| (config.uid_of_group(made.id, slot), shard)));

@@ -55,7 +55,8 @@ impl CatalogState {
         match command {
             Command::Node { node, replica, zone } => {
                 let known = self.all().nodes.entry(node).or_default();
-                (known.replica, known.zone) = (replica, zone);
+                known.replica = replica;
+                known.zone = zone;
             }
             Command::Drain { node, drained } => self.all().nodes.entry(node).or_default().drained = drained,
             Command::Create { id, phase_2, policy, nodes } => {
@@ -69,7 +70,9 @@ impl CatalogState {
             }
             Command::Set { id, version, policy, nodes } => {
                 if self.version_of(id) == version && !self.is_dropping(id) && is_voter_set(&nodes) {
-                    let (stage, wanted, leaving) = (Stage::Everywhere, Vec::new(), Vec::new());
+                    let stage = Stage::Everywhere;
+                    let wanted = Vec::new();
+                    let leaving = Vec::new();
                     let of =
                         self.all().groups.entry(id).or_insert(Assignment { version, policy, stage, wanted, leaving });
                     of.policy = policy;
@@ -79,7 +82,8 @@ impl CatalogState {
             Command::Settle { id, version } => {
                 let is_newest = |of: &&mut Assignment| of.version == version;
                 let Some(of) = self.all().groups.get_mut(&id).filter(is_newest) else { return };
-                (of.stage, of.leaving) = (Stage::Settled, Vec::new());
+                of.stage = Stage::Settled;
+                of.leaving = Vec::new();
                 if of.wanted.is_empty()
                     && let Some((made, _)) = self.find(id)
                 {
@@ -90,8 +94,11 @@ impl CatalogState {
             Command::Reset => {
                 let all = self.placements.get_or_insert_default();
                 all.groups.retain(|id, of| of.wanted.is_empty() && !self.slots.contains_key(id));
-                all.groups.values_mut().for_each(|of| (of.stage, of.leaving) = (Stage::Settled, Vec::new()));
-                (all.nodes, all.followed) = (BTreeMap::new(), 0);
+                for of in all.groups.values_mut() {
+                    (of.stage, of.leaving) = (Stage::Settled, Vec::new());
+                }
+                all.nodes = BTreeMap::new();
+                all.followed = 0;
             }
         }
     }
@@ -106,7 +113,8 @@ impl CatalogState {
     /// Encodes a catalog that has placements: [`COMPACT`], a length in bytes, and those bytes, zero-padded.
     pub(super) fn encode_with_placements(&self) -> Option<Vec<u64>> {
         let placements = self.placements()?;
-        let (mut large, mut places) = (Vec::new(), BTreeMap::new());
+        let mut large = Vec::new();
+        let mut places = BTreeMap::new();
         let mut place_of = |number: u64| {
             *places.entry(number).or_insert_with(|| {
                 large.push(number);

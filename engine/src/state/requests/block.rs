@@ -79,7 +79,8 @@ pub(crate) fn requests_in(stored: &[u8]) -> Option<impl Iterator<Item = BatchedR
         let (client, rest) = request.split_first_chunk()?;
         let (fingerprint, entries) = rest.split_first_chunk()?;
         let key = RequestKey::of(u64::from_le_bytes(*client), u64::from_le_bytes(*fingerprint))?;
-        let (offset, entries) = (next_offset, u32::from_le_bytes(*entries.first_chunk()?));
+        let offset = next_offset;
+        let entries = u32::from_le_bytes(*entries.first_chunk()?);
         next_offset = offset.checked_add(entries)?;
         Some(BatchedRequest { key, offset, entries })
     }))

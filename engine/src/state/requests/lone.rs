@@ -79,7 +79,8 @@ impl LoneRequests {
     /// Decodes the table; `None` if it is invalid for a state at `slot` with this next index.
     pub(crate) fn take(slot: Slot, next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let count = numbers.next().filter(|count| *count <= REQUEST_CLIENTS_MAX as u64)?;
-        let (mut requests, mut before) = (Self::default(), (0, 0));
+        let mut requests = Self::default();
+        let mut before = (0, 0);
         for _ in 0..count {
             let key = RequestKey::of(numbers.next()?, numbers.next()?)?;
             let at = numbers.next().filter(|at| *at > before.0 && *at <= slot.0)?;

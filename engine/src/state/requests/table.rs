@@ -133,7 +133,9 @@ impl RequestTable {
         // A batch with a damaged body leaves its indexes unknown.
         batch.with_body(|body| {
             if header.kind() != BatchKind::SharedRequests {
-                restored_page(added, state.slot, body).into_iter().for_each(|page| self.insert_page(page));
+                if let Some(page) = restored_page(added, state.slot, body) {
+                    self.insert_page(page);
+                }
             } else if let Some(requests) = block::requests_in(body) {
                 let first_index = span.end - u64::from(header.entries);
                 for request in requests {
@@ -181,7 +183,9 @@ impl RequestTable {
 fn restored_page(indexes: Range<u64>, slot: Slot, body: &[u8]) -> Option<Page> {
     // A repeated command may begin with requests that are already restored.
     let mut page = Page::decode(0..indexes.end, Batch::decode(body).ok()?.get(0))?;
-    page.requests.iter_mut().for_each(|request| request.slot = slot);
+    for request in page.requests.iter_mut() {
+        request.slot = slot;
+    }
     Some(Page { indexes, ..page })
 }
 

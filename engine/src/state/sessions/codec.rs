@@ -24,12 +24,14 @@ impl Sessions {
             put(&mut bytes, session.last);
             put(&mut bytes, slot.0 - session.used);
             put(&mut bytes, session.positions.len() as u64);
-            let (mut newer_slot, mut newer_index) = (session.used, next_index);
+            let mut newer_slot = session.used;
+            let mut newer_index = next_index;
             for position in session.positions.iter().rev() {
                 put(&mut bytes, position.entries);
                 put(&mut bytes, newer_slot - position.slot);
                 put(&mut bytes, newer_index - position.first_index);
-                (newer_slot, newer_index) = (position.slot, position.first_index);
+                newer_slot = position.slot;
+                newer_index = position.first_index;
             }
         }
         out.extend_from_slice(&(self.by_id.len() as u64).to_le_bytes());
@@ -40,7 +42,8 @@ impl Sessions {
 
     /// The inverse of [`Sessions::encode`]; `None` if the table is invalid for this slot and next index.
     pub(crate) fn decode(slot: Slot, next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
-        let (count, length) = (numbers.next()?, numbers.next()?);
+        let count = numbers.next()?;
+        let length = numbers.next()?;
         if count > SESSIONS_MAX as u64 || length > SESSIONS_BYTES_MAX as u64 {
             return None;
         }
@@ -54,7 +57,9 @@ impl Sessions {
             return None;
         }
         let mut sessions = Self::default();
-        let (mut slots, mut uses, mut id) = (BTreeSet::new(), BTreeSet::new(), 0_u64);
+        let mut slots = BTreeSet::new();
+        let mut uses = BTreeSet::new();
+        let mut id = 0_u64;
         for _ in 0..count {
             id = id.checked_add(take(&mut bytes)?).filter(|next| *next > id)?;
             let session = Session::decode(id, slot, next_index, &mut bytes)?;
@@ -82,9 +87,12 @@ impl Session {
             return None;
         }
         let mut positions = VecDeque::new();
-        let (mut newer_slot, mut newer_index, mut left) = (used, next_index, last);
+        let mut newer_slot = used;
+        let mut newer_index = next_index;
+        let mut left = last;
         for at in 0..count {
-            let (entries, back) = (take(bytes)?, take(bytes)?);
+            let entries = take(bytes)?;
+            let back = take(bytes)?;
             let position_slot = newer_slot.checked_sub(back).filter(|of| *of < newer_slot || at == 0)?;
             let first_index = newer_index.checked_sub(take(bytes)?)?;
             // A batch's entries precede those of the newer batch, and each has a sequence number.
@@ -93,7 +101,8 @@ impl Session {
             }
             left = left.checked_sub(entries)?;
             positions.push_front(Position { entries, slot: position_slot, first_index });
-            (newer_slot, newer_index) = (position_slot, first_index);
+            newer_slot = position_slot;
+            newer_index = first_index;
         }
         Some(Self { id, last, used, positions })
     }

@@ -118,7 +118,8 @@ impl Checker {
     }
 
     pub(super) fn fail(&mut self, check: Check, detail: String) {
-        let (seed, (node, index)) = (self.seed, self.position);
+        let seed = self.seed;
+        let (node, index) = self.position;
         self.failure.get_or_insert_with(|| Failure { seed, check, node, index, detail, events: self.events.clone() });
     }
 
@@ -243,7 +244,9 @@ impl Checker {
 
     fn extend_reference(&mut self, batch: &CommittedBatch<'_>) {
         let mut entries = Entries::new();
-        batch.entries.iter().for_each(|entry| entries.append_one(entry));
+        for entry in batch.entries.iter() {
+            entries.append_one(entry);
+        }
         let committed = (batch.slot, entries.with_parts(|parts| parts.concat()));
         // After a restart, a replica may get only the rest of a batch.
         if batch.first_index <= self.last_index()
@@ -275,7 +278,8 @@ impl Checker {
         if self.has_failed() {
             return;
         }
-        let (found, expected) = ((self.subject.state)(machine), &*self.states[&index]);
+        let found = (self.subject.state)(machine);
+        let expected = &*self.states[&index];
         if found.equals(expected) {
             return;
         }
@@ -326,7 +330,8 @@ impl Checker {
                     return Some((index, format!("  one by one: {error}")));
                 }
             }
-            let (found, expected) = ((self.subject.state)(&*machine), &*self.states[&last_index(&batch)]);
+            let found = (self.subject.state)(&*machine);
+            let expected = &*self.states[&last_index(&batch)];
             if !found.equals(expected) {
                 let [found, expected] = excerpts([format!("{found:?}"), format!("{expected:?}")]);
                 return Some((last_index(&batch), format!("  one by one: {found}\n  in batches: {expected}")));
@@ -354,7 +359,8 @@ fn apply(machine: &mut dyn StateMachine, first_index: u64, (slot, body): &(u64, 
 /// The parts of two texts around their first difference.
 fn excerpts(texts: [String; 2]) -> [String; 2] {
     let common = texts[0].chars().zip(texts[1].chars()).take_while(|(one, other)| one == other).count();
-    let (start, end) = (common.saturating_sub(EXCERPT_CHARS), common + EXCERPT_CHARS);
+    let start = common.saturating_sub(EXCERPT_CHARS);
+    let end = common + EXCERPT_CHARS;
     texts.map(|text| {
         let dots = |is_cut| if is_cut { "..." } else { "" };
         let excerpt: String = text.chars().take(end).skip(start).collect();

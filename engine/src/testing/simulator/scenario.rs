@@ -102,8 +102,8 @@ impl Scenario {
                     && self.submissions() < WINDOW
                     && let Some(entry) = self.entries.pop_front()
                 {
-                    let (entries, token) =
-                        (Entries::one(&entry).expect("its size was checked"), Arc::clone(&self.in_flight));
+                    let entries = Entries::one(&entry).expect("its size was checked");
+                    let token = Arc::clone(&self.in_flight);
                     self.world.with_shard(node, |shard| {
                         shard.submit(GROUP, None, entries, SUBMIT_TIMEOUT_NS, move |_| drop(token))
                     });
@@ -159,7 +159,9 @@ impl Scenario {
 
     /// Returns when the nodes are down.
     fn crash(&mut self, nodes: impl IntoIterator<Item = NodeId>, crash: Crash) {
-        nodes.into_iter().for_each(|node| self.world.crash_within(CRASH_NS_MAX, node, crash));
+        for node in nodes {
+            self.world.crash_within(CRASH_NS_MAX, node, crash);
+        }
         let end_ns = self.world.now_ns + CRASH_NS_MAX;
         // The load makes the state machines write, so that the crash can interrupt a write.
         self.load_for(CRASH_NS_MAX);
@@ -186,7 +188,8 @@ impl Scenario {
             if self.world.now_ns >= end_ns {
                 let mut checker = self.world.checker();
                 let node = lagging.unwrap_or(1);
-                let (applied, last) = (checker.applied(node), checker.last_index());
+                let applied = checker.applied(node);
+                let last = checker.last_index();
                 checker.enter(node, applied);
                 return checker
                     .fail(Check::Progress, format!("without faults, the replicas do not converge on index {last}"));

@@ -13,7 +13,8 @@ use crate::testing::{Disk, lock};
 
 /// The state machine factory for one start of a node.
 pub(super) fn factory(checker: &Arc<Mutex<Checker>>, node: NodeId, disk: &Disk) -> MachineFactory {
-    let (checker, disk) = (Arc::clone(checker), disk.clone());
+    let checker = Arc::clone(checker);
+    let disk = disk.clone();
     Arc::new(move |_| {
         let machine = lock(&checker).open(node, &disk)?;
         Ok(Some(Box::new(Watched { machine, node, disk: disk.clone(), checker: Arc::clone(&checker) })))
@@ -149,7 +150,8 @@ struct WatchedView {
 #[warn(clippy::missing_trait_methods)]
 impl Checkpoint for WatchedView {
     fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()> {
-        let (mut checker, mut bytes) = (lock(&self.checker), Vec::new());
+        let mut checker = lock(&self.checker);
+        let mut bytes = Vec::new();
         checker.enter(self.node, self.index);
         self.view.write(&mut bytes).inspect_err(|error| checker.on_checkpoint_error(error.to_string()))?;
         checker.on_checkpoint_written(self.index, &bytes);

@@ -217,7 +217,9 @@ impl World {
         if shard.wants_turn() {
             self.with_shard(node, |_| {});
         }
-        events.into_iter().for_each(|(delay_ns_max, event)| self.schedule_within(delay_ns_max, node, event));
+        for (delay_ns_max, event) in events {
+            self.schedule_within(delay_ns_max, node, event);
+        }
         self.transmit(node);
     }
 

@@ -82,7 +82,8 @@ impl Backlog {
             tokio::time::sleep(duration).await;
         }
         let Ok(Some(outcome)) = tokio::time::timeout(duration, self.task.join_next()).await else { return Ok(false) };
-        let (Outcome { records, last, failure }, before) = (outcome?, self.waiting.len());
+        let Outcome { records, last, failure } = outcome?;
+        let before = self.waiting.len();
         (self.turn, self.failure) = (last, records.map(|records| self.add(records)).err().or(failure));
         Ok(self.waiting.len() > before)
     }
@@ -90,7 +91,8 @@ impl Backlog {
     /// The records that continue the archive; of a group that it lacks, all. None goes beyond its group's state, in the
     /// archive or with one of the round's `ends`: the point would lack the requests of those entries.
     pub(super) fn ready(&self, state: &State, ends: &BTreeMap<Key, u64>) -> Vec<Record> {
-        let (mut ready, mut reached) = (Vec::new(), ((0, 0), 0, 0));
+        let mut ready = Vec::new();
+        let mut reached = ((0, 0), 0, 0);
         for ((key, start), record) in &self.waiting {
             if reached.0 != *key {
                 reached = (*key, state.group(key.0, key.1).map_or(u64::MAX, |group| group.entries.end), 0);
@@ -124,7 +126,9 @@ impl Backlog {
         }
         let mut due =
             Vec::from_iter(state.groups.iter().filter(|(_, group)| !group.is_caught_up()).map(|(id, group)| {
-                let (key, mut next, end) = ((*id, group.uid), group.entries.end, group.state.bounds.next_index);
+                let key = (*id, group.uid);
+                let mut next = group.entries.end;
+                let end = group.state.bounds.next_index;
                 let copied =
                     self.waiting.range((key, 0)..(key, end)).map(|(_, record)| indexes(record)).chain(Some(end..end));
                 let before = copied.map(|copied| std::mem::replace(&mut next, copied.end)..copied.start);
@@ -144,7 +148,9 @@ impl Backlog {
 }
 
 async fn fill(due: Vec<Holes>, copier: Copier) -> Outcome {
-    let (until, large_read, shared) = (Instant::now() + TASK_MAX, &tokio::sync::Mutex::new(()), &copier);
+    let until = Instant::now() + TASK_MAX;
+    let large_read = &tokio::sync::Mutex::new(());
+    let shared = &copier;
     let one = |Holes { key, ranges, has_large_entries }| async move {
         // Only one large entry is in memory.
         let _turn = if has_large_entries { Some(large_read.lock().await) } else { None };

@@ -97,7 +97,10 @@ fn is_due(group: &Group, interval: Duration, now: Time) -> bool {
 }
 
 async fn store(due: Vec<(Key, Option<Checkpoint>)>, client: AsyncClient, bucket: Bucket, sequence: u64) -> Outcomes {
-    let (packer, client, bucket, started) = (&Packer::new(&bucket, sequence), &client, &bucket, Instant::now());
+    let packer = &Packer::new(&bucket, sequence);
+    let client = &client;
+    let bucket = &bucket;
+    let started = Instant::now();
     let one = |(key @ (id, uid), follows)| async move {
         let stored = async {
             let source = Source::new(client, id, uid);

@@ -102,7 +102,8 @@ async fn for_each_claim<F>(cluster: &Connector, change: impl Fn(Source, Claim) -
 where
     F: Future<Output = std::result::Result<(), LogError>>,
 {
-    let (client, change) = (&connect(cluster)?, &change);
+    let client = &connect(cluster)?;
+    let change = &change;
     let visit = |(id, uid)| async move {
         let source = Source::new(client, id, uid);
         let Some(claim) = source.state(u64::MAX).await?.claim else { return Ok(0) };

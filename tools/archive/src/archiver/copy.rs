@@ -73,7 +73,8 @@ impl Copier {
                 *bytes.entry((*group, *uid)).or_default() += u64::from(piece.plain_bytes);
             }
         }
-        let (is_busy_round, reached) = (bytes.values().sum::<u64>() >= BUSY_ROUND_BYTES, lock(&last.reached));
+        let is_busy_round = bytes.values().sum::<u64>() >= BUSY_ROUND_BYTES;
+        let reached = lock(&last.reached);
         let busy = log_ends(states).filter_map(|(key, end)| {
             let is_whole = reached.get(&key)?.is_whole;
             let is_busy = !is_whole || is_busy_round && bytes.get(&key) >= Some(&BUSY_GROUP_BYTES);
@@ -91,7 +92,8 @@ impl Copier {
     pub(super) async fn copy_cached(&self, key: Key, Range { start, end }: Range<u64>, asked: Instant) -> Result<()> {
         // After a timeout, the next entries have left the cache too: reading them would time out again.
         let after = |last: &Reached| if last.is_whole { last.end.max(start) } else { end };
-        let (mut rest, now) = (lock(&self.reached).get(&key).map_or(start, after)..end, Instant::now());
+        let mut rest = lock(&self.reached).get(&key).map_or(start, after)..end;
+        let now = Instant::now();
         let deadline = now + CACHE_TIMEOUT + 4 * (now - asked).min(CACHE_TIMEOUT);
         let copied = self.copy(key, &mut rest, now + COPY_MAX, deadline).await;
         lock(&self.reached).insert(key, Reached { end, is_whole: rest.is_empty() });

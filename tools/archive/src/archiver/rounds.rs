@@ -66,7 +66,8 @@ impl Archiver {
     pub(super) async fn start(bucket: &Bucket, cluster: &Connector, options: &RunOptions) -> Result<Self> {
         // Unlike a listing, this request tells a denial from an outage.
         bucket.has(Name::Summary(0)).await?;
-        let (client, mut survey) = (connect(cluster)?.with_timeout(CALL_TIMEOUT), Survey::new(cluster));
+        let client = connect(cluster)?.with_timeout(CALL_TIMEOUT);
+        let mut survey = Survey::new(cluster);
         let logs = survey.logs().await?;
         let current = current_archive(&client, &logs).await?;
         if let Some(((group, _), _)) = logs.iter().find(|(_, log)| log.backup.is_restoring) {
@@ -127,7 +128,8 @@ impl Archiver {
         let interval = if self.tailer.groups().is_empty() { interval } else { interval.min(BUSY_INTERVAL_MAX) };
         // Thousands of groups make a survey expensive.
         let spacing = POLL_INTERVAL.max(Duration::from_micros(100) * self.logs.len() as u32);
-        let (mut grown, mut due) = (0, spacing);
+        let mut grown = 0;
+        let mut due = spacing;
         while !self.backlog.wait(due.min(interval).saturating_sub(started.elapsed())).await?
             && started.elapsed() < interval
         {
@@ -147,7 +149,8 @@ impl Archiver {
     async fn try_round(&mut self, round: &mut Round) -> Result<()> {
         let started = Instant::now();
         let (logs, doubts) = self.survey.checked_logs().await?;
-        (self.logs, round.failure) = (logs, doubts.failure);
+        self.logs = logs;
+        round.failure = doubts.failure;
         self.settled.retain(|(id, _), _| !doubts.stale.contains(id));
         let mut due = self.due();
         // A restored cluster may have its ancestor's id. Its groups must not be taken for new or dropped ones.
@@ -158,7 +161,8 @@ impl Archiver {
         }
         due.retain(|(id, uid)| is_ours || self.state.group(*id, *uid).is_some());
         let copier = std::mem::take(&mut self.tailer).stop().await?.unwrap_or_else(|| self.new_copier());
-        let ((mut records, is_complete), now) = (self.visit_all(due, &copier, round).await?, self.now());
+        let (mut records, is_complete) = self.visit_all(due, &copier, round).await?;
+        let now = self.now();
         if !self.backlog.is_full() {
             self.tailer = Tailer::start(self.new_copier().continuing(&copier, &records));
         }
@@ -258,7 +262,10 @@ impl Archiver {
     /// Returns the records of the groups' states and drops, and whether nothing is left to the next round.
     async fn visit_all(&mut self, due: Vec<Key>, copier: &Copier, round: &mut Round) -> Result<(Vec<Record>, bool)> {
         let mut is_complete = true;
-        let (this, until, mut records, mut failed) = (&*self, Instant::now() + ROUND_MAX, Vec::new(), Vec::new());
+        let this = &*self;
+        let until = Instant::now() + ROUND_MAX;
+        let mut records = Vec::new();
+        let mut failed = Vec::new();
         let mut visits = stream::iter(due)
             .map(|key| this.visit(key, copier, until).map(move |change| (key, change)))
             .buffer_unordered(COPIES_IN_FLIGHT);
@@ -279,14 +286,17 @@ impl Archiver {
             }
         }
         drop(visits);
-        records.iter().for_each(|record| _ = self.failed.remove(&(record.group, record.uid)));
+        for record in records.iter() {
+            _ = self.failed.remove(&(record.group, record.uid));
+        }
         self.failed.extend(failed);
         Ok((records, is_complete))
     }
 
     /// Reads a group's state, and copies the entries since its last state. `None` if the survey is too old for that.
     async fn visit(&self, key @ (id, uid): Key, copier: &Copier, until: Instant) -> Result<Option<Vec<Change>>> {
-        let (known, asked) = (self.state.group(id, uid), Instant::now());
+        let known = self.state.group(id, uid);
+        let asked = Instant::now();
         let since = known.map_or(0, |known| known.state.bounds.next_index);
         let mut state = match claimed_state(id, &copier.source(key), self.claim(0), since).await {
             Ok(state) if state.is_restoring => return Ok(Some(Vec::new())),
@@ -351,7 +361,9 @@ impl Archiver {
         for loss in self.state.losses.iter().filter(|loss| loss.before.sequence >= since) {
             if let Some(gap) = &loss.gap {
                 round.gaps += 1;
-                let (group, first, last) = (loss.group, gap.start, gap.end - 1);
+                let group = loss.group;
+                let first = gap.start;
+                let last = gap.end - 1;
                 tracing::error!(
                     group,
                     first,
@@ -392,7 +404,8 @@ fn claim_index(group: &Group) -> u64 {
 }
 
 fn is_unchanged(log: &LogInfo, group: &Group) -> bool {
-    let (bounds, keep) = (group.state.bounds, Some(group.state.keep));
+    let bounds = group.state.bounds;
+    let keep = Some(group.state.keep);
     (log.next_index, log.writer_epoch, log.is_sealed, log.keep)
         == (bounds.next_index, bounds.writer_epoch, bounds.is_sealed, keep)
 }

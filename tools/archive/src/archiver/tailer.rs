@@ -32,7 +32,8 @@ impl Tailer {
     /// Follows the groups that the copier [continues](Copier::continuing).
     pub(super) fn start(copier: Copier) -> Self {
         let mut this = Self { groups: copier.groups(), ..Self::default() };
-        let (groups, stopped) = (this.groups.clone(), this.running.subscribe());
+        let groups = this.groups.clone();
+        let stopped = this.running.subscribe();
         // All reads at once would delay the nodes' commits.
         if let Some(spacing) = INTERVAL.checked_div(groups.len() as u32) {
             this.task.spawn(async move {
@@ -61,7 +62,8 @@ impl Tailer {
 
 /// After a failure or a large entry, the group is left to the next round.
 async fn follow(key: Key, delay: Duration, copier: &Copier, permits: &Semaphore, mut stopped: watch::Receiver<()>) {
-    let (source, mut ticks) = (copier.source(key), interval_at((Instant::now() + delay).into(), INTERVAL));
+    let source = copier.source(key);
+    let mut ticks = interval_at((Instant::now() + delay).into(), INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     for _ in 0..COPIES_MAX {
         let due = async {

@@ -52,7 +52,8 @@ impl<'a> Target<'a> {
     }
 
     pub(super) async fn begin(&mut self) -> Result<BTreeMap<GroupId, Restore>> {
-        let (logs, ids) = (Survey::new(self.cluster).logs().await?, Vec::from_iter(self.plan.groups.keys().copied()));
+        let logs = Survey::new(self.cluster).logs().await?;
+        let ids = Vec::from_iter(self.plan.groups.keys().copied());
         let states = each(ids.clone(), COMMANDS_IN_FLIGHT, |id| self.checked_state(id, &logs)).await?;
         // Used groups come first: unless they are from the same restore, they fail before anything has changed.
         let (used, empty): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| states[id].as_ref().is_some_and(is_used));
@@ -67,7 +68,8 @@ impl<'a> Target<'a> {
 
     /// `None` if the group must be created.
     async fn checked_state(&self, id: GroupId, logs: &Logs) -> Result<Option<GroupState>> {
-        let (group, id) = (&self.plan.groups[&id], self.id_in_cluster(id));
+        let group = &self.plan.groups[&id];
+        let id = self.id_in_cluster(id);
         for (&(_, uid), _) in logs.range((id, 0)..=(id, u128::MAX)) {
             let state = match Source::new(&self.client, id, uid).state(u64::MAX).await {
                 Err(LogError::NotFound) => continue,
@@ -93,7 +95,8 @@ impl<'a> Target<'a> {
             (self.id_in_cluster(*id), states[id].as_ref().map(|state| state.keep), self.plan.groups[id].state.keep)
         }));
         settings.sort_by_key(|(_, found, _)| found.is_some());
-        let (mut admin, copies) = (self.cluster.client(), self.options.copies);
+        let mut admin = self.cluster.client();
+        let copies = self.options.copies;
         let prepare = move |(id, found, keep): (GroupId, Option<_>, _)| {
             let created = match (found, copies) {
                 (Some(_), _) => Ok(()),
@@ -157,7 +160,8 @@ fn is_used(GroupState { bounds, is_restoring, .. }: &GroupState) -> bool {
 
 /// Why a group in this state would not end up as planned.
 fn obstacle(planned: &Group, state: &GroupState) -> Option<String> {
-    let ((opening, _), bounds) = (planned.opening(), state.bounds);
+    let (opening, _) = planned.opening();
+    let bounds = state.bounds;
     let is_as_planned = (bounds.next_index, bounds.writer_epoch, bounds.is_sealed)
         == (opening.next_index, opening.writer_epoch, opening.is_sealed)
         && (state.has_machine || bounds.first_index == planned.kept_index());

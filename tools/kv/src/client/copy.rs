@@ -32,8 +32,8 @@ pub fn copy(
 ) -> Result<Progress, Error> {
     let database = source.info().redis_settings().db();
     let mut loader = Loader::connect(store, format!("{source}/{database}"))?;
-    let (mut servers, mut progress) =
-        (Source::primaries(source)?, Progress { is_checking: true, ..Progress::default() });
+    let mut servers = Source::primaries(source)?;
+    let mut progress = Progress { is_checking: true, ..Progress::default() };
     // By type: the number of keys, and an example.
     let mut unsupported = BTreeMap::<String, (u64, String)>::new();
     for server in &mut servers {

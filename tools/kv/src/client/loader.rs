@@ -51,7 +51,8 @@ impl Loader {
 
     /// Writes pieces. A key's first piece replaces any partial value from an earlier run.
     pub(super) fn load(&mut self, pieces: &[Piece<'_>]) -> Result<(), Error> {
-        let (mut commands, mut lengths) = (redis::pipe(), Vec::new());
+        let mut commands = redis::pipe();
+        let mut lengths = Vec::new();
         for Piece { key, kind, deadline_ms, offset, args, .. } in pieces {
             if *offset == 0 && *kind != Type::Text {
                 commands.cmd("del").arg(key);
@@ -85,7 +86,9 @@ impl Loader {
     /// Deletes keys whose first pieces may have been written.
     pub(super) fn discard<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Result<(), Error> {
         let mut commands = redis::pipe();
-        keys.filter(|key| key.len() <= ARG_BYTES_MAX).for_each(|key| _ = commands.cmd("del").arg(key));
+        for key in keys.filter(|key| key.len() <= ARG_BYTES_MAX) {
+            _ = commands.cmd("del").arg(key);
+        }
         self.link.query_all(commands).map(drop)
     }
 

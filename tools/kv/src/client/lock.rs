@@ -95,7 +95,8 @@ impl LockClient {
         let owner = format!("{:016x}{:016x}", random(), random());
         let route = Route::new(cluster, self.nodes.clone(), request_timeout);
         let mut claimant = Claimant { route, name: name.into(), owner, lease_ms };
-        let (begin, waits) = (synod::uptime(), keep_waiting(Duration::ZERO));
+        let begin = synod::uptime();
+        let waits = keep_waiting(Duration::ZERO);
         loop {
             let sent = synod::uptime();
             match claimant.take(waits) {

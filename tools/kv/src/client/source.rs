@@ -109,7 +109,9 @@ impl Key {
 
     /// Splits the page into pieces that each fit into a command.
     fn pieces(&self) -> Vec<Piece<'_>> {
-        let (mut pieces, mut count, mut bytes) = (Vec::<Piece<'_>>::new(), 0, 0);
+        let mut pieces = Vec::<Piece<'_>>::new();
+        let mut count = 0;
+        let mut bytes = 0;
         for (element, offset) in self.elements().zip(self.offset..) {
             let args = element.iter().map(Vec::as_slice);
             if let Some(piece) = pieces.last_mut().filter(|_| Piece::has_room(count, bytes, bytes_of(element))) {
@@ -117,9 +119,11 @@ impl Key {
             } else {
                 let Self { kind, deadline_ms, .. } = *self;
                 pieces.push(Piece { key: &self.name, kind, deadline_ms, offset, is_last: false, args: args.collect() });
-                (count, bytes) = (0, 0);
+                count = 0;
+                bytes = 0;
             }
-            (count, bytes) = (count + 1, bytes + bytes_of(element));
+            count += 1;
+            bytes += bytes_of(element);
         }
         pieces
     }
@@ -203,7 +207,8 @@ impl Source {
             keys.retain(|key| key.kind != Type::Text);
         }
         while !keys.is_empty() {
-            let (mut round, mut bytes) = (Vec::new(), 0);
+            let mut round = Vec::new();
+            let mut bytes = 0;
             while bytes < ROUND_BYTES
                 && let Some(key) = keys.pop_front()
             {
@@ -234,7 +239,9 @@ impl Source {
 
     fn pipeline<T: FromRedisValue>(&mut self, commands: impl Iterator<Item = Cmd>) -> Result<Vec<T>, Error> {
         let mut all = redis::pipe();
-        commands.for_each(|command| _ = all.add_command(command));
+        for command in commands {
+            _ = all.add_command(command);
+        }
         self.link.query_all(all)?.into_iter().map(|reply| self.link.parse(reply)).collect()
     }
 
@@ -252,7 +259,8 @@ impl Source {
             false => ("pttl", self.link.query(&redis::cmd("time"))?),
         };
         let times: Vec<i64> = self.pipeline(names.iter().map(|name| on_key(command, name)))?;
-        let (mut keys, now_ms) = (VecDeque::new(), seconds * 1000 + micros / 1000);
+        let mut keys = VecDeque::new();
+        let now_ms = seconds * 1000 + micros / 1000;
         for ((name, kind), time) in names.into_iter().zip(kinds).zip(times) {
             let bytes = if kind == Type::Text.name() { lengths.next().unwrap_or(0) } else { 0 };
             match Type::ALL.into_iter().find(|known| known.name() == kind) {

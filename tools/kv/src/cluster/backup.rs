@@ -49,7 +49,9 @@ impl Dumps {
 
     pub(super) fn sweep(&self) {
         let is_abandoned = |_: &u64, (used, _): &mut DumpsOfBackup| used.elapsed() > DUMP_LIFE;
-        self.all().extract_if(is_abandoned).for_each(|dumps| reclaim::discard(usize::MAX, dumps));
+        for dumps in self.all().extract_if(is_abandoned) {
+            reclaim::discard(usize::MAX, dumps);
+        }
     }
 
     pub(super) fn next_chunk(&self, backup: u64, group: GroupId, undo: &[TransactionId]) -> Result<Vec<u8>, Error> {
@@ -91,11 +93,14 @@ impl Backup {
 
     /// Dumps all groups repeatedly, until the dumps form a consistent cut or `time` has passed.
     async fn find_cut(cluster: &Arc<Cluster>, time: Duration) -> Result<Option<Self>, Error> {
-        let (begin, mut earlier) = (Instant::now(), Vec::new());
+        let begin = Instant::now();
+        let mut earlier = Vec::new();
         while earlier.is_empty() || begin.elapsed() < time {
             let (mut backup, later) = Self::dump_all(cluster).await?;
             if let Some(undone) = cut(&earlier, &later) {
-                backup.unread.iter_mut().zip(undone).for_each(|(group, undo)| group.2 = undo);
+                for (group, undo) in backup.unread.iter_mut().zip(undone) {
+                    group.2 = undo;
+                }
                 return Ok(Some(backup));
             }
             if !std::mem::replace(&mut earlier, later).is_empty() {

@@ -75,12 +75,15 @@ impl Batcher {
     /// Yields to other clients while they add commands, or more are expected. The thread does not sleep.
     async fn let_others_join(&self, group: GroupId, count: impl Fn(&Waiting) -> Count) {
         let begin = Instant::now();
-        let (mut seen, mut seen_at) = (count(&self.waiting(group)).commands, begin);
+        let mut seen = count(&self.waiting(group)).commands;
+        let mut seen_at = begin;
         while seen < BATCH_COMMANDS_TARGET {
             yield_now().await;
-            let (Count { commands, expects_more }, now) = (count(&self.waiting(group)), Instant::now());
+            let Count { commands, expects_more } = count(&self.waiting(group));
+            let now = Instant::now();
             if commands > seen {
-                (seen, seen_at) = (commands, now);
+                seen = commands;
+                seen_at = now;
             } else if !expects_more {
                 return;
             }
@@ -98,7 +101,8 @@ pub(super) async fn read(
     reads: Reads,
     protocol: Protocol,
 ) -> Result<Progress, Error> {
-    let (batcher, (respond, response)) = (&cluster.batcher, channel());
+    let batcher = &cluster.batcher;
+    let (respond, response) = channel();
     let is_first = {
         let mut waiting = batcher.waiting(group);
         waiting.reads.push((reads, protocol));
@@ -112,8 +116,16 @@ pub(super) async fn read(
             (std::mem::take(&mut waiting.reads), std::mem::take(&mut waiting.readers))
         };
         match read::batch(cluster, group, clients, false).await {
-            Ok(all) => readers.into_iter().zip(all).for_each(|(reader, progress)| drop(reader.send(Ok(progress)))),
-            Err(error) => readers.into_iter().for_each(|reader| drop(reader.send(Err(error.clone())))),
+            Ok(all) => {
+                for (reader, progress) in readers.into_iter().zip(all) {
+                    drop(reader.send(Ok(progress)));
+                }
+            }
+            Err(error) => {
+                for reader in readers {
+                    drop(reader.send(Err(error.clone())));
+                }
+            }
         }
     }
     response.await.unwrap_or(Err(Error::new("CLUSTERDOWN the server stops")))
@@ -121,13 +133,16 @@ pub(super) async fn read(
 
 /// Commits `entries`, whose total size is `bytes`, and returns one result per entry.
 pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries, bytes: usize) -> Vec<WriteResult> {
-    let (batcher, (respond, response)) = (&cluster.batcher, channel());
+    let batcher = &cluster.batcher;
+    let (respond, response) = channel();
     let writers = {
         let mut waiting = batcher.waiting(group);
         let fits =
             waiting.entries.len() + entries.len() <= BATCH_ENTRIES_MAX && waiting.bytes + bytes <= BATCH_BYTES_MAX;
         fits.then(|| {
-            entries.iter().for_each(|entry| waiting.entries.push(entry).expect("the batch is within the limit"));
+            for entry in entries.iter() {
+                waiting.entries.push(entry).expect("the batch is within the limit");
+            }
             waiting.bytes += bytes;
             waiting.writers.push((respond, entries.len()));
             waiting.writers.len()
@@ -151,7 +166,9 @@ pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entr
                 waiting.writers_peak = (waiting.writers_peak * PEAK_DECAY).max(busy as f32);
                 waiting.writers_in_flight -= writers.len();
             }
-            writers.into_iter().for_each(|(writer, count)| drop(writer.send(results.by_ref().take(count).collect())));
+            for (writer, count) in writers {
+                drop(writer.send(results.by_ref().take(count).collect()));
+            }
         }
         Some(_) => {}
     }

@@ -40,7 +40,8 @@ impl<'a> Blocked<'a> {
     /// The replicas to register at, leader first. If the leader runs an older release, the next replica has the queue.
     fn replicas(&self, group: GroupId) -> Vec<NodeId> {
         let topology = &self.cluster.topology;
-        let (mut replicas, leader) = (topology.replicas(group), topology.leader(group));
+        let mut replicas = topology.replicas(group);
+        let leader = topology.leader(group);
         replicas.sort_by_key(|node| Some(*node) != leader || topology.is_silent(*node));
         replicas
     }
@@ -87,12 +88,14 @@ impl<'a> Blocked<'a> {
     pub(crate) async fn pop(&self, key: &[u8]) -> Result<Option<Reply>, Error> {
         let entry = Machine::entry(&self.pop.argv_for(key), Protocol::Two);
         write::wait_writable(self.cluster, &entry, Instant::now()).await?;
-        let (cluster, group) = (Arc::clone(self.cluster), self.cluster.group_of_key(key));
+        let cluster = Arc::clone(self.cluster);
+        let group = self.cluster.group_of_key(key);
         let mut popped = async move { write::execute_until_reply(&cluster, group, entry).await }.boxed();
         let Some(response) = until(self.cluster.runtime.sleep(OUTCOME_TIMEOUT), &mut popped).await else {
             // The pop may still take effect once the group has a quorum again.
             if let Some(pop) = self.pop.for_undo() {
-                let (cluster, key) = (Arc::clone(self.cluster), key.to_vec());
+                let cluster = Arc::clone(self.cluster);
+                let key = key.to_vec();
                 self.cluster.runtime.spawn(async move {
                     if let Some(reply) = popped.await.ok().and_then(|response| reply_to(&pop, &key, &response)) {
                         put_back(&cluster, &pop, &reply).await;
@@ -122,11 +125,12 @@ fn reply_to(pop: &Pop<'_, '_>, key: &[u8], response: &[u8]) -> Option<Reply> {
 /// Pushes back the element in a reply that no client gets, however long the group has no leader.
 async fn put_back(cluster: &Arc<Cluster>, pop: &Pop<'_, '_>, reply: &Reply) {
     let Some(argv) = pop.undo(reply) else { return };
-    let (group, entry) =
-        (cluster.group_of_key(&argv[1]), Machine::admitted_transaction(&[slices(&argv).to_vec()], &[]));
+    let group = cluster.group_of_key(&argv[1]);
+    let entry = Machine::admitted_transaction(&[slices(&argv).to_vec()], &[]);
     while let Err(failure) = write::execute_until_reply(cluster, group, entry.clone()).await {
         if !matches!(failure, Failure::Rejected(_)) || !write::can_retry(cluster, group) {
-            let (key, why) = (argv[1].escape_ascii().to_string(), Error::from(failure).0);
+            let key = argv[1].escape_ascii().to_string();
+            let why = Error::from(failure).0;
             return tracing::error!(key, %why, "cannot push back an element that no client has got; it may be lost");
         }
         cluster.runtime.sleep(RETRY_PAUSE).await;

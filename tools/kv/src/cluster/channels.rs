@@ -176,7 +176,9 @@ impl Subscriber {
 impl Drop for Subscriber {
     fn drop(&mut self) {
         for by in [By::Name, By::Pattern] {
-            self.names(by).iter().for_each(|name| self.unsubscribe(by, name));
+            for name in self.names(by).iter() {
+                self.unsubscribe(by, name);
+            }
         }
     }
 }

@@ -26,7 +26,9 @@ pub(super) fn monotonic_ms() -> u64 {
 fn own_offset_us() -> i64 {
     // Retry if the thread was preempted between the readings.
     loop {
-        let (before, system, after) = (monotonic_us(), system_us(), monotonic_us());
+        let before = monotonic_us();
+        let system = system_us();
+        let after = monotonic_us();
         if after - before < 1000 {
             return system as i64 - after;
         }

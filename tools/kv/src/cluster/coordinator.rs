@@ -53,7 +53,9 @@ impl Plan {
     /// Plans a transaction. `watched` has the versions that the watched keys must still have.
     pub(crate) fn of(cluster: &Cluster, commands: &[Strings], watched: &[(Vec<u8>, u64)]) -> Result<Self, Error> {
         let mut plan = Self::default();
-        watched.iter().for_each(|(key, version)| plan.watch(cluster.group_of_key(key), key, *version));
+        for (key, version) in watched.iter() {
+            plan.watch(cluster.group_of_key(key), key, *version);
+        }
         commands.iter().try_for_each(|argv| plan.add(cluster, argv, false)).map(|()| plan)
     }
 
@@ -105,7 +107,8 @@ impl Plan {
         }
         let recipe = match command.name {
             _ if command.is_constant() => {
-                let (reply, mut out) = (command.execute(&mut Store::default(), &slices[1..]), Vec::new());
+                let reply = command.execute(&mut Store::default(), &slices[1..]);
+                let mut out = Vec::new();
                 // These replies are the same in RESP2 and RESP3.
                 reply.unwrap_or_else(Reply::from).write(Protocol::Two, &mut out);
                 ReplyRecipe::Known(out)
@@ -116,7 +119,9 @@ impl Plan {
             }
             // The sandbox turns this into a pop from a single key, so only record the groups.
             _ if is_blocking(command) && command.keys.last < 0 => {
-                groups.keys().for_each(|group| _ = self.parts.entry(*group).or_default());
+                for group in groups.keys() {
+                    _ = self.parts.entry(*group).or_default();
+                }
                 ReplyRecipe::Known(Vec::new())
             }
             _ if groups.len() <= 1 => {
@@ -136,7 +141,9 @@ impl Plan {
                 self.is_strict = true;
                 for (group, pairs) in groups {
                     if is_new {
-                        pairs.iter().step_by(2).for_each(|key| self.watch(group, key, 0));
+                        for key in pairs.iter().step_by(2) {
+                            self.watch(group, key, 0);
+                        }
                     }
                     self.push(group, [vec![b"mset".to_vec()], pairs].concat());
                 }
@@ -156,7 +163,9 @@ impl Plan {
 
     /// Adds a sandbox's watched keys, messages and remaining writes.
     pub(super) fn add_effects(&mut self, cluster: &Cluster, effects: Effects) -> Result<(), Error> {
-        effects.watched.iter().for_each(|(key, version)| self.watch(cluster.group_of_key(key), key, *version));
+        for (key, version) in effects.watched.iter() {
+            self.watch(cluster.group_of_key(key), key, *version);
+        }
         self.messages.extend(effects.messages);
         self.add_writes(cluster, &effects.commands)
     }
@@ -248,7 +257,8 @@ pub(crate) async fn execute(
     is_multi: bool,
     protocol: Protocol,
 ) -> (Option<Vec<u8>>, Cleanup) {
-    let (begin, mut why) = (Instant::now(), None);
+    let begin = Instant::now();
+    let mut why = None;
     let failed = |error: Error| Some(Reply::from(error).encoded(protocol));
     for attempt in (0..).take_while(|_| begin.elapsed() < TIMEOUT) {
         let id = TransactionId::from(random()) << 64 | TransactionId::from(random());
@@ -263,10 +273,9 @@ pub(crate) async fn execute(
             Outcome::Done(replies) => {
                 let mut out = if is_multi { format!("*{}\r\n", plan.recipes.len()).into_bytes() } else { Vec::new() };
                 plan.assemble(&replies, &mut out);
-                plan.messages
-                    .iter()
-                    .cloned()
-                    .for_each(|(channel, message)| _ = channels::publish(cluster, channel, message));
+                for (channel, message) in plan.messages.iter().cloned() {
+                    _ = channels::publish(cluster, channel, message);
+                }
                 Some(out)
             }
             Outcome::Changed => None,
@@ -280,7 +289,9 @@ pub(crate) async fn execute(
                 // A group whose time has jumped ahead rejects every transaction as expired, so catch up with its time.
                 for group in plan.parts.keys().filter(|_| attempt > 0) {
                     let times: Result<(u64, u64), _> = query_any(cluster, *group, Query::Times).await;
-                    times.into_iter().for_each(|(_, latest_ms)| cluster.clock.observe(latest_ms));
+                    if let Ok((_, latest_ms)) = times {
+                        cluster.clock.observe(latest_ms);
+                    }
                 }
                 continue;
             }

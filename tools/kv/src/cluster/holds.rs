@@ -86,7 +86,8 @@ impl Holds {
         let ticket =
             state.held.iter().find(|(_, held)| held.holder == holder).map_or(state.next_ticket, |(ticket, _)| *ticket);
         state.next_ticket += 1;
-        let (keys, until) = (keys.map(BTreeSet::from_iter), Instant::now() + time.min(HOLD_MAX));
+        let keys = keys.map(BTreeSet::from_iter);
+        let until = Instant::now() + time.min(HOLD_MAX);
         state.held.insert(ticket, ActiveHold { holder, keys, until });
         self.is_any.store(true, Ordering::Relaxed);
         ticket
@@ -134,7 +135,8 @@ impl Hold {
 
     /// Queues for the keys at the group's leader, which orders the holders, and then [begins](Self::begin) the hold.
     pub(super) async fn queue(&self, keys: &Strings, time: Duration) {
-        let (cluster, holder @ (_, group)) = (&self.cluster, self.holder);
+        let cluster = &self.cluster;
+        let holder @ (_, group) = self.holder;
         if let Some(leader) = cluster.topology.leader(group) {
             let request = Request::Hold { holder, keys: Some(keys.clone()), time, queues: true };
             until(

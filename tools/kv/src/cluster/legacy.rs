@@ -62,7 +62,8 @@ impl Legacy {
     /// Sends a command. The future must run in the Tokio runtime, and returns the connection with the reply.
     fn send(&self, node: NodeId, argv: &[&[u8]]) -> impl Future<Output = Result<(Reply, TcpStream), Failure>> + use<> {
         let request = Reply::List(argv.iter().map(|arg| Reply::bytes(arg)).collect()).encoded(Protocol::Two);
-        let (address, idle) = (self.addresses.get(&node).copied(), self.idle().get_mut(&node).and_then(Vec::pop));
+        let address = self.addresses.get(&node).copied();
+        let idle = self.idle().get_mut(&node).and_then(Vec::pop);
         let unreachable = move |why: &dyn std::fmt::Display| {
             Failure::Rejected(Error::coded(
                 "CLUSTERDOWN",

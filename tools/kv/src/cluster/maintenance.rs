@@ -97,11 +97,16 @@ impl Maintenance<'_> {
         let Cluster { topology, clock, keeper, .. } = &**self.cluster;
         let views = self.views();
         topology.set_usage(&views.iter().map(|(group, view)| (*group, view.usage)).collect::<Vec<_>>());
-        views.iter().for_each(|(_, view)| clock.observe(view.times.1));
+        for (_, view) in views.iter() {
+            clock.observe(view.times.1);
+        }
         let latest = views.iter().max_by_key(|(_, view)| view.times.0);
-        latest.into_iter().for_each(|(group, view)| keeper.set_latest(*group, view.times.0));
+        if let Some((group, view)) = latest {
+            keeper.set_latest(*group, view.times.0);
+        }
         self.lease_timers.retain(|group, _| topology.leads(*group));
-        let (mut before, mut has_backlog) = (std::mem::take(&mut self.open), false);
+        let mut before = std::mem::take(&mut self.open);
+        let mut has_backlog = false;
         let mut tasks = before.values().filter(|open| Arc::strong_count(&open.task) > 1).count();
         for (group, view) in views.into_iter().filter(|(group, _)| topology.leads(*group) && clock.is_ready()) {
             // Propose nothing while a backup waits for the groups to quiesce.
@@ -115,7 +120,8 @@ impl Maintenance<'_> {
                 let open =
                     before.remove(&key).unwrap_or_else(|| Unfinished { since: Instant::now(), task: Arc::default() });
                 if open.since.elapsed() > TRANSACTION && Arc::strong_count(&open.task) == 1 && tasks < RECOVERIES_MAX {
-                    let (cluster, task) = (Arc::clone(self.cluster), Arc::clone(&open.task));
+                    let cluster = Arc::clone(self.cluster);
+                    let task = Arc::clone(&open.task);
                     self.cluster.runtime.spawn(async move {
                         run_cleanup(&cluster, cleanup).await;
                         drop(task);
@@ -137,9 +143,11 @@ impl Maintenance<'_> {
         if let Some(Err(in_flight)) = self.expiring.remove(&group).map(|sent| sent.wait_timeout(Duration::ZERO)) {
             self.expiring.insert(group, in_flight);
         } else if due > 0 {
-            let (entry, mut entries) = (self.entry(&[b"dbsize"]), Entries::new());
-            (0..due.div_ceil(EXPIRED_MAX).min(EXPIRY_ENTRIES_MAX))
-                .for_each(|_| entries.push(&entry).expect("the batch is small"));
+            let entry = self.entry(&[b"dbsize"]);
+            let mut entries = Entries::new();
+            for _ in 0..due.div_ceil(EXPIRED_MAX).min(EXPIRY_ENTRIES_MAX) {
+                entries.push(&entry).expect("the batch is small");
+            }
             self.expiring.insert(group, self.cluster.handle.execute_batch(group, entries));
         }
         due > EXPIRY_ENTRIES_MAX * EXPIRED_MAX

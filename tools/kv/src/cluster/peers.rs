@@ -75,7 +75,8 @@ pub(super) fn run(cluster: Arc<Cluster>) {
 async fn send_heartbeats(cluster: Arc<Cluster>, node: NodeId) {
     let begin = Instant::now();
     loop {
-        let (taken, before_us) = (Instant::now(), monotonic_us());
+        let taken = Instant::now();
+        let before_us = monotonic_us();
         let heartbeat = match requests::call::<Heartbeat>(&cluster, node, &Request::Heartbeat, HEARTBEAT_TIMEOUT).await
         {
             Err(RpcError::NeedsUpgrade) => cluster.legacy.heartbeat(node).await,

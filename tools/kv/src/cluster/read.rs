@@ -29,7 +29,8 @@ pub(super) async fn batch(
     if cluster.topology.is_local(group) {
         // The engine drops the closure if the replica has just left this node, so the closure must not own the reads.
         let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
-        let (shared, now_ms) = (Arc::new(std::sync::Mutex::new(clients)), cluster.clock.now_ms());
+        let shared = Arc::new(std::sync::Mutex::new(clients));
+        let now_ms = cluster.clock.now_ms();
         let take = |shared: &std::sync::Mutex<Vec<_>>| std::mem::take(&mut *shared.lock().expect("no holder panics"));
         let for_query = Arc::clone(&shared);
         let read = move |machine: &Machine| reads::execute(machine, now_ms, take(&for_query));
@@ -50,7 +51,8 @@ pub(crate) async fn at_least_one(
     protocol: Protocol,
     is_stale: bool,
 ) -> Result<Progress, Error> {
-    let (count, mut locked_since) = (reads.len(), None);
+    let count = reads.len();
+    let mut locked_since = None;
     loop {
         let (replies, rest) = if is_stale || count >= BATCH_COMMANDS_TARGET {
             batch(cluster, group, vec![(reads, protocol)], is_stale).await?.pop().ok_or(Error::SYNTAX)?
@@ -87,7 +89,8 @@ pub(crate) async fn one(
 pub(crate) async fn with_version(cluster: &Arc<Cluster>, group: GroupId, argv: Strings) -> Result<(Reply, u64), Error> {
     let begin = Instant::now();
     while begin.elapsed() < TIMEOUT {
-        let (argv, now_ms) = (argv.clone(), cluster.clock.now_ms());
+        let argv = argv.clone();
+        let now_ms = cluster.clock.now_ms();
         let read = if cluster.topology.is_local(group) {
             local(cluster, group, false, move |machine| machine.read_with_version(&slices(&argv), now_ms)).await?
         } else {

@@ -137,7 +137,8 @@ fn respond(cluster: &Arc<Cluster>, request: Request) -> Response {
         Request::Heartbeat => return response(ready(Ok(Heartbeat::own(cluster)))),
         Request::Publish { channel, message } => _ = cluster.channels.deliver(channel, message),
         Request::Hold { holder, keys, time, queues } => {
-            let (ticket, cluster) = (cluster.holds.hold(holder, keys, time), Arc::clone(cluster));
+            let ticket = cluster.holds.hold(holder, keys, time);
+            let cluster = Arc::clone(cluster);
             if queues {
                 return response(async move {
                     cluster.holds.wait_for_earlier(&cluster.runtime, ticket, time).map(Ok).await
@@ -242,7 +243,9 @@ pub(super) fn call<T: DeserializeOwned>(
 /// Sends a request to all other servers, and ignores the responses.
 pub(super) fn broadcast(cluster: &Cluster, request: &Request) {
     let request = encode(request);
-    cluster.topology.servers().into_iter().for_each(|node| drop(cluster.handle.call(node, request.clone(), TIMEOUT)));
+    for node in cluster.topology.servers() {
+        drop(cluster.handle.call(node, request.clone(), TIMEOUT));
+    }
 }
 
 pub(super) fn lacks_group(group: GroupId) -> Error {
@@ -259,7 +262,8 @@ pub(super) async fn query_among<T: DeserializeOwned>(
     query: Query,
     replicas: impl Fn() -> Vec<NodeId>,
 ) -> Result<(NodeId, T), Error> {
-    let (request, begin) = (Request::Group(group, query), Instant::now());
+    let request = Request::Group(group, query);
+    let begin = Instant::now();
     let mut error = Error::coded("CLUSTERDOWN", format_args!("no replica of group {group} responds"));
     loop {
         for node in replicas() {

@@ -106,10 +106,12 @@ pub(super) async fn run_here(
 ) -> Result<Run, Error> {
     cluster.wait_clock(Instant::now()).await?;
     let keys = owned(&Vec::from_iter(keys_of(jobs.iter().map(|(argv, _)| argv))));
-    let (snapshot, shared) = (snapshot(&cluster, group, &keys, true).await?, Arc::clone(&cluster));
+    let snapshot = snapshot(&cluster, group, &keys, true).await?;
+    let shared = Arc::clone(&cluster);
     let run = move || {
         let mut sandbox = Sandbox::new(vec![snapshot], shared.clock.now_us(), random());
-        let (mut replies, begin) = (Vec::new(), Instant::now());
+        let mut replies = Vec::new();
+        let begin = Instant::now();
         for (argv, protocol) in &jobs {
             match run_command(&shared, &mut sandbox, argv) {
                 Ok(reply) => replies.push(reply.encoded(*protocol)),
@@ -131,7 +133,8 @@ pub(crate) fn submit(
     argv: Strings,
     protocol: Protocol,
 ) -> impl Future<Output = Vec<u8>> + use<> {
-    let (keys, (reply, replied)) = (owned(&Vec::from_iter(keys_of([&argv]))), channel());
+    let keys = owned(&Vec::from_iter(keys_of([&argv])));
+    let (reply, replied) = channel();
     if let Some(queue) = cluster.script_queues.add(Job { argv, keys, protocol, reply }) {
         cluster.runtime.spawn(run_queue(Arc::clone(cluster), group, queue));
     }
@@ -148,7 +151,9 @@ async fn run_queue(cluster: Arc<Cluster>, group: GroupId, queue: QueueId) {
     let mut jobs = VecDeque::new();
     while cluster.script_queues.take(queue, &mut jobs) {
         if let Err(error) = run_batch(&cluster, group, &mut jobs).await {
-            jobs.drain(..).for_each(|job| fail(&cluster, job, &error));
+            for job in jobs.drain(..) {
+                fail(&cluster, job, &error);
+            }
         }
     }
 }
@@ -168,9 +173,9 @@ async fn run_batch(cluster: &Arc<Cluster>, group: GroupId, jobs: &mut VecDeque<J
         match commit(cluster, group, &effects, attempts.is_holder()).await {
             Ok(false) => attempts.conflict().await?,
             outcome => {
-                effects.messages.into_iter().filter(|_| outcome.is_ok()).for_each(|(channel, message)| {
+                for (channel, message) in effects.messages.into_iter().filter(|_| outcome.is_ok()) {
                     channels::publish(cluster, channel, message);
-                });
+                }
                 for (job, reply) in jobs.drain(..replies.len().min(jobs.len())).zip(replies) {
                     match &outcome {
                         Ok(_) => cluster.script_queues.complete(job, reply),
@@ -218,7 +223,8 @@ pub(crate) async fn execute_transaction(
         if watched.iter().any(|(key, version)| sandbox.watch(key) != *version) {
             return Ok((None, Cleanup::default()));
         }
-        let (shared, commands) = (Arc::clone(cluster), Arc::clone(&commands));
+        let shared = Arc::clone(cluster);
+        let commands = Arc::clone(&commands);
         let mut plan = cluster.runtime.blocking(move || plan(&shared, sandbox, &commands, protocol)).await?;
         plan.is_holder = attempts.is_holder();
         match coordinator::execute(cluster, &plan, true, protocol).await {
@@ -230,7 +236,8 @@ pub(crate) async fn execute_transaction(
 }
 
 fn plan(cluster: &Cluster, mut sandbox: Sandbox, commands: &[Strings], protocol: Protocol) -> Result<Plan, Error> {
-    let (mut plan, mut bytes) = (Plan::default(), 0);
+    let mut plan = Plan::default();
+    let mut bytes = 0;
     for argv in commands {
         let command = Command::for_client(&slices(argv))?;
         if command.keys.first == 0 && !command.writes() && !command.is_publish() {

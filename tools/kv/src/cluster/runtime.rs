@@ -50,7 +50,8 @@ impl RuntimeHandle {
 
 /// Returns the result of `work`, or `None` if `end` resolves first.
 pub(crate) async fn until<T>(end: impl Future<Output = ()>, work: impl Future<Output = T>) -> Option<T> {
-    let (mut end, mut work) = (pin!(end), pin!(work));
+    let mut end = pin!(end);
+    let mut work = pin!(work);
     poll_fn(|context| match end.as_mut().poll(context) {
         Poll::Ready(()) => Poll::Ready(None),
         Poll::Pending => work.as_mut().poll(context).map(Some),
@@ -71,7 +72,8 @@ pub(super) fn block_on_while<T>(future: impl Future<Output = T>, keep_waiting: i
             self.0.unpark();
         }
     }
-    let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
+    let mut future = pin!(future);
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(result) => return Some(result),

@@ -44,7 +44,8 @@ impl ScriptQueues {
         let queue = joined.unwrap_or(state.last);
         for key in &job.keys {
             let (key_queue, count) = state.keys.entry(key.clone()).or_default();
-            (*key_queue, *count) = (queue, *count + 1);
+            *key_queue = queue;
+            *count += 1;
         }
         state.waiting.entry(queue).or_default().push_back(job);
         joined.is_none().then_some(queue)

@@ -241,7 +241,9 @@ impl Topology {
                 leader.is_up |= route.leader.is_some();
             }
             let holders = nodes.values_mut().filter(|view| !route.is_placed || route.replicas.contains(&view.node));
-            holders.for_each(|view| view.holds.push(*group));
+            for view in holders {
+                view.holds.push(*group);
+            }
         }
         nodes.into_values().collect()
     }
@@ -259,7 +261,8 @@ impl Topology {
         if let Some(peer) = self.state_mut().peers.get_mut(&node) {
             peer.is_silent = status.is_none();
             if let Some(status) = status {
-                (peer.status, peer.heard) = (status, Some(Instant::now()));
+                peer.status = status;
+                peer.heard = Some(Instant::now());
             }
         }
         self.fell_silent.notify_waiters();

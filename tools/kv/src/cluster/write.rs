@@ -157,7 +157,8 @@ async fn send_each(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) ->
 async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> WriteResult {
     let _request_id = (!Machine::has_request_id(&entry)).then(|| cluster.request_ids.assign(group, &mut entry));
     Machine::unmark_remote(&mut entry);
-    let (begin, mut failure) = (Instant::now(), Failure::Rejected(NO_LEADER));
+    let begin = Instant::now();
+    let mut failure = Failure::Rejected(NO_LEADER);
     while begin.elapsed() < TIMEOUT {
         if let Some(leader) = cluster.leader(group).await {
             // Only a new leader ends the wait early. A busy leader is unknown whenever it misses a heartbeat, and
@@ -293,12 +294,16 @@ impl Pipeline {
     /// Commits all writes, and passes their replies to `on_reply` in order.
     pub(crate) async fn flush(&mut self, cluster: &Arc<Cluster>, mut on_reply: impl FnMut(Result<Vec<u8>, Error>)) {
         if let [batch] = &self.batches[..] {
-            batch.commit(cluster).await.into_iter().for_each(|result| on_reply(result.map_err(Error::from)));
+            for result in batch.commit(cluster).await {
+                on_reply(result.map_err(Error::from));
+            }
         } else {
             let commits: Vec<_> = self.batches.iter().map(|batch| batch.commit(cluster)).collect();
             let mut results: Vec<_> = join_all(commits).await.into_iter().map(Vec::into_iter).collect();
             let in_order = self.order.iter().filter_map(|at| results[usize::from(*at)].next());
-            in_order.for_each(|result| on_reply(result.map_err(Error::from)));
+            for result in in_order {
+                on_reply(result.map_err(Error::from));
+            }
         }
         self.batches.clear();
         self.order.clear();

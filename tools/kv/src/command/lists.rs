@@ -16,7 +16,8 @@ pub(super) const COMMANDS: &[Command] = &[
     free("rpop", -2, ONE, |store, args| pop(store, args, false, "rpop")),
     read("llen", 2, ONE, |store, args| Ok(Reply::count(list(store, args[0])?.len()))),
     read("lrange", 4, ONE, |store, args| {
-        let (first, last) = (integer(args[1])?, integer(args[2])?);
+        let first = integer(args[1])?;
+        let last = integer(args[2])?;
         let list = list(store, args[0])?;
         let items = list.range(span(first, last, list.len()));
         Ok(Reply::List(items.map(Reply::bytes).collect()))
@@ -38,12 +39,14 @@ pub(super) const COMMANDS: &[Command] = &[
     write("linsert", 5, ONE, insert),
     free("lrem", 4, ONE, remove),
     free("ltrim", 4, ONE, |store, args| {
-        let (first, last) = (integer(args[1])?, integer(args[2])?);
+        let first = integer(args[1])?;
+        let last = integer(args[2])?;
         store.edit(args[0], |list: &mut List| list.keep(span(first, last, list.len())))?;
         Ok(Reply::OK)
     }),
     write("lmove", 5, TWO, |store, args| {
-        let (from, to) = (at_front(args[2])?, at_front(args[3])?);
+        let from = at_front(args[2])?;
+        let to = at_front(args[3])?;
         shift(store, args[0], args[1], from, to)
     }),
     write("rpoplpush", 3, TWO, |store, args| shift(store, args[0], args[1], false, true)),
@@ -69,7 +72,9 @@ pub(super) fn at_front(side: &[u8]) -> Result<bool, Error> {
 
 fn push(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Response {
     store.edit(args[0], |list: &mut List| {
-        args[1..].iter().for_each(|item| list.push(item, at_front));
+        for item in args[1..].iter() {
+            list.push(item, at_front);
+        }
         Reply::count(list.len())
     })
 }
@@ -95,7 +100,8 @@ fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> 
 }
 
 fn insert(store: &mut Store, args: Args<'_, '_>) -> Response {
-    let (is_after, pivot) = (is(args[1], "after"), args[2]);
+    let is_after = is(args[1], "after");
+    let pivot = args[2];
     if !is_after && !is(args[1], "before") {
         return Err(Error::SYNTAX);
     }
@@ -117,7 +123,9 @@ fn remove(store: &mut Store, args: Args<'_, '_>) -> Response {
         let mut found: Vec<usize> =
             if count < 0 { matches.rev().take(most).collect() } else { matches.take(most).collect() };
         found.sort_unstable();
-        found.chunk_by(|index, next| index + 1 == *next).rev().for_each(|run| list.remove(run[0]..run[0] + run.len()));
+        for run in found.chunk_by(|index, next| index + 1 == *next).rev() {
+            list.remove(run[0]..run[0] + run.len());
+        }
         found.len()
     };
     store.edit_some(args[0], remove).map(Reply::count)

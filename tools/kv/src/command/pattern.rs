@@ -2,7 +2,8 @@
 
 /// Whether `name` matches `pattern`. Takes at most O(pattern length × name length) time.
 pub(crate) fn is_match(pattern: &[u8], name: &[u8]) -> bool {
-    let (mut at, mut of) = (0, 0);
+    let mut at = 0;
+    let mut of = 0;
     // For backtracking: the position after the last `*`, and where its match ends in the name.
     let mut star: Option<(usize, usize)> = None;
     while of < name.len() {
@@ -10,10 +11,12 @@ pub(crate) fn is_match(pattern: &[u8], name: &[u8]) -> bool {
             at += 1;
             star = Some((at, of));
         } else if let Some(next) = one(&pattern[at..], name[of]) {
-            (at, of) = (at + next, of + 1);
+            at += next;
+            of += 1;
         } else if let Some((after, taken)) = star {
             star = Some((after, taken + 1));
-            (at, of) = (after, taken + 1);
+            at = after;
+            of = taken + 1;
         } else {
             return false;
         }

@@ -96,7 +96,8 @@ fn install_guards(lua: &Lua, steps: &Rc<Steps>) -> mlua::Result<()> {
         }
         counted.add(0)
     })?;
-    let (counted, moved) = (Rc::clone(steps), Cell::new(0));
+    let counted = Rc::clone(steps);
+    let moved = Cell::new(0);
     let check_insert = lua.create_function(move |_, position: f64| {
         // The prelude charges only for the moves from position 1 on.
         moved.set(moved.get() + (-c_int(position)).max(0) as u64);

@@ -51,7 +51,8 @@ pub(super) const COMMANDS: &[Command] = &[
     write("sinterstore", -3, ALL, |store, args| store_result(store, args, intersect)),
     write("sdiffstore", -3, ALL, |store, args| store_result(store, args, subtract)),
     read("sscan", -3, ONE, |store, args| {
-        let (scan, set) = (Scan::read(&args[1..], false)?, set(store, args[0])?);
+        let scan = Scan::read(&args[1..], false)?;
+        let set = set(store, args[0])?;
         let (next, found) = set.0.scan(scan.from, scan.count);
         let wanted = found.into_iter().filter(|(member, _)| scan.wants(member));
         Ok(Scan::reply(next, wanted.map(|(member, _)| Reply::bytes(member)).collect()))
@@ -92,7 +93,9 @@ fn all(set: &Set) -> Reply {
 
 fn collect<'a>(members: impl Iterator<Item = &'a [u8]>) -> Set {
     let mut set = Set::default();
-    members.for_each(|member| _ = set.0.insert(member, b""));
+    for member in members {
+        _ = set.0.insert(member, b"");
+    }
     set
 }
 
@@ -136,7 +139,8 @@ fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> Response {
         [count] => integer(count)?,
         _ => return Err(Error::SYNTAX),
     };
-    let (len, most) = (set.0.len(), count.unsigned_abs() as usize);
+    let len = set.0.len();
+    let most = count.unsigned_abs() as usize;
     if len == 0 {
         return Ok(Reply::List(Vec::new()));
     }
@@ -159,7 +163,8 @@ fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> Response {
     // A partial Fisher-Yates shuffle of the ranks. Only swapped ranks are stored.
     let mut swapped = HashMap::new();
     let next = |index: usize| {
-        let (other, own) = (index + store.random_below(len - index), swapped.get(&index).copied().unwrap_or(index));
+        let other = index + store.random_below(len - index);
+        let own = swapped.get(&index).copied().unwrap_or(index);
         Reply::bytes(set.0.name_at(swapped.insert(other, own).unwrap_or(other)))
     };
     Ok(Reply::List((0..most.min(len)).map(next).collect()))

@@ -96,7 +96,9 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Response {
     }
     let pairs = rest.chunks(2).map(|pair| Ok((float(pair[0])?, pair[1]))).collect::<Result<Vec<_>, Error>>()?;
     let add = |set: &mut Sorted| {
-        let (mut added, mut changed, mut last) = (0, 0, Reply::Nothing);
+        let mut added = 0;
+        let mut changed = 0;
+        let mut last = Reply::Nothing;
         for (given, member) in pairs {
             let old = set.score(member);
             let new = if is_incr { old.unwrap_or(0.0) + given } else { given };
@@ -110,7 +112,8 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Response {
             last = Reply::Real(new);
             if old != Some(new) {
                 set.insert(member, new);
-                (added, changed) = (added + usize::from(old.is_none()), changed + 1);
+                added += usize::from(old.is_none());
+                changed += 1;
             }
         }
         Ok((if is_incr { last } else { Reply::count(if counts_changed { changed } else { added }) }, changed))
@@ -137,8 +140,10 @@ struct Kind {
 }
 
 fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Response {
-    let (mut by, mut is_rev) = (kind.by.unwrap_or(By::Rank), kind.is_rev.unwrap_or(false));
-    let (mut has_scores, mut limit) = (false, None);
+    let mut by = kind.by.unwrap_or(By::Rank);
+    let mut is_rev = kind.is_rev.unwrap_or(false);
+    let mut has_scores = false;
+    let mut limit = None;
     let mut options = args[3..].iter();
     while let Some(option) = options.next() {
         match () {

@@ -101,13 +101,19 @@ fn put_all(store: &mut Store, args: Args<'_, '_>, command: &str) -> Result<(), E
     if !args.len().is_multiple_of(2) {
         return Err(Error::arguments(command));
     }
-    args.chunks(2).for_each(|pair| put(store, pair[0], pair[1], None));
+    for pair in args.chunks(2) {
+        put(store, pair[0], pair[1], None);
+    }
     Ok(())
 }
 
 fn set(store: &mut Store, args: Args<'_, '_>) -> Response {
-    let (key, value) = (args[0], args[1]);
-    let (mut if_there, mut gets, mut keeps, mut until) = (None, false, false, None);
+    let key = args[0];
+    let value = args[1];
+    let mut if_there = None;
+    let mut gets = false;
+    let mut keeps = false;
+    let mut until = None;
     let mut options = args[2..].iter();
     while let Some(option) = options.next() {
         match Unit::named(option) {
@@ -149,7 +155,8 @@ fn getex(store: &mut Store, args: Args<'_, '_>) -> Response {
 }
 
 fn range(store: &Store, args: Args<'_, '_>) -> Response {
-    let (first, last) = (integer(args[1])?, integer(args[2])?);
+    let first = integer(args[1])?;
+    let last = integer(args[2])?;
     let text = text(store, args[0])?.unwrap_or_default();
     // As in Redis, an end index before the start of the string is clamped to the first byte.
     let is_before = last < 0 && last.saturating_add(text.len() as i64) < 0 && !(first < 0 && first > last);

@@ -273,7 +273,8 @@ fn take_txns(input: &mut dyn Read) -> io::Result<TxnState> {
     let mut txns = TxnState::default();
     for _ in 0..count(input)? {
         let id = number(input).map(u128::from_le_bytes)?;
-        let (home, until_ms) = (long(input)?, long(input)?);
+        let home = long(input)?;
+        let until_ms = long(input)?;
         let mut undo_log = Vec::new();
         for _ in 0..count(input)? {
             let exists = number(input)? != [0];
@@ -287,7 +288,8 @@ fn take_txns(input: &mut dyn Read) -> io::Result<TxnState> {
     }
     for _ in 0..count(input)? {
         let id = number(input).map(u128::from_le_bytes)?;
-        let ([kind], until_ms) = (number(input)?, long(input)?);
+        let [kind] = number(input)?;
+        let until_ms = long(input)?;
         let decision = match kind {
             0 => Decision::Aborted { until_ms },
             1 => Decision::Committed { participants: take_groups(input)?, response: take_one(input)?, until_ms },
@@ -302,7 +304,8 @@ fn take_txns(input: &mut dyn Read) -> io::Result<TxnState> {
 fn take_locks(input: &mut dyn Read) -> io::Result<Locks> {
     let mut locks = Locks::default();
     for _ in 0..count(input)? {
-        let (name, token) = (take_one(input)?, long(input)?);
+        let name = take_one(input)?;
+        let token = long(input)?;
         let waiting = count(input)?;
         let claim = |_| Ok(Claim { owner: take_one(input)?, lease_ms: long(input)?, renewed: long(input)? });
         let claims = (0..waiting).map(claim).collect::<io::Result<_>>()?;

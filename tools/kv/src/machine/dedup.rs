@@ -94,7 +94,9 @@ impl DedupTable {
     pub(crate) fn look_up(&mut self, request_id: RequestId, index: u64) -> Lookup {
         if !self.0.contains_key(&request_id.server) && self.0.len() >= SERVERS_MAX {
             let oldest = self.0.iter().min_by_key(|(_, cached)| cached.last_index).map(|(server, _)| *server);
-            oldest.into_iter().for_each(|server| drop(self.0.remove(&server)));
+            if let Some(server) = oldest {
+                drop(self.0.remove(&server));
+            }
         }
         let cached = self.0.entry(request_id.server).or_default();
         cached.last_index = index;

@@ -39,7 +39,9 @@ pub(crate) struct Piece<'a> {
 impl<'a> Piece<'a> {
     fn append(&self, chunk: &mut Vec<u8>) {
         let mut head = vec![self.kind as u8, self.is_last.into()];
-        [self.deadline_ms.unwrap_or(0), self.offset].iter().for_each(|number| head.extend(number.to_le_bytes()));
+        for number in [self.deadline_ms.unwrap_or(0), self.offset].iter() {
+            head.extend(number.to_le_bytes());
+        }
         let start = chunk.len() + 4;
         chunk.extend([0; 4]);
         join(&[&head, self.key], chunk);
@@ -59,8 +61,8 @@ impl<'a> Piece<'a> {
             Type::List | Type::Set => !args.is_empty(),
             Type::Hash | Type::Sorted => !args.is_empty() && args.len().is_multiple_of(2),
         };
-        let (deadline_ms, offset) =
-            (Some(u64::from_le_bytes(deadline_ms)).filter(|ms| *ms > 0), u64::from_le_bytes(offset));
+        let deadline_ms = Some(u64::from_le_bytes(deadline_ms)).filter(|ms| *ms > 0);
+        let offset = u64::from_le_bytes(offset);
         is_complete.then(|| Self { key, kind, deadline_ms, offset, is_last: is_last == 1, args: args.into() })
     }
 
@@ -110,7 +112,8 @@ pub(crate) struct Dump {
 impl Machine {
     /// Takes a copy-on-write snapshot, which is cheap.
     pub(crate) fn dump(&self) -> (Summary, Dump) {
-        let (store, txns) = (&self.store, &self.txns);
+        let store = &self.store;
+        let txns = &self.txns;
         let committed = txns.decided.iter().filter(|(_, decision)| matches!(decision, Decision::Committed { .. }));
         let summary = Summary {
             index: store.index(),
@@ -160,9 +163,12 @@ impl Dump {
 
     /// Returns the next encoded pieces, or an empty chunk at the end.
     pub(crate) fn next_chunk(&mut self) -> Vec<u8> {
-        let (mut chunk, mut joined, mut done) = (Vec::new(), Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut joined = Vec::new();
+        let mut done = 0;
         'keys: for (key, item) in self.keys.iter_from(0) {
-            let (value, deadline_ms) = (item.value(), item.deadline_ms);
+            let value = item.value();
+            let deadline_ms = item.deadline_ms;
             let mut is_last = deadline_ms.is_some_and(|deadline_ms| deadline_ms <= self.now_ms);
             while !is_last {
                 if chunk.len() >= CHUNK_BYTES {
@@ -175,7 +181,8 @@ impl Dump {
                 Piece { key, kind: item.kind, deadline_ms, offset, is_last, args: split(&joined).collect() }
                     .append(&mut chunk);
             }
-            (self.offset, done) = (0, done + 1);
+            self.offset = 0;
+            done += 1;
         }
         self.keys.remove_range(0..done);
         chunk

@@ -170,11 +170,15 @@ impl<'a> Part<'a> {
 
 fn join_part<W: AsRef<[u8]>>(commands: &[Vec<W>], watched: &[(&[u8], u64)], out: &mut Vec<u8>) {
     let mut packed = Vec::new();
-    watched.iter().for_each(|(key, version)| join(&[key, &version.to_le_bytes()], &mut packed));
+    for (key, version) in watched.iter() {
+        join(&[key, &version.to_le_bytes()], &mut packed);
+    }
     join(&[&packed], out);
     for argv in commands {
         packed.clear();
-        argv.iter().for_each(|arg| join(&[arg.as_ref()], &mut packed));
+        for arg in argv.iter() {
+            join(&[arg.as_ref()], &mut packed);
+        }
         join(&[&packed], out);
     }
 }

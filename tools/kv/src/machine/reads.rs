@@ -50,8 +50,12 @@ impl Reads {
 /// locked key, or, after at least one reply, when the total exceeds [`OUT_BYTES_MAX`].
 pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Protocol)>) -> Vec<(Vec<u8>, Reads)> {
     let commands: Vec<&[u8]> = clients.iter().flat_map(|(reads, _)| split(&reads.joined)).collect();
-    let (mut first, mut fetched, mut bytes) = (0, 0, 0);
-    let (mut replies, mut argv, mut out) = (Vec::with_capacity(clients.len()), Vec::new(), Vec::new());
+    let mut first = 0;
+    let mut fetched = 0;
+    let mut bytes = 0;
+    let mut replies = Vec::with_capacity(clients.len());
+    let mut argv = Vec::new();
+    let mut out = Vec::new();
     for (reads, protocol) in &clients {
         let mut done = 0;
         while done < reads.len && (done == 0 || bytes + out.len() <= OUT_BYTES_MAX) {
@@ -68,7 +72,8 @@ pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Proto
             }
             done += 1;
         }
-        (first, bytes) = (first + reads.len, bytes + out.len());
+        first += reads.len;
+        bytes += out.len();
         // The next client's replies probably have a similar size.
         let next = Vec::with_capacity(out.len().min(4096));
         replies.push((std::mem::replace(&mut out, next), done));

@@ -173,7 +173,9 @@ impl TxnMessage {
         let mut out = vec![kind, self.is_strict.into()];
         out.extend_from_slice(&self.id.to_le_bytes());
         out.extend_from_slice(&self.until_ms.to_le_bytes());
-        groups.iter().for_each(|group| out.extend_from_slice(&group.to_le_bytes()));
+        for group in groups.iter() {
+            out.extend_from_slice(&group.to_le_bytes());
+        }
         out
     }
 
@@ -194,7 +196,8 @@ impl TxnMessage {
             (9 | 10, []) => Action::Decide { is_committed: kind == 10 },
             _ => return None,
         };
-        let (id, until_ms) = (TransactionId::from_le_bytes(*id), u64::from_le_bytes(*until_ms));
+        let id = TransactionId::from_le_bytes(*id);
+        let until_ms = u64::from_le_bytes(*until_ms);
         Some(Self { id, until_ms, is_strict: is_strict != 0, action })
     }
 }
@@ -223,7 +226,9 @@ impl TxnResult {
         match self {
             Self::Done(replies) => {
                 let mut out = vec![0];
-                replies.iter().for_each(|reply| join(&[reply], &mut out));
+                for reply in replies.iter() {
+                    join(&[reply], &mut out);
+                }
                 out
             }
             Self::Locked => vec![1],

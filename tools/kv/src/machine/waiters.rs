@@ -50,7 +50,9 @@ struct Registration {
 impl Registration {
     fn grant(&mut self, key: &[u8]) {
         self.granted = Some(key.to_vec());
-        self.notify.take().into_iter().for_each(|notify| drop(notify.0.send(key.to_vec())));
+        if let Some(notify) = self.notify.take() {
+            drop(notify.0.send(key.to_vec()));
+        }
     }
 }
 
@@ -94,22 +96,29 @@ impl Waiters {
 
     fn leave(&mut self, store: &Store, ticket: Ticket) {
         let granted = self.remove(ticket).and_then(|registration| registration.granted);
-        granted.into_iter().for_each(|key| self.grant(store, &key));
+        if let Some(key) = granted {
+            self.grant(store, &key);
+        }
     }
 
     pub(super) fn sweep(&mut self, store: &Store, now_ms: u64) {
         let expired = self.registered.iter().filter(|(_, registration)| registration.expires_ms <= now_ms);
         let expired: Vec<Ticket> = expired.map(|(ticket, _)| *ticket).collect();
-        expired.into_iter().for_each(|ticket| self.leave(store, ticket));
+        for ticket in expired {
+            self.leave(store, ticket);
+        }
     }
 }
 
 impl Machine {
     /// Registers a waiter, or renews its registration. `now_ms` is monotonic time.
     pub(crate) fn wait(&self, waiter: Waiter, now_ms: u64, notify: Sender<Vec<u8>>) {
-        let (waiters, Waiter { ticket, keys, kind, is_new }) = (&mut *self.waiters.borrow_mut(), waiter.clone());
+        let waiters = &mut *self.waiters.borrow_mut();
+        let Waiter { ticket, keys, kind, is_new } = waiter.clone();
         let previous = waiters.remove(ticket).and_then(|registration| registration.granted);
-        keys.iter().for_each(|key| _ = waiters.queues.entry(key.clone()).or_default().insert(ticket));
+        for key in keys.iter() {
+            _ = waiters.queues.entry(key.clone()).or_default().insert(ticket);
+        }
         let notify = Some(AssertUnwindSafe(notify));
         waiters
             .registered

@@ -51,7 +51,8 @@ pub(crate) fn decimal(text: &[u8]) -> Option<i128> {
 pub(crate) fn decimal_text(number: i128) -> String {
     let digits = format!("{:0>1$}", number.unsigned_abs(), PLACES + 1);
     let (integer, part) = digits.split_at(digits.len() - PLACES);
-    let (sign, part) = (if number < 0 { "-" } else { "" }, part.trim_end_matches('0'));
+    let sign = if number < 0 { "-" } else { "" };
+    let part = part.trim_end_matches('0');
     if part.is_empty() { format!("{sign}{integer}") } else { format!("{sign}{integer}.{part}") }
 }
 

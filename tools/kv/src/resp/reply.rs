@@ -134,7 +134,9 @@ impl Reply {
         let all = |out: &mut Vec<u8>, replies: &[Self]| replies.iter().for_each(|reply| reply.write(protocol, out));
         match self {
             Self::Word(word) => {
-                [b"+", word.as_bytes(), b"\r\n"].into_iter().for_each(|part| out.extend_from_slice(part))
+                for part in [b"+", word.as_bytes(), b"\r\n"] {
+                    out.extend_from_slice(part);
+                }
             }
             // The text may contain client input, which must not inject a line break.
             Self::Error(text) | Self::Status(text) => {

@@ -79,7 +79,8 @@ impl Requests {
             let mut own = self.spare.pop().unwrap_or_default();
             arg.clone_into(&mut own);
             self.argv.push(own);
-            (self.bytes, self.missing) = (self.bytes + arg.len() + 4, self.missing - 1);
+            self.bytes = self.bytes + arg.len() + 4;
+            self.missing -= 1;
         }
         Ok(Some(std::mem::take(&mut self.argv)))
     }

@@ -67,7 +67,8 @@ impl Scripts {
             self.add(&argv[1]);
         } else if is(&argv[0], "evalsha") {
             let text = self.get(&argv[1]).ok_or(Error::new("NOSCRIPT No matching script. Please use EVAL."))?;
-            (argv[0], argv[1]) = (b"eval".to_vec(), text.to_vec());
+            argv[0] = b"eval".to_vec();
+            argv[1] = text.to_vec();
         }
         Ok(())
     }

@@ -108,7 +108,9 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
     globals.set("bit", bit_library(&lua)?)?;
     globals.set("cjson", json::library(&lua, guard)?)?;
     let declared: BTreeSet<&[u8]> = script.keys.iter().copied().collect();
-    let (mut rng, line, is_handled) = (Store::default(), Cell::new(None), Cell::new(false));
+    let mut rng = Store::default();
+    let line = Cell::new(None);
+    let is_handled = Cell::new(false);
     rng.begin(sandbox.next_random());
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
         let call = scope.create_function_mut(|lua, (argv, count): (Table, usize)| {
@@ -129,7 +131,9 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
         let search = scope.create_function(|lua, args| patterns::search(lua, guard, args))?;
         let replace = scope.create_function(|lua, args| patterns::replace(lua, guard, args))?;
         let draw = scope.create_function_mut(|_, seed: Option<f64>| {
-            seed.into_iter().for_each(|seed| rng.begin(seed.to_bits()));
+            if let Some(seed) = seed {
+                rng.begin(seed.to_bits());
+            }
             // An `f64` holds 53 bits exactly.
             Ok((rng.next_random() >> 11) as f64 / (1_u64 << 53) as f64)
         })?;
@@ -167,7 +171,8 @@ fn call(
     values: &Table,
     count: usize,
 ) -> mlua::Result<Response> {
-    let (mut budget, mut argv) = (Budget(MEMORY_BYTES_MAX), Vec::with_capacity(count));
+    let mut budget = Budget(MEMORY_BYTES_MAX);
+    let mut argv = Vec::with_capacity(count);
     for index in 1..=count {
         let arg = match values.raw_get(index)? {
             Value::String(text) => text.as_bytes().to_vec(),

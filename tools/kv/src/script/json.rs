@@ -13,7 +13,8 @@ const ESCAPES: [(u8, u8); 8] =
     [(b'"', b'"'), (b'\\', b'\\'), (b'/', b'/'), (8, b'b'), (12, b'f'), (b'\n', b'n'), (b'\r', b'r'), (b'\t', b't')];
 
 pub(super) fn library(lua: &Lua, guard: &Rc<Guard>) -> Result<Table> {
-    let (library, guard) = (lua.create_table()?, Rc::clone(guard));
+    let library = lua.create_table()?;
+    let guard = Rc::clone(guard);
     let encode = move |lua: &Lua, value: Value| {
         let mut encoder = Encoder { lua, guard: &guard, out: Vec::new() };
         encoder.value(value, 0)?;
@@ -76,10 +77,15 @@ impl Encoder<'_> {
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
         self.guard.check()?;
-        let (mut count, mut last, mut is_list) = (0, 0, true);
+        let mut count = 0;
+        let mut last = 0;
+        let mut is_list = true;
         for pair in table.pairs::<Value, Value>() {
             match pair?.0 {
-                Value::Integer(index @ 1..) => (count, last) = (count + 1, last.max(index)),
+                Value::Integer(index @ 1..) => {
+                    count += 1;
+                    last = last.max(index);
+                }
                 _ => is_list = false,
             }
         }
@@ -151,7 +157,8 @@ impl Decoder<'_> {
     }
 
     fn table(&mut self, end: &[u8], depth: usize) -> Result<Value> {
-        let (table, mut count) = (self.lua.create_table()?, 0);
+        let table = self.lua.create_table()?;
+        let mut count = 0;
         while !self.take(end) {
             if count > 0 && !self.take(b",") {
                 return Err(self.expected("comma or end"));

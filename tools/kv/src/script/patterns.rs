@@ -160,7 +160,8 @@ impl Matcher<'_> {
                 },
             };
             let Some(end) = end else { return Ok(None) };
-            (at, pattern) = (end, rest);
+            at = end;
+            pattern = rest;
         }
     }
 
@@ -275,8 +276,11 @@ pub(super) fn search(
     guard: &Guard,
     (text, pattern, from, kind): (LuaString, LuaString, Option<f64>, LuaString),
 ) -> Result<MultiValue> {
-    let (text, whole) = (text.as_bytes(), pattern.as_bytes());
-    let (from, len, pattern) = (from.map_or(1, |from| from as i64), text.len() as i64, until_zero(&whole));
+    let text = text.as_bytes();
+    let whole = pattern.as_bytes();
+    let from = from.map_or(1, |from| from as i64);
+    let len = text.len() as i64;
+    let pattern = until_zero(&whole);
     let from = (if from < 0 { from + len } else { from - 1 }).clamp(0, len) as usize;
     let mut matcher = Matcher { text: &text, captures: Vec::new(), steps: 0, guard };
     let found = match &*kind.as_bytes() {
@@ -304,17 +308,24 @@ pub(super) fn replace(
     guard: &Guard,
     (text, pattern, template, most): (LuaString, LuaString, LuaString, Option<f64>),
 ) -> Result<(Value, usize)> {
-    let (text, pattern, template) = (text.as_bytes(), pattern.as_bytes(), template.as_bytes());
+    let text = text.as_bytes();
+    let pattern = pattern.as_bytes();
+    let template = template.as_bytes();
     let (pattern, is_anchored) = strip_anchor(until_zero(&pattern));
     let most = most.map_or(usize::MAX, |most| most as usize).min(if is_anchored { 1 } else { usize::MAX });
     let mut matcher = Matcher { text: &text, captures: Vec::new(), steps: 0, guard };
-    let (mut out, mut count, mut copied, mut from) = (Vec::new(), 0, 0, 0);
+    let mut out = Vec::new();
+    let mut count = 0;
+    let mut copied = 0;
+    let mut from = 0;
     while count < most
         && let Some((begin, end)) = matcher.find(from, pattern, is_anchored)?
     {
         out.extend_from_slice(&text[copied..begin]);
         matcher.expand((begin, end), &template, &mut out)?;
-        (count, copied, from) = (count + 1, end, end.max(begin + 1));
+        count += 1;
+        copied = end;
+        from = end.max(begin + 1);
     }
     out.extend_from_slice(&text[copied..]);
     Ok((string(lua, &out)?, count))

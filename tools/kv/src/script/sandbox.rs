@@ -66,7 +66,9 @@ fn cpu_time() -> Duration {
 
 impl Sandbox {
     pub(crate) fn new(snapshots: Vec<Snapshot>, clock_us: u64, seed: u64) -> Self {
-        let (mut store, mut keys, mut now_ms) = (Store::default(), BTreeMap::new(), clock_us / 1000);
+        let mut store = Store::default();
+        let mut keys = BTreeMap::new();
+        let mut now_ms = clock_us / 1000;
         for snapshot in snapshots {
             now_ms = now_ms.max(snapshot.now_ms);
             store.is_full |= snapshot.is_full;
@@ -137,7 +139,9 @@ impl Sandbox {
     /// Executes a command on keys of the snapshot.
     pub(crate) fn execute(&mut self, command: &Command, argv: &[&[u8]]) -> Response {
         let keys = command.keys_of(argv);
-        keys.iter().for_each(|key| _ = self.watch(key));
+        for key in keys.iter() {
+            _ = self.watch(key);
+        }
         self.index += 1;
         self.store.begin(self.index);
         if command.is_publish() {
@@ -148,7 +152,8 @@ impl Sandbox {
             return command.execute(&mut self.store, &argv[1..]);
         }
         let versions = |store: &Store| keys.iter().map(|key| store.version(key)).collect::<Vec<_>>();
-        let (before, begin) = (versions(&self.store), cpu_time());
+        let before = versions(&self.store);
+        let begin = cpu_time();
         let reply = command.execute(&mut self.store, &argv[1..])?;
         // A write without key arguments may change any key.
         if keys.is_empty() || versions(&self.store) != before {

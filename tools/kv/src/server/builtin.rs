@@ -101,7 +101,8 @@ impl Builtin {
 }
 
 fn unknown_subcommand(command: &str, args: Args<'_, '_>) -> Error {
-    let (part, command) = (String::from_utf8_lossy(&args[0][..args[0].len().min(128)]), command.to_uppercase());
+    let part = String::from_utf8_lossy(&args[0][..args[0].len().min(128)]);
+    let command = command.to_uppercase();
     Error::coded(
         "ERR",
         format_args!("unknown subcommand or wrong number of arguments for '{part}'. Try {command} HELP."),
@@ -183,7 +184,8 @@ async fn hello(session: &mut Session, args: Args<'_, '_>) -> Response {
         [b"3", options @ ..] => (Protocol::Three, options),
         _ => return Err(Error::new("NOPROTO unsupported protocol version")),
     };
-    let (mut login, mut name) = (None, None);
+    let mut login = None;
+    let mut name = None;
     while !options.is_empty() {
         options = match options {
             [option, user, password, rest @ ..] if is(option, "auth") => {
@@ -206,7 +208,8 @@ async fn hello(session: &mut Session, args: Args<'_, '_>) -> Response {
              option can be used to authenticate the client and select the RESP protocol version at the same time",
         ));
     }
-    (session.protocol, session.name) = (protocol, name.unwrap_or_else(|| std::mem::take(&mut session.name)));
+    session.protocol = protocol;
+    session.name = name.unwrap_or_else(|| std::mem::take(&mut session.name));
     let fields = [
         ("server", Reply::text("redis")),
         ("version", Reply::text(info::REDIS_VERSION)),

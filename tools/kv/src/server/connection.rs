@@ -139,7 +139,8 @@ impl<S: Socket> Connection<S> {
 
     /// Executes the commands that have arrived.
     async fn handle_all(&mut self) {
-        let (mut slice, mut count) = (TimeSlice::default(), 0);
+        let mut slice = TimeSlice::default();
+        let mut count = 0;
         self.waits_since = None;
         while !self.session.ends {
             self.wire.requests.set_unauthenticated(!self.session.is_authenticated());
@@ -147,7 +148,9 @@ impl<S: Socket> Connection<S> {
                 Ok(Some(argv)) if argv.is_empty() => {}
                 Ok(Some(mut argv)) => {
                     if let Err(error) = self.handle(&mut argv).await {
-                        self.session.transaction.iter_mut().for_each(|transaction| transaction.is_broken = true);
+                        for transaction in self.session.transaction.iter_mut() {
+                            transaction.is_broken = true;
+                        }
                         self.flush_pending().await;
                         self.reply(&error.into());
                     }
@@ -195,7 +198,8 @@ impl<S: Socket> Connection<S> {
             );
             self.wire.cut_off();
         }
-        (self.session.ends, self.session.subscriber) = (true, None);
+        self.session.ends = true;
+        self.session.subscriber = None;
     }
 
     fn deliver(&mut self) {
@@ -220,7 +224,8 @@ impl<S: Socket> Connection<S> {
         }
         // Replies may be large, so produce them in bounded batches.
         while !self.reads.is_empty() && !self.wire.is_cut_off() {
-            let (Session { cluster, protocol, allows_stale, .. }, count) = (&self.session, self.reads.len());
+            let Session { cluster, protocol, allows_stale, .. } = &self.session;
+            let count = self.reads.len();
             match read::at_least_one(
                 cluster,
                 self.reads_from,
@@ -234,7 +239,11 @@ impl<S: Socket> Connection<S> {
                     self.wire.out.extend_from_slice(&replies);
                     self.reads = rest;
                 }
-                Err(error) => (0..count).for_each(|_| self.reply(&error.clone().into())),
+                Err(error) => {
+                    for _ in 0..count {
+                        self.reply(&error.clone().into());
+                    }
+                }
             }
             if self.wire.out.len() > OUT_BYTES {
                 self.send().await;
@@ -298,7 +307,8 @@ impl<S: Socket> Connection<S> {
             Err(_) if self.session.forwards => return Box::pin(self.handle_cross_group(argv)).await,
             group => group?,
         };
-        let (cluster, forwards) = (&self.session.cluster, self.session.forwards);
+        let cluster = &self.session.cluster;
+        let forwards = self.session.forwards;
         if command.writes() {
             if !forwards && !cluster.topology.leads(group) {
                 Box::pin(cluster.redirect(slot)).await?;
@@ -390,8 +400,10 @@ impl<S: Socket> Connection<S> {
 
     /// Executes a blocking pop: waits for an element, the timeout or a disconnect.
     async fn block(&mut self, pop: &Pop<'_, '_>) -> Result<(), Error> {
-        let (service, begin) = (Arc::clone(&self.session.service), Instant::now());
-        let (mut blocked, _counted) = (Blocked::new(&service.cluster, pop), service.stats.blocked.count());
+        let service = Arc::clone(&self.session.service);
+        let begin = Instant::now();
+        let mut blocked = Blocked::new(&service.cluster, pop);
+        let _counted = service.stats.blocked.count();
         while !self.session.ends {
             self.busy = None;
             let timeout = async {
@@ -444,7 +456,8 @@ impl<S: Socket> Connection<S> {
 
     async fn execute_transaction(&mut self) -> Result<(), Error> {
         let transaction = self.session.transaction.take().ok_or(Error::new("ERR EXEC without MULTI"))?;
-        let (commands, watched) = (transaction.commands, std::mem::take(&mut self.session.watched));
+        let commands = transaction.commands;
+        let watched = std::mem::take(&mut self.session.watched);
         if transaction.is_broken {
             return Err(Error::new("EXECABORT Transaction discarded because of previous errors."));
         }

@@ -21,7 +21,8 @@ fn resident_bytes() -> Option<usize> {
 }
 
 pub(super) async fn info(session: &Session, wanted: Args<'_, '_>) -> Reply {
-    let (service, usage) = (&session.service, read::usage(&session.cluster).await);
+    let service = &session.service;
+    let usage = read::usage(&session.cluster).await;
     let stats = &service.stats;
     let human = |bytes: usize| format!("{:.2}M", bytes as f64 / f64::from(1 << 20));
     let keyspace = format!("keys={},expires={},avg_ttl=0", usage.keys, usage.expiring);

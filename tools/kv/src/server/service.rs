@@ -117,7 +117,8 @@ impl Service {
         for login in logins {
             let _turn = if login.is_slow() { Some(self.hashing.lock().await) } else { None };
             let is_right = if login.is_slow() {
-                let (login, password) = (Arc::clone(&login), password.to_vec());
+                let login = Arc::clone(&login);
+                let password = password.to_vec();
                 self.cluster.runtime.blocking(move || login.accepts(&password)).await
             } else {
                 login.accepts(password)
@@ -142,10 +143,9 @@ impl Service {
             let explain =
                 |error| format!("{error}. The store still uses the file's earlier contents, but would fail to restart");
             let problems: Vec<String> = errors.map(explain).collect();
-            problems
-                .iter()
-                .filter(|problem| !logged.contains(*problem))
-                .for_each(|problem| tracing::warn!("{problem}"));
+            for problem in problems.iter().filter(|problem| !logged.contains(*problem)) {
+                tracing::warn!("{problem}");
+            }
             self.cluster
                 .handle
                 .report("synod-kv", problems.iter().fold(self.report(problems.is_empty()), Report::problem));
@@ -155,7 +155,8 @@ impl Service {
     }
 
     fn report(&self, are_files_ok: bool) -> Report {
-        let (usage, stats) = (self.cluster.topology.usage(), &self.stats);
+        let usage = self.cluster.topology.usage();
+        let stats = &self.stats;
         let gauges = [
             ("synod_kv_keys", "Keys in this node's replicas.", usage.keys),
             ("synod_kv_expiring_keys", "Keys in this node's replicas that have a TTL.", usage.expiring),

@@ -31,7 +31,8 @@ pub(super) fn deliver(session: &Session, out: &mut Vec<u8>, bytes_max: usize) {
 }
 
 pub(super) fn change(session: &mut Session, command: &str, args: Args<'_, '_>, out: &mut Vec<u8>) {
-    let (by, ends) = (if command.starts_with('p') { By::Pattern } else { By::Name }, command.ends_with("unsubscribe"));
+    let by = if command.starts_with('p') { By::Pattern } else { By::Name };
+    let ends = command.ends_with("unsubscribe");
     let Session { cluster, service, id, .. } = session;
     let (subscriber, _) =
         session.subscriber.get_or_insert_with(|| (Subscriber::new(cluster, *id), service.stats.subscribers.count()));

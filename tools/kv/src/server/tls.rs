@@ -82,7 +82,8 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<Credentials> {
                 .map_err(|error| invalid_file(file, error))?
         }
     };
-    let (chain, key) = (certificates(0)?, PrivateKeyDer::from_pem_slice(texts[1].as_bytes()));
+    let chain = certificates(0)?;
+    let key = PrivateKeyDer::from_pem_slice(texts[1].as_bytes());
     let key = key.map_err(|_| invalid_file(&files[1], "no private key found: expected unencrypted PEM"))?;
     let certificate = chain[0].clone();
     let config = builder.map_err(io::Error::other)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
@@ -96,7 +97,8 @@ pub(super) async fn accept(stream: &mut TcpStream, config: Arc<ServerConfig>) ->
     let mut tls = Box::new(ServerConnection::new(config).map_err(io::Error::other)?);
     // `Wire` limits the buffered replies.
     tls.set_buffer_limit(None);
-    let (mut buffer, mut received) = (vec![0; 4096], 0);
+    let mut buffer = vec![0; 4096];
+    let mut received = 0;
     while tls.is_handshaking() {
         let len = stream.read(&mut buffer).await?;
         if len == 0 || received > HANDSHAKE_BYTES_MAX {
@@ -107,7 +109,9 @@ pub(super) async fn accept(stream: &mut TcpStream, config: Arc<ServerConfig>) ->
             return Err(io::Error::other("plaintext client on the TLS port"));
         }
         received += len;
-        let (mut input, mut processed, mut output) = (&buffer[..len], Ok(()), Vec::new());
+        let mut input = &buffer[..len];
+        let mut processed = Ok(());
+        let mut output = Vec::new();
         while processed.is_ok() && !input.is_empty() && tls.read_tls(&mut input)? > 0 {
             processed = tls.process_new_packets().map(drop);
         }

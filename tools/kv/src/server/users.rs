@@ -65,8 +65,9 @@ impl NewUser {
             return invalid("the password is empty");
         }
         let rounds = NonZeroU32::new(password.map_or(1, |_| ROUNDS)).expect("the rounds are not 0");
-        let (password, salt, mut hash) =
-            (password.map_or_else(|| hex(&random::<32>()), String::from), random::<16>(), [0; 32]);
+        let password = password.map_or_else(|| hex(&random::<32>()), String::from);
+        let salt = random::<16>();
+        let mut hash = [0; 32];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &salt, password.as_bytes(), &mut hash);
         Ok(Self { line: format!("{name} {role} {SCHEME}${rounds}${}${}", hex(&salt), hex(&hash)), password })
     }

@@ -47,7 +47,9 @@ impl View {
     pub(super) fn new(mut nodes: Vec<NodeView>, own: NodeId, groups: u64, forwards: bool) -> Self {
         let mut shards = Vec::new();
         // Until the store is open, no group has slots.
-        nodes.iter_mut().for_each(|node| node.leads.retain(|group| *group <= groups));
+        for node in nodes.iter_mut() {
+            node.leads.retain(|group| *group <= groups);
+        }
         if forwards {
             nodes.sort_by_key(|node| (!node.is_up, !node.leads.contains(&1), node.node != own));
             shards.push(Shard { nodes, groups: (1..=groups).collect() });
@@ -130,7 +132,8 @@ impl View {
             ])
         };
         let shard = |shard: &Shard| {
-            let (slots, nodes) = (self.slots_of(shard), shard.nodes.iter().enumerate().map(node));
+            let slots = self.slots_of(shard);
+            let nodes = shard.nodes.iter().enumerate().map(node);
             map([
                 ("slots", Reply::List(slots.iter().flat_map(ends).collect())),
                 ("nodes", Reply::List(nodes.collect())),
@@ -144,7 +147,9 @@ impl View {
         for (shard, (rank, node)) in
             self.shards.iter().flat_map(|shard| std::iter::repeat(shard).zip(shard.nodes.iter().enumerate()))
         {
-            let (id, address, epoch) = (node_id(node.node), &node.address, shard.nodes[0].node);
+            let id = node_id(node.node);
+            let address = &node.address;
+            let epoch = shard.nodes[0].node;
             let own = if node.node == self.own { "myself," } else { "" };
             let (role, primary) = if rank == 0 { ("master", "-".into()) } else { ("slave", node_id(epoch)) };
             let (failed, link) = if node.is_up { ("", "connected") } else { (",fail", "disconnected") };

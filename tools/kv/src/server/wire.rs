@@ -149,7 +149,8 @@ impl<S: Socket> Wire<S> {
             Transferred::Received(0) => self.has_ended = true,
             Transferred::Received(len) => self.take_input(len)?,
             Transferred::Sent(len) => {
-                (self.offset, self.unsent_bytes) = (self.offset + len, self.unsent_bytes - len);
+                self.offset += len;
+                self.unsent_bytes -= len;
                 self.service.unsent_bytes.fetch_sub(len, Ordering::Relaxed);
                 if self.offset == self.unsent[0].len() {
                     self.offset = 0;
@@ -200,7 +201,9 @@ impl<S: Socket> Wire<S> {
     /// Sends the remaining replies. Discards further input, so that a client blocked in a write gets to read them.
     pub(super) async fn close(&mut self) -> io::Result<()> {
         self.flush()?;
-        self.tls.iter_mut().for_each(|tls| tls.send_close_notify());
+        for tls in self.tls.iter_mut() {
+            tls.send_close_notify();
+        }
         self.flush()?;
         let service = Arc::clone(&self.service);
         let drain = async {

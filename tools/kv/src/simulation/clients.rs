@@ -85,7 +85,8 @@ impl World {
         let text = b"local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n";
         loop {
             sleep(self.below(150)).await;
-            let (at, take) = (self.any_replica(1), |machine: &Machine| machine.snapshot(vec![b"s".into()]));
+            let at = self.any_replica(1);
+            let take = |machine: &Machine| machine.snapshot(vec![b"s".into()]);
             let Some(Some(snapshot)) = hear(self.look(at, 1, Consistency::Linearizable, take)).await else { continue };
             let mut sandbox = Sandbox::new(vec![snapshot], 1000 * self.time_at(at).unwrap_or(0), self.below(u64::MAX));
             let script = Script { text, keys: &[b"s"], args: &[] };

@@ -36,7 +36,8 @@ impl World {
         let mut outcomes = Vec::new();
         while NOW_MS.get() < STORM_MS {
             sleep(1 + self.below(80)).await;
-            let (at, (outcome, respond)) = (self.any_node(), answer());
+            let at = self.any_node();
+            let (outcome, respond) = answer();
             let mut shards = self.shards.borrow_mut();
             let Some(now_ms) = self.time_at(at).filter(|_| shards.nodes[at].is_up()) else { continue };
             let push = Entries::one(&Machine::at(entry(&format!("rpush list {}", outcomes.len())), now_ms)).unwrap();

@@ -47,8 +47,10 @@ impl World {
     /// Registers at a leader until the waiter gets a grant. Returns that node.
     async fn wait_for_grant(&self, waiter: &Waiter) -> usize {
         loop {
-            let (at, (notify, mut granted), waiter, now_ms) =
-                (self.leader(GROUP), channel(), waiter.clone(), NOW_MS.get());
+            let at = self.leader(GROUP);
+            let (notify, mut granted) = channel();
+            let waiter = waiter.clone();
+            let now_ms = NOW_MS.get();
             self.look(at, GROUP, Consistency::Stale, move |machine| machine.wait(waiter, now_ms, notify));
             for _ in 0..RENEW_MS {
                 sleep(1).await;
@@ -60,8 +62,8 @@ impl World {
     }
 
     pub(super) async fn work(&self, worker: u32) {
-        let (request_ids, pop) =
-            (RequestIds::new(500 + u64::from(worker)), Pop::parse("blpop", &[b"q", b"0"]).unwrap());
+        let request_ids = RequestIds::new(500 + u64::from(worker));
+        let pop = Pop::parse("blpop", &[b"q", b"0"]).unwrap();
         loop {
             let ticket = Ticket { since_us: NOW_MS.get(), random: worker.into() };
             let at =

@@ -57,9 +57,11 @@ impl World {
         let mut vote = Vote::default();
         loop {
             sleep(10).await;
-            let (shards, mut clocks) = (self.shards.borrow(), self.clocks.borrow_mut());
+            let shards = self.shards.borrow();
+            let mut clocks = self.clocks.borrow_mut();
             if !shards.nodes[at].is_up() {
-                (vote, clocks.servers_ms[at]) = (Vote::default(), None);
+                vote = Vote::default();
+                clocks.servers_ms[at] = None;
                 continue;
             }
             let answers = |peer: &usize| *peer != at && shards.nodes[*peer].is_up() && !shards.nodes[*peer].paused;
@@ -79,7 +81,9 @@ impl World {
         clocks.latest_ms = clocks.latest_ms.max(latest_ms);
         drop(clocks);
         let time = self.time_at(at).filter(|time| now_ms > time + AHEAD_MS_MAX && self.flaw != Flaw::NeverSetBack);
-        time.into_iter().for_each(|time| drop(self.send(group, &Machine::set_back(time))));
+        if let Some(time) = time {
+            drop(self.send(group, &Machine::set_back(time)));
+        }
     }
 
     /// Checks that a key lives for its TTL, and no longer.

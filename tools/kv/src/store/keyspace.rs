@@ -97,7 +97,8 @@ struct Head {
 impl Head {
     /// Also returns the inline value.
     fn decode(bytes: &[u8]) -> (Self, &[u8]) {
-        let (flags, mut rest) = (bytes[0], &bytes[1..]);
+        let flags = bytes[0];
+        let mut rest = &bytes[1..];
         let version = take_varint(&mut rest);
         let deadline_ms = (flags & HAS_DEADLINE != 0).then(|| take_varint(&mut rest));
         let handle = (flags & IS_LARGE != 0).then(|| take_varint(&mut rest) as u32);
@@ -108,7 +109,9 @@ impl Head {
         let flags = self.handle.map_or(0, |_| IS_LARGE) | self.deadline_ms.map_or(0, |_| HAS_DEADLINE);
         let mut out = SmallVec::from_slice(&[flags | self.kind as u8]);
         let numbers = [Some(self.version), self.deadline_ms, self.handle.map(u64::from)];
-        numbers.into_iter().flatten().for_each(|number| push_varint(number, &mut out));
+        for number in numbers.into_iter().flatten() {
+            push_varint(number, &mut out);
+        }
         out.extend_from_slice(inline);
         out
     }
@@ -213,7 +216,9 @@ impl Keyspace {
     fn write(&mut self, key: &[u8], head: &Head, inline: &[u8]) -> Option<u64> {
         let record = Record { order: order(key), name: key, value: &head.encode(inline) };
         let old = self.keys.insert(record, |old| Head::decode(old).0)?;
-        old.handle.into_iter().for_each(|handle| self.large.release(handle));
+        if let Some(handle) = old.handle {
+            self.large.release(handle);
+        }
         old.deadline_ms
     }
 
@@ -260,7 +265,9 @@ impl Keyspace {
     /// them.
     pub(crate) fn remove_range(&mut self, ranks: std::ops::Range<usize>) {
         let handles = self.keys.range(ranks.clone()).filter_map(|record| Head::decode(record.value).0.handle);
-        handles.for_each(|handle| self.large.release(handle));
+        for handle in handles {
+            self.large.release(handle);
+        }
         self.keys.remove_range(ranks);
     }
 }

@@ -25,7 +25,8 @@ pub(super) fn push_varint(mut number: u64, out: &mut impl Extend<u8>) {
 }
 
 pub(super) fn take_varint(bytes: &mut &[u8]) -> u64 {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     loop {
         let byte = bytes[0];
         *bytes = &bytes[1..];
@@ -125,7 +126,8 @@ impl<const W: usize> Leaf<W> {
 
     /// Binary search: the record's index, or else its insertion point.
     pub(super) fn find(&self, order: u64, name: &[u8]) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             match self.order(middle).cmp(&order).then_with(|| self.get(middle).name.cmp(name)) {
@@ -162,10 +164,13 @@ impl<const W: usize> Leaf<W> {
         head.copy_from_slice(&(len as u16).to_le_bytes());
         let (orders, out) = out.split_at_mut(len * W);
         let (offsets, records) = out.split_at_mut(len * 2);
-        let (offsets, mut index, mut offset) = (offsets.as_chunks_mut::<2>().0, 0, 0);
+        let offsets = offsets.as_chunks_mut::<2>().0;
+        let mut index = 0;
+        let mut offset = 0;
         for run in runs {
             let (len, bytes) = size(run);
-            let (orders, records) = (&mut orders[index * W..][..len * W], &mut records[offset..][..bytes]);
+            let orders = &mut orders[index * W..][..len * W];
+            let records = &mut records[offset..][..bytes];
             match run {
                 Run::Of(from, indexes) => {
                     orders.copy_from_slice(&from.0[HEAD_BYTES + indexes.start * W..][..len * W]);
@@ -182,7 +187,8 @@ impl<const W: usize> Leaf<W> {
                     offsets[index] = u16::try_from(offset).expect("a large record has its own leaf").to_le_bytes();
                 }
             }
-            (index, offset) = (index + len, offset + bytes);
+            index += len;
+            offset += bytes;
         }
         Self(leaf)
     }

@@ -57,7 +57,10 @@ impl Locks {
         let Some(at) = lock.claims.iter().position(is_meant) else { return false };
         lock.claims.remove(at);
         match lock.claims.front_mut() {
-            Some(next) if at == 0 => (lock.token, next.renewed) = (index, index),
+            Some(next) if at == 0 => {
+                lock.token = index;
+                next.renewed = index;
+            }
             Some(_) => {}
             None => drop(self.0.remove(name)),
         }

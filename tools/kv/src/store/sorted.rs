@@ -39,7 +39,9 @@ fn add_rank(ranks: &mut Tree<8>, name: &[u8], score: f64) {
 impl Sorted {
     pub(super) fn from_scores(scores: Table) -> Self {
         let mut ranks = Tree::default();
-        scores.iter().for_each(|(name, score)| add_rank(&mut ranks, name, decode(score)));
+        for (name, score) in scores.iter() {
+            add_rank(&mut ranks, name, decode(score));
+        }
         Self { scores, ranks }
     }
 

@@ -64,7 +64,8 @@ impl<const W: usize> Node<W> {
 
     /// A node for the leaf that follows `before`, with the shortest separator key.
     fn leaf_after(before: &Leaf<W>, leaf: Leaf<W>) -> Self {
-        let (last, first) = (before.get(before.len() - 1), leaf.get(0));
+        let last = before.get(before.len() - 1);
+        let first = leaf.get(0);
         let common = last.name.iter().zip(first.name).take_while(|(last, first)| last == first).count();
         let len = if last.order == first.order { first.name.len().min(common + 1) } else { 0 };
         Self { order: first.order, name: first.name[..len].into(), ..Self::leaf(leaf.clone()) }
@@ -72,12 +73,15 @@ impl<const W: usize> Node<W> {
 
     fn branch(children: Vec<Self>) -> Self {
         let (len, bytes) = children.iter().fold((0, 0), |sum, child| (sum.0 + child.len, sum.1 + child.bytes));
-        let (order, name) = (children[0].order, children[0].name.clone());
+        let order = children[0].order;
+        let name = children[0].name.clone();
         Self { order, name, len, bytes, body: Body::Branch(Arc::new(children)) }
     }
 
     fn set_leaf(&mut self, leaf: Leaf<W>) {
-        (self.len, self.bytes, self.body) = (leaf.len(), leaf.bytes(), Body::Leaf(leaf));
+        self.len = leaf.len();
+        self.bytes = leaf.bytes();
+        self.body = Body::Leaf(leaf);
     }
 
     /// Returns the nodes that were split off, which come after this one.
@@ -110,10 +114,12 @@ impl<const W: usize> Node<W> {
                 (index, if is_new { Position::Before(rank) } else { Position::InPlaceOf(rank) })
             }
         };
-        (self.len, self.bytes) = (self.len - children[index].len, self.bytes - children[index].bytes);
+        self.len -= children[index].len;
+        self.bytes -= children[index].bytes;
         let later = children[index].put(position, record, on_old);
         for child in [&children[index]].into_iter().chain(&later) {
-            (self.len, self.bytes) = (self.len + child.len, self.bytes + child.bytes);
+            self.len += child.len;
+            self.bytes += child.bytes;
         }
         if later.is_empty() {
             return later;
@@ -125,7 +131,8 @@ impl<const W: usize> Node<W> {
         }
         let upper = Self::branch(children.split_off(children.len() / 2));
         children.shrink_to_fit();
-        (self.len, self.bytes) = (self.len - upper.len, self.bytes - upper.bytes);
+        self.len -= upper.len;
+        self.bytes -= upper.bytes;
         vec![upper]
     }
 
@@ -139,7 +146,8 @@ impl<const W: usize> Node<W> {
             }
         };
         let (first, mut start) = child_by_rank(children, ranks.start);
-        let (mut index, mut left) = (first, ranks.len());
+        let mut index = first;
+        let mut left = ranks.len();
         while left > 0 {
             let count = left.min(children[index].len - start);
             self.bytes -= children[index].bytes;
@@ -150,7 +158,8 @@ impl<const W: usize> Node<W> {
                 self.bytes += children[index].bytes;
                 index += 1;
             }
-            (start, left) = (0, left - count);
+            start = 0;
+            left -= count;
         }
         self.len -= ranks.len();
         for index in [first, first.saturating_sub(1)] {
@@ -174,7 +183,8 @@ impl<const W: usize> Node<W> {
             }
             _ => return false,
         }
-        (self.len, self.bytes) = (self.len + next.len, self.bytes + next.bytes);
+        self.len += next.len;
+        self.bytes += next.bytes;
         true
     }
 }
@@ -185,7 +195,8 @@ fn splice<const W: usize>(
     replaced: Range<usize>,
     record: Record<'_>,
 ) -> smallvec::SmallVec<[Leaf<W>; 3]> {
-    let (before, after) = (0..replaced.start, replaced.end..leaf.len());
+    let before = 0..replaced.start;
+    let after = replaced.end..leaf.len();
     if record.bytes() > LONG_BYTES || leaf.len() == 1 && leaf.offset(1) > LONG_BYTES {
         let side = |indexes: Range<usize>| (!indexes.is_empty()).then(|| leaf.slice(indexes));
         return [side(before), Some(Leaf::join(&[Run::One(record)])), side(after)].into_iter().flatten().collect();
@@ -284,13 +295,15 @@ impl<const W: usize> Tree<W> {
 
     /// The leaf that contains `rank`, and the rank of its first record.
     fn leaf_by_rank(&self, rank: usize) -> (&Leaf<W>, usize) {
-        let (mut node, mut within) = (self.0.as_ref().expect("the rank is in the tree"), rank);
+        let mut node = self.0.as_ref().expect("the rank is in the tree");
+        let mut within = rank;
         loop {
             match &node.body {
                 Body::Leaf(leaf) => return (leaf, rank - within),
                 Body::Branch(children) => {
                     let (index, rank) = child_by_rank(children, within);
-                    (node, within) = (&children[index], rank);
+                    node = &children[index];
+                    within = rank;
                 }
             }
         }

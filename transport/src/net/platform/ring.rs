@@ -103,7 +103,8 @@ impl Ring {
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         // Otherwise `top` shows an idle shard as waiting for the disk.
         flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
-        let (time, wanted) = (wait.into(), u32::from(!wait.is_zero()));
+        let time = wait.into();
+        let wanted = u32::from(!wait.is_zero());
         let args = types::SubmitArgs::new().timespec(&time);
         // SAFETY: `args` is the argument that `EXT_ARG` announces; it and the time that it points to outlive the call.
         let entered = unsafe { ring.submitter().enter(queued, wanted, flags.bits(), Some(&args)) };
@@ -154,7 +155,8 @@ impl Backend for Ring {
     }
 
     fn wake(&self) {
-        let (mut ring, mut waits) = (self.ring.borrow_mut(), self.waits.borrow_mut());
+        let mut ring = self.ring.borrow_mut();
+        let mut waits = self.waits.borrow_mut();
         let Waits { all, free, buffers } = &mut *waits;
         for entry in ring.completion().filter(|entry| entry.user_data() != IGNORED) {
             let index = entry.user_data() as usize;
@@ -169,7 +171,8 @@ impl Backend for Ring {
                 }
             }
             if !cqueue::more(entry.flags()) {
-                (wait.is_armed, wait.is_cancelled) = (false, false);
+                wait.is_armed = false;
+                wait.is_cancelled = false;
                 if wait.socket.take().is_some() && entry.result() < 0 {
                     let error = Errno::from_raw_os_error(-entry.result());
                     wait.error = Some(error).filter(|error| !matches!(*error, Errno::NOBUFS | Errno::CANCELED));
@@ -277,7 +280,8 @@ impl Readiness for Registration {
     ) -> Poll<Result<Option<usize>, Errno>> {
         let mut waits = self.reactor.waits.borrow_mut();
         let Waits { all, buffers, .. } = &mut *waits;
-        let (wait, mut bytes) = (&mut all[self.at], 0);
+        let wait = &mut all[self.at];
+        let mut bytes = 0;
         while let (Some(buffers), Some(filled)) = (buffers.as_mut(), wait.received.front_mut())
             && bytes < buf.len()
         {
@@ -312,9 +316,12 @@ impl Drop for Registration {
         let mut waits = self.reactor.waits.borrow_mut();
         let Waits { all, free, buffers } = &mut *waits;
         let wait = &mut all[self.at];
-        (wait.is_dropped, wait.waker) = (true, None);
+        wait.is_dropped = true;
+        wait.waker = None;
         if let Some(buffers) = buffers {
-            wait.received.drain(..).for_each(|filled| buffers.release(filled));
+            for filled in wait.received.drain(..) {
+                buffers.release(filled);
+            }
         }
         self.cancel(wait);
         if !wait.is_armed {

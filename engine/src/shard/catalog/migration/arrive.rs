@@ -130,7 +130,8 @@ impl Catalog {
             if !storage.is_durable(arriving.frame) {
                 continue;
             }
-            let (from, number) = (arriving.from, arriving.number);
+            let from = arriving.from;
+            let number = arriving.number;
             if !last {
                 arriving.stage = ArrivalStage::AwaitingRecords;
                 self.mail.post(from, migration_message(id, number, MigrationBody::More, cx));
@@ -143,7 +144,8 @@ impl Catalog {
     /// Verifies the durable copy of the group, and starts to commit the migration.
     fn commit_migration(&mut self, id: GroupId, cx: &mut Context, storage: &mut Storage, catch_up: &mut CatchUp) {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
-        let (uid, number) = (arriving.ids.uid, arriving.number);
+        let uid = arriving.ids.uid;
+        let number = arriving.number;
         let recovered = arriving.matches_source().then(|| arriving.recoverer.finish(id, uid).ok()).flatten();
         let Some(found) = recovered else {
             let reason = "the copy does not recover to the source's state: this is a bug";
@@ -158,7 +160,9 @@ impl Catalog {
         let arriving = &self.migrations.arriving[&id];
         assert!(matches!(arriving.stage, ArrivalStage::Committing { .. }), "only a verified copy is committed");
         let made = arriving.creation.as_ref().map(|(slot, initial)| (slot.0, initial.clone()));
-        let (number, shard, replica) = (arriving.number, cx.shard as u32, arriving.replica.0);
+        let number = arriving.number;
+        let shard = cx.shard as u32;
+        let replica = arriving.replica.0;
         let moved = MigratedGroup { group: id, made, number, renewed: false, shard, replica };
         let update = MigrationUpdate::Moved(moved, arriving.roster_entry);
         catch_up.store_ops().push(meta_op(self.migrations.write_meta.as_ref(), arriving.idx, update));
@@ -179,9 +183,13 @@ impl Catalog {
         catch_up: &mut CatchUp,
     ) {
         match (self.arriving_at(idx), result) {
-            (Some((_, arriving)), Ok(kept)) => (arriving.checkpoint, arriving.importing) = (Some(kept), false),
+            (Some((_, arriving)), Ok(kept)) => {
+                arriving.checkpoint = Some(kept);
+                arriving.importing = false;
+            }
             (Some((id, arriving)), Err(reason)) => {
-                let (number, reason) = (arriving.number, format!("its checkpoint cannot be copied: {reason}"));
+                let number = arriving.number;
+                let reason = format!("its checkpoint cannot be copied: {reason}");
                 self.abort_arrival(id, number, &reason, cx, storage, catch_up);
             }
             // The migration was aborted in the meantime.
@@ -195,7 +203,8 @@ impl Catalog {
             return self.placing.roster_writer.finish(result, cx);
         }
         let Some((id, arriving)) = self.arriving_at(idx) else { return self.on_meta_deleted(idx, result, cx) };
-        let (from, number) = (arriving.from, arriving.number);
+        let from = arriving.from;
+        let number = arriving.number;
         let created_slot = arriving.creation.as_ref().map_or(Slot::ZERO, |(slot, _)| *slot);
         if let Err(reason) = result {
             // Recovery might use either shard, so the only safe step is to retry. The group stays frozen until then.

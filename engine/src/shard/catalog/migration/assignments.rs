@@ -74,7 +74,8 @@ pub(super) fn recalls(catalog: &Group, cx: &Context, peers: &Peers) -> Vec<Catal
     if peers.lacks_sharding_keys() != Some(true) {
         return Vec::new();
     }
-    let (recalls_all, recalls_placed) = (needs_homes(peers), peers.without_roster().next().is_some());
+    let recalls_all = needs_homes(peers);
+    let recalls_placed = peers.without_roster().next().is_some();
     let mut commands = Vec::new();
     for ShardAssignment { id, made, on: current } in catalog.apply.catalog.placed() {
         let on = current.recalled(cx.shard_map.home(id));

@@ -65,7 +65,8 @@ impl Catalog {
     /// Sets the stage of an outgoing migration, and restarts its timeout.
     pub(super) fn set_stage(&mut self, id: GroupId, stage: DepartureStage, cx: &Context) {
         if let Some(departing) = self.migrations.departing.get_mut(&id) {
-            (departing.stage, departing.progress_ns) = (stage, cx.now_ns);
+            departing.stage = stage;
+            departing.progress_ns = cx.now_ns;
         }
     }
 
@@ -92,7 +93,8 @@ impl Catalog {
         let departing = self.migrations.departing.get(&id).filter(|departing| departing.number == number).copied();
         let Some(Departing { idx, stage: DepartureStage::Waiting(unsent), .. }) = departing else { return };
         let next = unsent.slot;
-        let (group, reclaimed_to) = (&groups[idx], groups[idx].retention.reclaimed_to);
+        let group = &groups[idx];
+        let reclaimed_to = groups[idx].retention.reclaimed_to;
         if next <= group.replica.log().last() {
             let locations = storage.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
             let mut locations: Vec<RecordPlace> = locations.map(|(_, location)| location.record()).collect();

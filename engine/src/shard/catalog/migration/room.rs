@@ -38,7 +38,8 @@ pub(crate) fn reserve(group: &Group, to: usize, cx: &Context, storage: &Storage)
 
 /// Checks a migration before it starts.
 pub(super) fn check(group: &Group, to: usize, cx: &Context, storage: &Storage) -> Result<(), String> {
-    let (needed, room) = (needed_bytes(group, cx, storage), cx.shard_table.room(to));
+    let needed = needed_bytes(group, cx, storage);
+    let room = cx.shard_table.room(to);
     if needed <= room { Ok(()) } else { Err(refusal(group, needed, to, room)) }
 }
 

@@ -230,7 +230,8 @@ impl Shard {
         }
         let Handoff { uid, home, creation, replica, roster_entry, initial_members, summary, needed_bytes, checkpoint } =
             handoff;
-        let (ids, summary) = (GroupIds { id, uid, home }, Summary { arrival: number, ..summary });
+        let ids = GroupIds { id, uid, home };
+        let summary = Summary { arrival: number, ..summary };
         let idx = self.groups.push(self.catalog.dynamic.factory.tombstone(ids.clone()));
         self.storage.forget_records(idx, uid);
         let importing = checkpoint.is_some();
@@ -280,18 +281,23 @@ impl Shard {
         if let Some(members) = &initial_members {
             self.catalog.dynamic.set_initial_members(self.cx.shard_map.catalog(id) as usize, members);
         }
-        let (uid, factory) = (ids.uid, &mut self.catalog.dynamic.factory);
+        let uid = ids.uid;
+        let factory = &mut self.catalog.dynamic.factory;
         let genesis = match &creation {
             Some((_, initial)) => initial.genesis().or(initial_members.map(|members| initial.sized(members))),
             None => initial_members.and_then(|members| members.with_phase_2(self.cx.config.phase_2)),
         };
         factory.replica_ids.set_override(uid, replica.0);
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), checkpoint);
-        let (replica_id, replica) = (replica.0, factory.replica(replica_in(replica, incarnation), genesis, state));
+        let replica_id = replica.0;
+        let replica = factory.replica(replica_in(replica, incarnation), genesis, state);
         let log = (indexes, reclaimed_to);
         let mut group = Group::new(ids, replica, apply, log, machine, checkpoints, machine_next - 1);
         let kind = creation.as_ref().map_or(GroupKind::Static, |(slot, _)| GroupKind::Dynamic(*slot));
-        (group.kind, group.migration, group.dropping, group.incarnation) = (kind, number, dropping, incarnation);
+        group.kind = kind;
+        group.migration = number;
+        group.dropping = dropping;
+        group.incarnation = incarnation;
         group.continue_migrated(&mut self.groups[idx], first_generation, pins);
         group.requests = requests;
         group.delivery.adopt_responses(responses);
@@ -409,7 +415,8 @@ impl Shard {
                         self.abort_departure(id, number, "its damaged checkpoint is not replaced yet")
                     }
                     Some(kept) => {
-                        let (uid, slot) = (group.ids.uid, kept.slot());
+                        let uid = group.ids.uid;
+                        let slot = kept.slot();
                         self.catch_up.store_ops().push(StoreOp::Export { group: idx, uid, slot: slot.0 });
                         self.catalog.set_stage(id, DepartureStage::Exporting { slot }, &self.cx);
                     }
@@ -486,8 +493,10 @@ impl Shard {
         let promises_from_ns = self.leadership.lease_promised_until(&self.groups[idx], &self.cx, &self.peers);
         let waiters = self.reads.take_waiters(idx);
         let group = &mut self.groups[idx];
-        let (uid, next_index) = (group.ids.uid, group.apply.next_index);
-        let (kind, home) = (group.kind, group.ids.home);
+        let uid = group.ids.uid;
+        let next_index = group.apply.next_index;
+        let kind = group.kind;
+        let home = group.ids.home;
         let memory = HandoffMemory {
             machine: group.delivery.take_machine(),
             machine_next: group.delivery.machine_next,

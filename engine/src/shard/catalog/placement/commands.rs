@@ -97,7 +97,8 @@ impl Catalog {
 
     /// Recounts a catalog's usage, including the creations in flight, if the cache has expired.
     pub(super) fn refresh_usage(&mut self, idx: GroupIdx, groups: &Groups) {
-        let (state, commands) = (&groups[idx].apply, &mut self.placing.commands);
+        let state = &groups[idx].apply;
+        let commands = &mut self.placing.commands;
         let usage = commands.usage.entry(idx).or_default();
         if state.slot.0 < usage.until {
             return;
@@ -146,7 +147,8 @@ impl Catalog {
         cx: &Context,
         peers: &Peers,
     ) -> Result<(), String> {
-        let (is_static, is_dynamic) = (id <= cx.shard_map.groups, catalog.find(id).is_some());
+        let is_static = id <= cx.shard_map.groups;
+        let is_dynamic = catalog.find(id).is_some();
         let errors = [
             (id == 0 || id >= CATALOG_IDS_START, GroupError::BadNumber(id)),
             (is_new && is_static, GroupError::Configured(id)),

@@ -16,7 +16,9 @@ pub(super) const LINGER_NS: u64 = 5_000_000_000;
 pub(super) fn mark_needed(group: &Group, needed: &mut [bool], peers: &Peers) -> bool {
     let mut mark = |node| peers.nodes().index_of(node).into_iter().for_each(|node_idx| needed[node_idx] = true);
     let voters = &group.replica.configuration().voters;
-    voters.iter().for_each(|voter| mark(voter.node));
+    for voter in voters.iter() {
+        mark(voter.node);
+    }
     match (group.kind, &group.placed) {
         (GroupKind::Vacant, _) => true,
         (GroupKind::Catalog, _) if group.replica.votes() => {
@@ -29,7 +31,9 @@ pub(super) fn mark_needed(group: &Group, needed: &mut [bool], peers: &Peers) -> 
         (GroupKind::Catalog, _) => !voters.is_empty(),
         (_, None) => false,
         (_, Some(placed)) => {
-            placed.assignment.holders().for_each(|holder| mark(holder.node));
+            for holder in placed.assignment.holders() {
+                mark(holder.node);
+            }
             placed.assignment.stage != Stage::Everywhere
         }
     }

@@ -27,7 +27,8 @@ pub(crate) fn node_layouts(
 ) -> Vec<NodeLayout> {
     let group = &groups[catalog_idx];
     // Only a catalog's voters are connected to all nodes.
-    let (catalog, is_voter) = (&group.apply.catalog, group.replica.votes());
+    let catalog = &group.apply.catalog;
+    let is_voter = group.replica.votes();
     let own = (cx.node, Some(profile(cx)), true, storage.writer().out_of_space().is_some());
     let others = peers.counterparts(group).map(|peer| (peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
     let nodes = others.chain([own]).map(|(node, profile, up, full)| {

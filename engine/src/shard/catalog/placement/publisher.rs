@@ -35,7 +35,9 @@ impl Catalog {
     /// Sends or withdraws a group's listing, if it has changed. Returns false if that must be retried.
     pub(crate) fn publish(&mut self, id: GroupId, cx: &Context, groups: &Groups, catch_up: &CatchUp) -> bool {
         let Some((idx, _)) = groups.catalog_of(id) else { return true };
-        let (listing, home, own) = (groups.listing_of(id), cx.shard_map.shard(id), cx.shard);
+        let listing = groups.listing_of(id);
+        let home = cx.shard_map.shard(id);
+        let own = cx.shard;
         let next = listing.map(|(slot, assignment)| Publication {
             version: assignment.version,
             stage: assignment.stage,

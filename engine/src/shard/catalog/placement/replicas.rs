@@ -34,7 +34,8 @@ pub(super) enum Clearance {
 impl Catalog {
     /// Checks that this shard hosts the group, and brings the roster up to date if the group needs it.
     pub(super) fn clear(&mut self, (id, slot): GroupKey, assignment: &Assignment, cx: &Context) -> Clearance {
-        let (away, entry) = (cx.shard_table.away(id), cx.shard_table.roster_entry((id, slot)));
+        let away = cx.shard_table.away(id);
+        let entry = cx.shard_table.roster_entry((id, slot));
         // An earlier group with this id may still be on another shard.
         if self.migrations.is_migrating(id) || away.is_some_and(|to| to.created_slot != slot) {
             return Clearance::Later;
@@ -50,7 +51,8 @@ impl Catalog {
             self.placing.roster_writer.request((id, slot), RosterEntry::migrated(0), cx);
             return Clearance::Later;
         }
-        let (current, next) = (entry.unwrap_or_default(), assignment.roster_entry(cx.node));
+        let current = entry.unwrap_or_default();
+        let next = assignment.roster_entry(cx.node);
         if entry.is_none() && cx.shard_map.is_with_catalog(id) || next.incarnation() == current.incarnation() {
             Clearance::Now
         } else if next.supersedes(current) {

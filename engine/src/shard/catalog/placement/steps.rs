@@ -126,8 +126,12 @@ impl Shard {
             needed.fill(true);
         }
         let holders = self.writes.forwarding.groups().flat_map(|group| self.groups.assigned_nodes(group));
-        holders.filter_map(|node| self.peers.nodes().index_of(node)).for_each(|node_idx| needed[node_idx] = true);
-        needed.into_iter().enumerate().for_each(|(node_idx, needed)| self.peers.set_needed(node_idx, needed));
+        for node_idx in holders.filter_map(|node| self.peers.nodes().index_of(node)) {
+            needed[node_idx] = true;
+        }
+        for (node_idx, needed) in needed.into_iter().enumerate() {
+            self.peers.set_needed(node_idx, needed);
+        }
         for peer in self.peers.iter_mut() {
             if peer.needed || peer.needed_by_peer {
                 peer.needed_ns = self.cx.now_ns;
@@ -167,7 +171,8 @@ impl Shard {
     /// The nodes, and up to `count` groups from id `from` on, in the catalog of group `key`.
     pub(crate) fn layout(&self, key: GroupId, from: GroupId, count: usize) -> Layout {
         let (idx, catalog) = self.groups.catalog_of(key).expect("routed to the catalog's shard");
-        let (map, number) = (self.cx.shard_map, self.cx.shard_map.catalog(key));
+        let map = self.cx.shard_map;
+        let number = self.cx.shard_map.catalog(key);
         let static_ids = (from.max(1)..=map.groups).filter(|id| map.catalog(*id) == number);
         let ids = static_ids.chain(catalog.ids_from(from)).take(count.min(GROUPS_TOLD_MAX));
         let mut node_ids = 0;
@@ -332,7 +337,8 @@ impl Shard {
         request: &PlacementCommand,
         policy: Option<Policy>,
     ) -> Result<Command, String> {
-        let (id, catalog) = (request.key(), &self.groups[idx].apply.catalog);
+        let id = request.key();
+        let catalog = &self.groups[idx].apply.catalog;
         check_releases(idx, catalog, request, &self.cx, &self.groups, &self.peers)?;
         let is_unknown = |node| nodes.iter().all(|layout| layout.node != node);
         let replicas = match request {
@@ -468,7 +474,9 @@ impl Shard {
         }
         let sources: Vec<usize> =
             self.peers.replica_peers(&self.groups[idx]).into_iter().map(|peer| self.peers[peer].node_idx).collect();
-        sources.iter().for_each(|node_idx| self.peers.set_needed(*node_idx, true));
+        for node_idx in sources.iter() {
+            self.peers.set_needed(*node_idx, true);
+        }
         self.groups[idx].replica.learn_only_from(sources);
         if self.groups[idx].replica.leads() {
             self.leadership.track_unpreferred(idx, &self.cx);
@@ -515,7 +523,8 @@ impl Shard {
         let version = self.groups[idx].placed().assignment.version;
         let is_dropping = self.groups[idx].placed().assignment.wanted.is_empty();
         let group = &self.groups[idx];
-        let (configuration, followed) = (group.replica.configuration(), group.apply.catalog.followed());
+        let configuration = group.replica.configuration();
+        let followed = group.apply.catalog.followed();
         if is_dropping && configuration.is_end() {
             return self.report_move_done(idx);
         }
@@ -550,7 +559,8 @@ impl Shard {
             }
         }
         let Self { cx, groups, peers, .. } = self;
-        let (group, wanted) = (&groups[idx], &assignment.wanted);
+        let group = &groups[idx];
+        let wanted = &assignment.wanted;
         let current = group.replica.configuration();
         let joining: Vec<&Holder> = wanted.iter().filter(|holder| current.voter_on(holder.node).is_none()).collect();
         let mut leaving: Vec<&Voter> = current.voters.iter().filter(|voter| !assignment.wants(voter.node)).collect();
@@ -569,7 +579,8 @@ impl Shard {
         let mut steps = Vec::new();
         let promotable = joining.iter().filter(|holder| ready.contains(&holder.node));
         for peer in promotable.filter_map(|holder| peers.peer_on(group, holder.node)) {
-            let (node, replica) = (peers[peer].node, peers.replica_of(group, peer));
+            let node = peers[peer].node;
+            let replica = peers.replica_of(group, peer);
             steps.extend(leaving.iter().filter_map(|old| current.exchange(old.node, node, replica)));
             steps.extend(current.add(node, replica));
         }
@@ -599,7 +610,8 @@ impl Shard {
 
     fn report_move_done(&mut self, idx: GroupIdx) {
         self.groups[idx].placed().due_ns = self.cx.now_ns + 4 * RETRY_NS;
-        let (id, version) = (self.groups[idx].ids.id, self.groups[idx].placed().assignment.version);
+        let id = self.groups[idx].ids.id;
+        let version = self.groups[idx].placed().assignment.version;
         self.send_to_catalog(id, PlacementMessage::Settled { id, version });
     }
 
@@ -608,10 +620,13 @@ impl Shard {
     fn on_awaited(&mut self, peer: PeerIdx, uid: u128, mut cursors: Vec<(String, u64)>) {
         let Some(idx) = self.groups.find_uid(uid) else { return };
         let group = &self.groups[idx];
-        let (id, chosen) = (group.ids.id, group.replica.log().chosen());
+        let id = group.ids.id;
+        let chosen = group.replica.log().chosen();
         cursors.truncate(if self.cx.is_witness() { 0 } else { PINS_MAX });
         // No new cursor can precede a truncation.
-        cursors.iter_mut().for_each(|(_, index)| *index = group.apply.control().first_index().max(*index));
+        for (_, index) in cursors.iter_mut() {
+            *index = group.apply.control().first_index().max(*index);
+        }
         let is_complete = group.has_cursors(&cursors) && !group.lacks_state() && group.missing_requests().is_none();
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
@@ -619,7 +634,9 @@ impl Shard {
             let leader = self.peers.member_id_of(&self.groups[idx], peer);
             self.redirect_learner(idx, leader);
         }
-        self.groups[idx].placed.iter_mut().for_each(|placed| placed.awaited_by = Some(peer));
+        for placed in self.groups[idx].placed.iter_mut() {
+            placed.awaited_by = Some(peer);
+        }
         if is_complete {
             self.peers.send_placement(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 });
         }

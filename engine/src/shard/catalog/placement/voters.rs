@@ -28,7 +28,8 @@ impl Group {
 
 /// Asks a new voter to catch up and report its commit index, and sends it the cursors of the group's readers.
 pub(super) fn await_peer(group: &mut Group, peer: PeerIdx, cx: &Context, peers: &mut Peers) {
-    let (uid, chosen) = (group.ids.uid, group.replica.log().chosen());
+    let uid = group.ids.uid;
+    let chosen = group.replica.log().chosen();
     group.placed().goal.get_or_insert(chosen);
     group.placed().due_ns = cx.now_ns + RETRY_NS;
     let readers = group.own_cursors().map(|(name, index)| (name.to_owned(), index)).collect();

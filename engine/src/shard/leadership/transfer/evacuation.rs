@@ -86,7 +86,9 @@ impl Leadership {
 
     /// The best transfer target for a group, if any peer would be a better leader than this shard.
     fn successor(&self, idx: GroupIdx, groups: &Groups, cx: &Context, peers: &Peers) -> Option<PeerIdx> {
-        let (group, delays, now_ns) = (&groups[idx], &self.transfers.apply_delays, cx.now_ns);
+        let group = &groups[idx];
+        let delays = &self.transfers.apply_delays;
+        let now_ns = cx.now_ns;
         let configuration = group.replica.configuration();
         // If no quorum remains after this node stops, the successor's proposals would only get unknown outcomes.
         let needed = group.replica.quorums().phase_2;

@@ -52,7 +52,8 @@ impl Leadership {
     /// Starts the first phase of shutdown. Leadership transfers begin in the next event loop turn.
     pub(crate) fn start_leaving(&mut self, on_left: OnLeft, now_ns: u64) {
         let leaving = Leaving { began_ns: now_ns, progress_ns: now_ns, transferred: 0, on_left: Some(on_left) };
-        (self.transfers.leaving, self.transfers.evacuation) = (Some(leaving), Evacuation::default());
+        self.transfers.leaving = Some(leaving);
+        self.transfers.evacuation = Evacuation::default();
     }
 
     /// Ends shutdown's first phase once leaderships are transferred and no peer needs this shard, or on timeout.
@@ -64,13 +65,16 @@ impl Leadership {
         if !is_done && !is_late {
             return;
         }
-        let (shard, groups) = (cx.shard, leaving.transferred);
+        let shard = cx.shard;
+        let groups = leaving.transferred;
         if !is_evacuated && self.transfers.groups.len() + self.transfers.evacuation.waiting() > 0 {
             tracing::warn!(shard, groups, "leadership transfers timed out: the remaining groups will elect leaders");
         } else if groups > 0 {
             tracing::info!(shard, groups, "transferred leadership before shutdown");
         }
-        leaving.on_left.take().into_iter().for_each(|on_left| on_left(groups));
+        if let Some(on_left) = leaving.on_left.take() {
+            on_left(groups);
+        }
     }
 
     /// Handles the health report in a peer's heartbeat.

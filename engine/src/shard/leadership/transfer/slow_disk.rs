@@ -69,7 +69,8 @@ impl SlowDiskDetector {
 
     /// Updates whether the disk counts as slow. `peers_us` is `None` while no peer reports a sync time.
     fn evaluate(&mut self, peers_us: Option<u32>, now_ns: u64) {
-        let (mut sorted, count) = (self.samples_us, self.count.min(SAMPLES));
+        let mut sorted = self.samples_us;
+        let count = self.count.min(SAMPLES);
         sorted[..count].sort_unstable();
         let fastest = &sorted[..count - count / 8];
         let sum: u64 = fastest.iter().copied().map(u64::from).sum();
@@ -84,7 +85,8 @@ impl SlowDiskDetector {
             _ => DiskSpeed::Suspect,
         };
         if speed != self.speed {
-            (self.speed, self.speed_since_ns) = (speed, now_ns);
+            self.speed = speed;
+            self.speed_since_ns = now_ns;
         }
     }
 
@@ -132,7 +134,8 @@ impl Leadership {
 
     /// Samples, evaluates and probes the disk. Called once per event loop turn.
     pub(crate) fn watch_disk(&mut self, cx: &Context, peers: &Peers, storage: &mut Storage) {
-        let (now_ns, sequence) = (cx.now_ns, storage.writer().durable_through());
+        let now_ns = cx.now_ns;
+        let sequence = storage.writer().durable_through();
         if sequence > storage.recovered_end() {
             self.transfers.disk.sample(sequence, self.elections.sync_ns, now_ns);
         }

@@ -51,7 +51,9 @@ struct Sample {
 
 impl Sample {
     fn new(group: &Group, since_ns: u64) -> Self {
-        let (uid, next_index, job) = (group.ids.uid, group.apply.next_index, group.job_in_flight());
+        let uid = group.ids.uid;
+        let next_index = group.apply.next_index;
+        let job = group.job_in_flight();
         Self { uid, since_ns, next_index, job, report_at_ns: REPORTED_NS }
     }
 
@@ -138,11 +140,14 @@ impl Leadership {
         let mut lists: BTreeMap<PeerIdx, Vec<ListEntry>> = BTreeMap::new();
         for position in start..delays.cursor.min(groups.len()) {
             let idx = groups.index_at(position);
-            let (delays, group) = (&mut self.transfers.apply_delays, &groups[idx]);
+            let delays = &mut self.transfers.apply_delays;
+            let group = &groups[idx];
             if let Some(delay_ns) = delays.sample(idx, group, cx.now_ns) {
                 delays.record(group.ids.uid, cx.node, delay_ns, cx.now_ns);
                 let entry = ListEntry { uid: group.ids.uid, ballot: Ballot::ZERO, number: delay_ns };
-                peers.replica_peers(group).into_iter().for_each(|peer| lists.entry(peer).or_default().push(entry));
+                for peer in peers.replica_peers(group) {
+                    lists.entry(peer).or_default().push(entry);
+                }
             }
             let Some(stalled_ns) = delays.stalled_ns(idx, group, cx).filter(|_| group.replica.leads()) else {
                 continue;

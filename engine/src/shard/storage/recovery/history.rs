@@ -74,7 +74,8 @@ impl History {
         written: u64,
     ) {
         let [slot, ballot, _, first_index, chosen, ..] = header.numbers;
-        let (slot, RecordPlace { generation, offset, bytes }) = (Slot(slot), at);
+        let slot = Slot(slot);
+        let RecordPlace { generation, offset, bytes } = at;
         match header.kind {
             kind::SUMMARY | kind::BASE => return self.record_state((sequence, at), header, body, written),
             kind::ACCEPT | kind::LEARNED | kind::KEPT => {
@@ -103,13 +104,15 @@ impl History {
         written: u64,
     ) {
         let Some((state, is_complete)) = base_of(header, body) else { return };
-        let (slot, first) = (state.slot, (location.generation, location.offset));
+        let slot = state.slot;
+        let first = (location.generation, location.offset);
         let anchor = Some(Anchor { slot, next_index: state.next_index, written, location, sequence });
         let values_after = self.newest(slot).map_or((0, 0), |at| (at.generation, at.offset));
         let new = || RecordedState { is_partial: true, first, values_after, ..RecordedState::default() };
         let recorded = self.states.entry(slot).or_insert_with(new);
         if recorded.is_partial {
-            (recorded.state, recorded.is_partial) = (state, !is_complete);
+            recorded.state = state;
+            recorded.is_partial = !is_complete;
         }
         if header.kind == kind::BASE {
             recorded.base = anchor;
@@ -124,7 +127,8 @@ impl History {
     /// Takes a record from inside a gap, after all others. It may be a leftover from the file's previous use: a value is
     /// doubtful, whereas every recorded state is true for its slot.
     pub(super) fn record_stray(&mut self, at: RecordPlace, header: &RecordHeader, body: &[u8]) {
-        let (slot, RecordPlace { generation, offset, bytes }) = (Slot(header.numbers[0]), at);
+        let slot = Slot(header.numbers[0]);
+        let RecordPlace { generation, offset, bytes } = at;
         match header.kind {
             kind::SUMMARY | kind::BASE if !self.states.contains_key(&slot) => {
                 self.record_state((0, at), header, body, u64::MAX);
@@ -166,8 +170,9 @@ impl History {
         index: &mut Index,
         (oldest_generation, is_witness): (u64, bool),
     ) -> GroupDamage {
-        let (gaps, mut damage, old_start) =
-            ([gaps, &self.lost].concat(), GroupDamage::default(), recovered.reclaimed_to);
+        let gaps = [gaps, &self.lost].concat();
+        let mut damage = GroupDamage::default();
+        let old_start = recovered.reclaimed_to;
         let hidden_max = gaps.iter().map(|gap| gap.bytes / RECORD_HEADER_BYTES as u64).sum();
         let Some(mut end) = self.states.remove(&old_start).filter(|_| !gaps.is_empty()) else { return damage };
         self.states.split_off(&old_start);
@@ -178,7 +183,8 @@ impl History {
             self.states.insert(Slot::ZERO, RecordedState::default());
         }
         let anchor = recovered.bases.at(old_start).or(recovered.anchors.at(old_start));
-        let (mut written, mut runs) = (anchor.map_or(recovered.written(), |anchor| anchor.written), Vec::new());
+        let mut written = anchor.map_or(recovered.written(), |anchor| anchor.written);
+        let mut runs = Vec::new();
         while let Some((slot, start)) = self.states.pop_last() {
             let mut span = Span::new(start.state.clone(), SpanEnd::of(&end.state));
             let slots = span.slots();
@@ -207,14 +213,20 @@ impl History {
             }
             // A repaired value follows the summary that covers it. Only this rebuild finds it there, so the segment
             // with the gap must stay until the value is compacted or trimmed.
-            gaps.iter().filter(is_among_values).for_each(|gap| index.count_in(uid, slots.end().0, gap.position.0));
+            for gap in gaps.iter().filter(is_among_values) {
+                index.count_in(uid, slots.end().0, gap.position.0);
+            }
             for (slot, of) in self.candidates.range(slots).filter(|(_, of)| of.is_chosen) {
                 index.restore(uid, slot.0, of.location);
                 written -= u64::from(of.location.bytes);
             }
             written = start.summary.map_or(written, |anchor| anchor.written.min(written));
-            start.summary.into_iter().for_each(|anchor| recovered.anchors.insert(Anchor { written, ..anchor }));
-            start.base.into_iter().for_each(|anchor| recovered.bases.insert(Anchor { written, ..anchor }));
+            if let Some(anchor) = start.summary {
+                recovered.anchors.insert(Anchor { written, ..anchor });
+            }
+            if let Some(anchor) = start.base {
+                recovered.bases.insert(Anchor { written, ..anchor });
+            }
             end = start;
         }
         let start = end.state.slot;

@@ -74,7 +74,8 @@ impl Salvager {
         is_intact: bool,
         recoverer: &mut Recoverer,
     ) {
-        let (slot, group) = (Slot(header.numbers[0]), self.groups.entry(header.uid).or_default());
+        let slot = Slot(header.numbers[0]);
+        let group = self.groups.entry(header.uid).or_default();
         let is_first = !recoverer.groups.contains_key(&header.uid);
         let recovered = recoverer.groups.entry(header.uid).or_default();
         if std::mem::replace(&mut group.gaps_seen, self.gaps.len()) < self.gaps.len() {
@@ -229,7 +230,9 @@ impl SalvagedGroup {
         self.needs_summary = true;
         self.doubtful = recovered.values.keys().copied().collect();
         self.history.doubt_unchosen();
-        (recovered.is_paused, recovered.arrived, recovered.arriving) = (true, false, false);
+        recovered.is_paused = true;
+        recovered.arrived = false;
+        recovered.arriving = false;
     }
 
     /// Handles a record that is of no use without its body.
@@ -268,7 +271,9 @@ impl SalvagedGroup {
         recovered.values.retain(|slot, (ballot, value)| {
             *slot > applied && (!doubtful.contains(slot) || summary.accepted.contains(&(*slot, *ballot, value.origin)))
         });
-        (recovered.promised, recovered.chosen, recovered.is_paused) = (summary.promised, summary.chosen, false);
+        recovered.promised = summary.promised;
+        recovered.chosen = summary.chosen;
+        recovered.is_paused = false;
         recovered.indexes.clear();
         recovered.anchors.clear();
     }

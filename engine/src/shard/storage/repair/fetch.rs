@@ -93,7 +93,8 @@ impl Storage {
         for (header, body) in repair.damage.take_confirmed() {
             self.append_replacement(idx, repair, &header, &body, group);
         }
-        let (GroupRepair { damage, search, .. }, uid) = (&mut *repair, group.ids.uid);
+        let GroupRepair { damage, search, .. } = &mut *repair;
+        let uid = group.ids.uid;
         let mut sources = peers.replica_peers(group);
         sources.retain(|peer| peers[*peer].is_up() && !peers.replica_of(group, *peer).is_witness());
         // A replica that has yet to learn the voters cannot tell whether it has asked all of them.
@@ -197,7 +198,8 @@ impl Storage {
     /// Offers the record of a value that a peer does not know to be chosen.
     pub(super) fn offer_doubtful(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8], group: &Group) {
         let Some(GroupRepair { damage, search, .. }) = self.repairs.groups.get_mut(&idx) else { return };
-        let (slot, bytes) = (Slot(header.numbers[0]), damage.borrowed.values().map(|of| of.2.len()).sum::<usize>());
+        let slot = Slot(header.numbers[0]);
+        let bytes = damage.borrowed.values().map(|of| of.2.len()).sum::<usize>();
         if damage.values.get(&slot).is_some_and(|damaged| damaged.is_in(header)) {
             return self.offer_copy(idx, header, body, group);
         }
@@ -260,7 +262,8 @@ impl Storage {
     /// the window of all other voters. Returns the obstacle otherwise.
     pub(super) fn trim_damage(&mut self, repair: &GroupRepair, group: &mut Group, cx: &Context) -> Option<TrimBlocker> {
         let slot = repair.damage.next_lacking(Slot::ZERO)?;
-        let (retention, durable) = (&group.retention, self.writer.durable_through());
+        let retention = &group.retention;
+        let durable = self.writer.durable_through();
         let anchors = [&retention.anchors, &retention.bases].map(|anchors| anchors.first_from(slot, 0, durable));
         let anchor = *anchors.into_iter().flatten().min_by_key(|anchor| anchor.slot)?;
         let voters = other_voters(group, cx);

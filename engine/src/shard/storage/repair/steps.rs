@@ -33,7 +33,8 @@ impl Shard {
                 storage.repairs.groups.insert(idx, GroupRepair { damage, ..GroupRepair::default() });
             }
         }
-        (storage.repairs.damaged_through, storage.repairs.needs_summaries) = (generation, true);
+        storage.repairs.damaged_through = generation;
+        storage.repairs.needs_summaries = true;
         cx.counters.damage.wal.found += storage.repairs.count().max(1);
     }
 
@@ -58,7 +59,8 @@ impl Shard {
                 self.read_part(self.groups[group].ids.id, index, part, client, reply);
             }
         }
-        let (storage, counts) = (&mut self.storage, &mut self.cx.counters.damage.wal);
+        let storage = &mut self.storage;
+        let counts = &mut self.cx.counters.damage.wal;
         let unrepaired = storage.repairs.count();
         counts.found = counts.found.max(counts.repaired + unrepaired);
         counts.repaired = counts.found - unrepaired;
@@ -141,7 +143,8 @@ impl Shard {
         {
             return false;
         }
-        let (group, node) = (&self.groups[idx], self.peers[peer].node);
+        let group = &self.groups[idx];
+        let node = self.peers[peer].node;
         match incoming {
             Incoming::Message(Message::Learned { slot, .. }) => {
                 if *slot == Slot(1) {
@@ -167,7 +170,8 @@ impl Shard {
         if slot <= group.replica.log().chosen() {
             self.serve_learn(idx, peer, slot, REPAIR_REQUEST_BYTES as usize);
         } else if let Some(entry) = group.replica.log().get(slot) {
-            let (mut record, value) = (Vec::new(), self.peers.value_for_peer(group, peer, &entry.value));
+            let mut record = Vec::new();
+            let value = self.peers.value_for_peer(group, peer, &entry.value);
             let fields = ValueFields { slot, ballot: entry.accepted, first: Slot::ZERO, chosen: Slot::ZERO };
             wire::append_value(
                 &mut record,
@@ -181,7 +185,8 @@ impl Shard {
     /// Responds to a repair's request for a slot that this replica has trimmed, or must repair too.
     pub(crate) fn decline_repair(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) {
         let Self { cx, groups, peers, storage, .. } = self;
-        let (group, start) = (&groups[idx], groups[idx].retention.reclaimed_to);
+        let group = &groups[idx];
+        let start = groups[idx].retention.reclaimed_to;
         let damage = storage.repairs.groups.get(&idx).map(|repair| &repair.damage);
         let doubtful = damage.filter(|damage| damage.is_in_span(slot)).and_then(|damage| damage.candidates.get(&slot));
         if let Some((_, body)) = storage.remains(idx, slot) {
@@ -215,7 +220,8 @@ impl Shard {
             && !group.has_machine()
             && let Some(anchor) = group.retention.anchors.first_from(slot, 0, storage.writer.durable_through())
         {
-            let (location, first_index) = (anchor.location, anchor.next_index);
+            let location = anchor.location;
+            let first_index = anchor.next_index;
             sole_copies::claim(&mut groups[idx], first_index, cx, peers);
             storage.read_disk(vec![location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }

@@ -47,14 +47,16 @@ impl Locator {
     }
 
     fn look_up(&mut self, id: GroupId, now_ns: u64, groups: &Groups, peers: &mut Peers) -> Option<(PeerIdx, u64)> {
-        let (lookup, replicas) = (self.lookups.entry(id).or_default(), replica_peers(id, groups, peers));
+        let lookup = self.lookups.entry(id).or_default();
+        let replicas = replica_peers(id, groups, peers);
         lookup.used_ns = now_ns;
         if let Some((node, epoch)) = lookup.leader
             && let Some(peer) = replicas.iter().find(|peer| peers[**peer].node == node && peers[**peer].is_up())
         {
             return Some((*peer, epoch));
         } else if now_ns >= lookup.repeat_ns {
-            (lookup.leader, lookup.repeat_ns) = (None, now_ns + RETRY_NS);
+            lookup.leader = None;
+            lookup.repeat_ns = now_ns + RETRY_NS;
             for peer in replicas {
                 peers.set_needed(peers[peer].node_idx, true);
                 send_forwarding(peer, id, &ForwardMessage::Locate, peers);

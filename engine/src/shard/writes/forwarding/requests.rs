@@ -46,7 +46,9 @@ impl RequestAttempt {
 
     /// Each request with its own entries.
     fn into_requests(self) -> impl Iterator<Item = (ForwardedRequest, Entries)> {
-        let (is_alone, mut all, mut offset) = (self.requests.len() == 1, self.entries, 0);
+        let is_alone = self.requests.len() == 1;
+        let mut all = self.entries;
+        let mut offset = 0;
         self.requests.into_iter().map(move |request| {
             let positions = offset..offset + request.entries as usize;
             offset = positions.end;

@@ -104,13 +104,15 @@ impl Writes {
         peers: &mut Peers,
     ) {
         let (SubmitterOrigin::Peer(connection), Some(peer)) = (to.origin, to.origin.peer(peers)) else { return };
-        let (Attempt { session, sequence, .. }, position) = (to.attempt, position(committed));
+        let Attempt { session, sequence, .. } = to.attempt;
+        let position = position(committed);
         let fit_messages = responses.chunks(1).all(|response| packed_bytes(response) <= LARGE_ENTRY_BYTES_MAX);
         if responses.is_empty() || !fit_messages || !peers.both_run(peer, Release::SharedRequests) {
             let message = ForwardMessage::Applied { session, sequence, position };
             return send_forwarding_with(peer, (to.group, to.uid), &message, &pack_answers(responses), peers);
         }
-        let (mut rest, mut offset) = (responses.chunks(1).peekable(), 0);
+        let mut rest = responses.chunks(1).peekable();
+        let mut offset = 0;
         while let Some(first) = rest.next() {
             let mut packed = Entries::new();
             append_answers(&mut packed, first);
@@ -128,7 +130,8 @@ impl Writes {
     fn may_take_effect(&self, id: GroupId, attempt: Attempt, groups: &Groups) -> bool {
         let Some(idx) = groups.find(id).filter(|_| groups.leader_epoch(id) == Some(attempt.epoch)) else { return true };
         let group = &groups[idx];
-        let (log, sessions) = (group.replica.log(), &group.apply.sessions);
+        let log = group.replica.log();
+        let sessions = &group.apply.sessions;
         let (session, sequence) =
             group.convert_session_id(Some((attempt.session, attempt.sequence))).expect("a session was passed");
         let is_decided = !sessions.contains(session) || sessions.has_committed(session, sequence, 1);

@@ -175,12 +175,14 @@ impl SessionSubmitter {
     #[inline]
     pub(crate) fn push(&mut self, mut submission: Submission, now_ns: u64, idle_ns: u64) {
         if self.is_idle() {
-            (self.deadline_ns, self.timeout_error) = (u64::MAX, None);
+            self.deadline_ns = u64::MAX;
+            self.timeout_error = None;
             if now_ns - self.used_ns >= idle_ns {
                 self.forget_session();
             }
         }
-        (self.used_ns, submission.queued_ns) = (now_ns, now_ns);
+        self.used_ns = now_ns;
+        submission.queued_ns = now_ns;
         self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
         self.queued_bytes += submission.bytes();
         self.queue.push_back(submission);
@@ -200,7 +202,9 @@ impl SessionSubmitter {
         self.openings.clear();
         // At this epoch, a rejection says nothing about the attempts of the old shard.
         self.highest_epoch += 1;
-        self.in_flight.iter_mut().for_each(|batch| batch.attempt = 0);
+        for batch in self.in_flight.iter_mut() {
+            batch.attempt = 0;
+        }
         self.watching.clear();
     }
 
@@ -218,9 +222,14 @@ impl SessionSubmitter {
         buffer: impl FnOnce() -> Entries,
     ) -> Option<(Attempt, Entries)> {
         if self.route.replace(route) != Some(route) {
-            (self.paused_until_ns, self.timeout_error) = (0, None);
-            self.in_flight.iter_mut().for_each(|batch| (batch.attempt, batch.due_ns) = (0, 0));
-            self.queue.iter_mut().for_each(|submission| submission.queued_ns = now_ns);
+            self.paused_until_ns = 0;
+            self.timeout_error = None;
+            for batch in self.in_flight.iter_mut() {
+                (batch.attempt, batch.due_ns) = (0, 0);
+            }
+            for submission in self.queue.iter_mut() {
+                submission.queued_ns = now_ns;
+            }
         }
         if self.session.is_none() {
             debug_assert!(self.in_flight.is_empty(), "batches are in flight only within a session");
@@ -241,11 +250,15 @@ impl SessionSubmitter {
             mark(Mark::SubmissionRepeated);
         }
         let timeout_ns = timeout_ns + batch.submissions[0].entries.transfer_time().as_nanos() as u64;
-        (batch.attempt, batch.open_attempts, batch.due_ns) = (number, batch.open_attempts + 1, now_ns + timeout_ns);
+        batch.attempt = number;
+        batch.open_attempts += 1;
+        batch.due_ns = now_ns + timeout_ns;
         let bytes = batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum();
         let mut entries = buffer();
         entries.bytes.reserve(bytes);
-        batch.submissions.iter().for_each(|submission| entries.append(&submission.entries));
+        for submission in batch.submissions.iter() {
+            entries.append(&submission.entries);
+        }
         Some((Attempt { number, epoch: route.epoch, session: batch.header.0, sequence: batch.header.1 }, entries))
     }
 
@@ -260,7 +273,8 @@ impl SessionSubmitter {
             }
         }
         self.queue.front()?;
-        let (ahead, is_full) = (self.in_flight.len(), self.queued_bytes >= MERGED_BYTES_MAX);
+        let ahead = self.in_flight.len();
+        let is_full = self.queued_bytes >= MERGED_BYTES_MAX;
         let has_room = ahead < PARTIAL_BATCHES_MAX
             || self
                 .depth
@@ -276,21 +290,25 @@ impl SessionSubmitter {
             first.fail(self.timeout_error.unwrap_or(Overload::Wait.rejection().into()));
             first = self.queue.pop_front()?;
         }
-        let (header, entries_max) = ((self.session.expect("it is open"), self.next_sequence), self.entries_max());
-        let (mut count, mut bytes, is_unmergeable) =
-            (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable);
+        let header = (self.session.expect("it is open"), self.next_sequence);
+        let entries_max = self.entries_max();
+        let mut count = first.entries.len();
+        let mut bytes = first.entries.body_bytes();
+        let is_unmergeable = first.is_unmergeable;
         let mut submissions = SmallVec::from_buf([first]);
         while let Some(next) = self.queue.front().filter(|next| !is_unmergeable && !next.is_unmergeable)
             && count + next.entries.len() <= entries_max
             && bytes + next.entries.body_bytes() <= MERGED_BYTES_MAX
         {
-            (count, bytes) = (count + next.entries.len(), bytes + next.entries.body_bytes());
+            count += next.entries.len();
+            bytes += next.entries.body_bytes();
             submissions.extend(self.queue.pop_front());
         }
         self.next_sequence += count as u64;
         let batch = Batch { header, count: count as u32, submissions, created_ns: now_ns, ahead, ..Default::default() };
         let bytes = batch.bytes();
-        (self.queued_bytes, self.in_flight_bytes) = (self.queued_bytes - bytes, self.in_flight_bytes + bytes);
+        self.queued_bytes -= bytes;
+        self.in_flight_bytes += bytes;
         debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
         debug_assert!(self.in_flight.back().is_none_or(|last| last.header < header));
         self.in_flight.push_back(batch);
@@ -331,7 +349,8 @@ impl SessionSubmitter {
             _ => {
                 let batch = &mut self.in_flight[i];
                 batch.open_attempts -= u32::from(!matches!(verdict, Verdict::Retry | Verdict::Committed(_)));
-                (batch.attempt, batch.due_ns) = (0, now_ns + RETRY_NS);
+                batch.attempt = 0;
+                batch.due_ns = now_ns + RETRY_NS;
             }
         }
     }
@@ -360,9 +379,12 @@ impl SessionSubmitter {
     }
 
     fn set_state(&mut self, i: usize, state: BatchState) {
-        (self.in_flight[i].state, self.timeout_error) = (state, None);
+        self.in_flight[i].state = state;
+        self.timeout_error = None;
         // The next batch may have failed only because of the sequence gap, so retry it now.
-        self.in_flight.get_mut(i + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
+        for next in self.in_flight.get_mut(i + 1).into_iter().filter(|next| next.attempt == 0) {
+            next.due_ns = 0;
+        }
     }
 
     /// Handles a definite rejection: batch `i` will never take effect, and so neither will later batches.
@@ -385,7 +407,11 @@ impl SessionSubmitter {
                 }
             }
             (Obstacle::TooLarge, [only]) => only.fail(Rejection::TooLarge.into()),
-            (Obstacle::TooLarge, all) => all.iter_mut().for_each(|submission| submission.is_unmergeable = true),
+            (Obstacle::TooLarge, all) => {
+                for submission in all.iter_mut() {
+                    submission.is_unmergeable = true;
+                }
+            }
             _ => {}
         }
         self.requeue(i);
@@ -394,7 +420,10 @@ impl SessionSubmitter {
 
     fn on_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
         match obstacle.error_and_delay() {
-            (error, Some(pause_ns)) => (self.timeout_error, self.paused_until_ns) = (Some(error), now_ns + pause_ns),
+            (error, Some(pause_ns)) => {
+                self.timeout_error = Some(error);
+                self.paused_until_ns = now_ns + pause_ns;
+            }
             (error, None) if obstacle.closes_log() || *obstacle == Obstacle::GroupDropped => {
                 self.fail_unsent(error, |_| true)
             }
@@ -427,7 +456,9 @@ impl SessionSubmitter {
 
     /// Fails all batches in flight. Their sequence numbers cannot be reused, so this also discards the session.
     fn abandon_in_flight(&mut self) {
-        self.in_flight.edit(std::mem::take).into_iter().for_each(|mut batch| batch.fail_matching(|_| true));
+        for mut batch in self.in_flight.edit(std::mem::take) {
+            batch.fail_matching(|_| true);
+        }
         self.in_flight_bytes = 0;
         self.forget_session();
     }
@@ -512,7 +543,9 @@ impl SessionSubmitter {
         let is_late = |submission: &Submission| submission.deadline_ns <= now_ns;
         let error = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
         self.fail_unsent(error, is_late);
-        self.in_flight.iter_mut().for_each(|batch| batch.fail_matching(is_late));
+        for batch in self.in_flight.iter_mut() {
+            batch.fail_matching(is_late);
+        }
         let unfinished = || {
             self.in_flight.iter().flat_map(|batch| &batch.submissions).filter(|submission| submission.reply.is_some())
         };
@@ -535,7 +568,9 @@ impl SessionSubmitter {
 
     /// Rejects the submissions that `matches` selects, unless they may take effect.
     pub(super) fn fail_unsent(&mut self, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
-        self.queue.iter_mut().filter(|submission| matches(submission)).for_each(|submission| submission.fail(error));
+        for submission in self.queue.iter_mut().filter(|submission| matches(submission)) {
+            submission.fail(error);
+        }
         self.queue.edit(|all| all.retain(|submission| submission.reply.is_some()));
         self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
     }

@@ -29,7 +29,8 @@ use crate::state::requests::RequestKey;
 impl Shard {
     /// Forwards the batches that are due to their leaders. Called once per event loop turn.
     pub(crate) fn step_submitters(&mut self) {
-        let (now_ns, forwarding) = (self.cx.now_ns, &mut self.writes.forwarding);
+        let now_ns = self.cx.now_ns;
+        let forwarding = &mut self.writes.forwarding;
         if !forwarding.has_due_submitters() {
             return;
         }
@@ -67,7 +68,8 @@ impl Shard {
     }
 
     fn step_submitter(&mut self, group: GroupId, idx: Option<GroupIdx>, submitter: &mut Submitter) {
-        let (now_ns, timeout_ns) = (self.cx.now_ns, self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS));
+        let now_ns = self.cx.now_ns;
+        let timeout_ns = self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS);
         let Self { cx, groups, peers, catalog, .. } = &*self;
         if groups.current_uid(group, cx) != Some(submitter.uid) {
             return submitter.fail_all(Rejection::GroupDropped.into());
@@ -87,7 +89,8 @@ impl Shard {
                 .fail_all(if is_static { Rejection::UnknownGroup } else { Rejection::GroupDropped }.into());
         }
         let local = idx.filter(|_| !self.cx.is_witness()).map(|idx| &self.groups[idx]);
-        let (has_replica, votes) = (local.is_some(), local.is_some_and(|local| local.replica.votes()));
+        let has_replica = local.is_some();
+        let votes = local.is_some_and(|local| local.replica.votes());
         match &mut submitter.machine {
             Machine::Requests(requests) => self.settle_requests(local, requests),
             Machine::Session(session) => session.settle(|(session, sequence), since_ns| match local {
@@ -145,7 +148,8 @@ impl Shard {
         route: Route,
         submitter: &mut SessionSubmitter,
     ) {
-        let (now_ns, timeout_ns) = (self.cx.now_ns, self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS));
+        let now_ns = self.cx.now_ns;
+        let timeout_ns = self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS);
         submitter.is_distant = self.peers.longest_round_trip_ns() > 0;
         let direct = idx.filter(|idx| route.peer.is_none() && !self.groups[*idx].delivery.rewrites_proposals);
         while self.has_room_for_attempt(route)
@@ -188,7 +192,8 @@ impl Shard {
     /// Proposes a batch of this shard's session in a group that it leads. The batch is neither rewritten nor split.
     #[inline]
     fn propose_own(&mut self, idx: GroupIdx, attempt: Attempt, entries: Entries) {
-        let (session, count) = (Some((attempt.session, attempt.sequence)), entries.len());
+        let session = Some((attempt.session, attempt.sequence));
+        let count = entries.len();
         let reply = ProposalReply::Submitted(attempt, false);
         let run = ProposalRun { reply, tag: 0, count: count as u32, submitted_ns: self.cx.now_ns, handle: None };
         self.writes.scheduler.on_proposals(1);
@@ -202,15 +207,18 @@ impl Shard {
     /// Handles a forwarding message from a peer.
     pub(crate) fn on_forwarding(&mut self, peer: PeerIdx, connection: u64, body: &[u8]) -> Result<(), Malformed> {
         let ((group, uid), message, tail) = ForwardMessage::decode(body)?;
-        let (now_ns, node) = (self.cx.now_ns, self.peers[peer].node);
+        let now_ns = self.cx.now_ns;
+        let node = self.peers[peer].node;
         let idx =
             self.groups.find(group).filter(|idx| self.peers.is_counterpart(&self.groups[*idx], &self.peers[peer]));
         let same_group = idx.filter(|idx| Some(self.groups[*idx].ids.uid) == uid && self.groups[*idx].is_live());
         match message {
-            ForwardMessage::Interest => idx.into_iter().for_each(|idx| {
-                self.reads.add_hint_subscriber(idx, peer, &self.cx);
-                send_hint_now(&self.groups[idx], peer, &mut self.peers);
-            }),
+            ForwardMessage::Interest => {
+                if let Some(idx) = idx {
+                    self.reads.add_hint_subscriber(idx, peer, &self.cx);
+                    send_hint_now(&self.groups[idx], peer, &mut self.peers);
+                }
+            }
             ForwardMessage::Locate => {
                 if let Some(epoch) = self.groups.leader_epoch(group) {
                     send_forwarding(peer, group, &ForwardMessage::Leads { epoch }, &mut self.peers);
@@ -230,7 +238,9 @@ impl Shard {
                 });
             }
             ForwardMessage::Propose(attempt) => {
-                idx.into_iter().for_each(|idx| self.reads.add_hint_subscriber(idx, peer, &self.cx));
+                if let Some(idx) = idx {
+                    self.reads.add_hint_subscriber(idx, peer, &self.cx);
+                }
                 let origin = SubmitterOrigin::Peer(connection);
                 match attempt.request() {
                     Some(key) => {
@@ -240,7 +250,9 @@ impl Shard {
                 }
             }
             ForwardMessage::ProposeRequests { attempt: number, epoch, requests } => {
-                idx.into_iter().for_each(|idx| self.reads.add_hint_subscriber(idx, peer, &self.cx));
+                if let Some(idx) = idx {
+                    self.reads.add_hint_subscriber(idx, peer, &self.cx);
+                }
                 let attempt = RequestAttempt { number, epoch, requests, entries: tail };
                 self.on_requests(SubmitterOrigin::Peer(connection), (group, uid), attempt, None);
             }
@@ -294,7 +306,8 @@ impl Shard {
                 });
             }
             ForwardMessage::Call { number, call } => {
-                let (entries, caller) = (tail, Caller::Peer(connection, number));
+                let entries = tail;
+                let caller = Caller::Peer(connection, number);
                 match self.writes.large.budget.admit(&entries) {
                     Ok(permit) => {
                         self.on_log_call(group, CallRequest { call, entries, permit, received_ns: now_ns, caller })
@@ -327,7 +340,8 @@ impl Shard {
             Ok(permit) => (permit, ProposalReply::Forwarded(forwarded.into())),
             Err(rejection) => return writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers),
         };
-        let (submitted_ns, session) = (cx.now_ns, Some((attempt.session, attempt.sequence)));
+        let submitted_ns = cx.now_ns;
+        let session = Some((attempt.session, attempt.sequence));
         let request = match attempt.session {
             0 => WriteRequest::Session { request: SessionRequest::Open, submitted_ns, reply },
             _ => WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply },

@@ -117,7 +117,8 @@ impl Submitters {
     pub(super) fn end_step(&mut self, group: GroupId, submitters: Vec<Submitter>) {
         let entry = self.by_group.get_mut(&group).expect("a scheduled group has an entry");
         self.bytes += bytes_of(&submitters);
-        (entry.submitters, entry.is_due) = (submitters, false);
+        entry.submitters = submitters;
+        entry.is_due = false;
         if !entry.is_polled && entry.submitters.is_empty() {
             self.by_group.remove(&group);
         }
@@ -127,7 +128,9 @@ impl Submitters {
     pub(super) fn forget(&mut self, is_gone: impl Fn(GroupId) -> bool) {
         self.by_group.retain(|group, entry| {
             let is_gone = is_gone(*group);
-            entry.submitters.iter_mut().for_each(|submitter| submitter.is_retired |= is_gone);
+            for submitter in entry.submitters.iter_mut() {
+                submitter.is_retired |= is_gone;
+            }
             entry.is_due || entry.is_polled || !is_gone
         });
     }

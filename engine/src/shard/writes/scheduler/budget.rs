@@ -130,7 +130,8 @@ impl Budget {
         if self.in_flight() == 0 {
             self.progress_ns = now_ns;
         }
-        (self.sent, self.newest_bytes) = (self.sent + bytes as u64, bytes);
+        self.sent += bytes as u64;
+        self.newest_bytes = bytes;
         if is_admitted {
             self.bursts.add((bytes, self.bytes() + bytes), self.timing(), now_ns);
         } else {
@@ -147,7 +148,8 @@ impl Budget {
 
     pub(super) fn on_chosen(&mut self, (ticket, bytes): (Ticket, usize), took_ns: u64, now_ns: u64) {
         if ticket.position > self.cleared {
-            (self.cleared, self.progress_ns) = (ticket.position, now_ns);
+            self.cleared = ticket.position;
+            self.progress_ns = now_ns;
         }
         if ticket.is_probe {
             return self.on_probe(took_ns, now_ns);

@@ -48,7 +48,9 @@ impl Bursts {
     pub(super) fn add(&mut self, (bytes, budget): (usize, usize), timing: Timing, now_ns: u64) {
         let Timing { base_ns, burst_ns, late_burst_ns } = timing;
         if now_ns != self.started_ns {
-            (self.was_previous_full, self.started_ns, self.until_ns) = (self.is_full(), now_ns, now_ns + burst_ns);
+            self.was_previous_full = self.is_full();
+            self.started_ns = now_ns;
+            self.until_ns = now_ns + burst_ns;
             self.next_ns = self.next_ns.max(now_ns.saturating_sub(late_burst_ns.saturating_sub(burst_ns)));
         }
         self.next_ns += base_ns.max(2 * burst_ns) * bytes as u64 / budget as u64;

@@ -30,7 +30,8 @@ impl Refill {
         } else if callers > 1 && self.skips > 0 {
             self.skips -= 1;
         } else if callers > 1 {
-            (self.missing, self.until_ns) = (callers.min(CALLERS_MAX), now_ns + (took_ns / 2).min(WAIT_NS_MAX));
+            self.missing = callers.min(CALLERS_MAX);
+            self.until_ns = now_ns + (took_ns / 2).min(WAIT_NS_MAX);
         }
     }
 
@@ -45,7 +46,8 @@ impl Refill {
     pub(super) fn expire(&mut self, now_ns: u64) {
         debug_assert!(self.missing <= CALLERS_MAX && self.skips <= BACKOFF_MAX);
         if self.missing > 0 && now_ns >= self.until_ns {
-            (self.missing, self.skips) = (0, self.backoff);
+            self.missing = 0;
+            self.skips = self.backoff;
             self.backoff = (2 * self.backoff + 1).min(BACKOFF_MAX);
         }
     }

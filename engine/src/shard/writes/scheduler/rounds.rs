@@ -25,7 +25,8 @@ impl Rounds {
     /// Records that a slot was proposed.
     pub(super) fn add(&mut self, now_ns: u64) {
         if self.started_ns != now_ns {
-            (self.started_ns, self.open) = (now_ns, 0);
+            self.started_ns = now_ns;
+            self.open = 0;
         }
         self.open += 1;
     }
@@ -39,7 +40,8 @@ impl Rounds {
         // A quorum of other voters may be faster than the local write.
         let write_ns = if times.durable == 0 { chosen_ns } else { times.durable.saturating_sub(times.closed) };
         let average = |old: u64, new: u64| (old * (AVERAGE_OVER - 1) + new) / AVERAGE_OVER;
-        (self.write_ns, self.chosen_ns) = (average(self.write_ns, write_ns), average(self.chosen_ns, chosen_ns));
+        self.write_ns = average(self.write_ns, write_ns);
+        self.chosen_ns = average(self.chosen_ns, chosen_ns);
     }
 
     /// Stops waiting for the newest replication round, after a loss of leadership.

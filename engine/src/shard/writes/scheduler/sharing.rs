@@ -138,7 +138,8 @@ impl Sharing {
         self.overtaking.on_proposed(bytes, rank.is_some());
         let Some(rank) = rank else { return self.budget.light_ticket() };
         let charge = bytes as u64;
-        (self.clock, self.shares[idx].served_until) = (self.clock.max(rank), rank + charge);
+        self.clock = self.clock.max(rank);
+        self.shares[idx].served_until = rank + charge;
         self.budget.bulk_ticket(bytes, self.is_isolating(now_ns), now_ns)
     }
 }

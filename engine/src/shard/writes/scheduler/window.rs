@@ -43,7 +43,8 @@ impl Window {
         peers: &Peers,
         now_ns: u64,
     ) -> bool {
-        let (open, in_flight) = (proposals.open(), proposals.in_flight());
+        let open = proposals.open();
+        let in_flight = proposals.in_flight();
         let (Some(batch), Some(newest), BURST_SLOTS..) = (open.front(), in_flight.back(), in_flight.len()) else {
             return true;
         };

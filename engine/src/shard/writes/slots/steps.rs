@@ -98,7 +98,8 @@ impl Shard {
         let others = dirty.get_mut(*bulk_groups..).unwrap_or_default();
         others.sort_by_key(|idx| idx.position().wrapping_sub(*cursor));
         self.storage.expect_records(others.len().min(SLOTS_PER_FRAME_MAX) * RECORD_HEADER_BYTES);
-        let (mut bulk, mut light) = (Vec::new(), Vec::new());
+        let mut bulk = Vec::new();
+        let mut light = Vec::new();
         for (step, &idx) in dirty.iter().enumerate() {
             if pass.slots >= SLOTS_PER_FRAME_MAX {
                 pass.first_without_room.get_or_insert(idx);
@@ -107,7 +108,9 @@ impl Shard {
             }
             self.prefetch(PrefetchFor::Close, dirty.get(step + FAR).copied());
             let near = dirty.get(step + NEAR).and_then(|idx| self.writes.queues[*idx].open.front());
-            near.into_iter().for_each(|batch| fetch_bytes(&batch.entries.bytes));
+            if let Some(batch) = near {
+                fetch_bytes(&batch.entries.bytes);
+            }
             if let Some(rank) =
                 self.writes.scheduler.sharing.bulk_rank(&self.groups[idx], &self.writes.queues[idx], self.cx.now_ns)
             {
@@ -192,7 +195,8 @@ impl Shard {
     #[inline(always)]
     fn next_slot_bytes(&mut self, idx: GroupIdx, pass: &Pass) -> Result<usize, Waits> {
         let queue = &self.writes.queues[idx];
-        let (batch, group) = (queue.open.front().ok_or(Waits::ForGroup)?, &self.groups[idx]);
+        let batch = queue.open.front().ok_or(Waits::ForGroup)?;
+        let group = &self.groups[idx];
         if !pass.has_reserve && group.kind.is_user_group() && !batch.session.is_some_and(|(id, _)| releases_entries(id))
         {
             mark(Mark::ReserveKept);
@@ -204,7 +208,8 @@ impl Shard {
         {
             return Err(Waits::ForGroup);
         }
-        let (is_part, slot_bytes) = (batch.large.is_some(), self.writes.proposals.slot_bytes);
+        let is_part = batch.large.is_some();
+        let slot_bytes = self.writes.proposals.slot_bytes;
         let waits = if is_part && pass.parts >= PARTS_PER_FRAME_MAX {
             Waits::ForFrame
         } else if is_part && self.writes.is_large_stale(group)
@@ -251,7 +256,8 @@ impl Shard {
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
         let OpenBatch { entries, runs, session, opened_ns, large: _, requests } = batch;
         let group = &mut self.groups[idx];
-        let (count, bytes) = (entries.len() as u32, entries.body_bytes());
+        let count = entries.len() as u32;
+        let bytes = entries.body_bytes();
         queue.open_bytes -= bytes - 4;
         self.writes.proposals.dirty_bytes -= bytes - 4;
         let (client, sequence) = session.unwrap_or((0, 0));
@@ -289,16 +295,19 @@ impl Shard {
         let origin = group.replica.epoch().expect("only a leader proposes");
         let batch = self.writes.queues[idx].open.get_mut(0).expect("a large entry is first in the queue");
         let large = batch.large.as_mut().expect("a large entry is first in the queue");
-        let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
+        let part = PartOf { number: large.next, count: large.count() };
+        let range = large.range();
         assert!(part.number < part.count && !range.is_empty());
         assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
         large.next += 1;
         large.origin = Some(origin);
         let (client, sequence) = batch.session.unwrap_or((0, 0));
-        let (bytes, crc) = (range.len(), body_crc(&[&large.bytes[range.clone()]]));
+        let bytes = range.len();
+        let crc = body_crc(&[&large.bytes[range.clone()]]);
         let header = BatchHeader { entries: 1, bytes: bytes as u32, crc, client, sequence, part: Some(part) };
         let location = PayloadLocation::Shared(Rc::clone(&large.bytes), range);
-        let (opened, mut runs) = (batch.opened_ns, Default::default());
+        let opened = batch.opened_ns;
+        let mut runs = Default::default();
         if part.is_last() {
             runs = std::mem::take(&mut batch.runs);
             let weight = large.weight();

@@ -74,10 +74,12 @@ impl Keeper {
             return;
         }
         let has_leader = cluster.topology.leader(1).is_some();
-        let (state, clock) = (&mut *self.state(), &cluster.clock);
+        let state = &mut *self.state();
+        let clock = &cluster.clock;
         state.readings.retain(|_, reading| reading.taken.elapsed() < READING_AGE_MAX);
         let offsets: Vec<i64> = state.readings.values().map(|reading| reading.offset_us).collect();
-        let (own, nodes) = (own_offset_us(), 1 + cluster.topology.servers().len());
+        let own = own_offset_us();
+        let nodes = 1 + cluster.topology.servers().len();
         let floor = i64::try_from(state.latest.1).unwrap_or(i64::MAX).saturating_mul(1000) - monotonic_us();
         let verdict = state.vote.take(own, &offsets, nodes, floor);
         clock.offset_us.store(verdict.offset_us, Ordering::Relaxed);
@@ -102,12 +104,15 @@ impl Keeper {
         let kinds = problems.each_ref().map(Option::is_some);
         let logged = std::mem::replace(&mut state.logged, kinds);
         for (problem, _) in problems.iter().zip(logged).filter(|(_, is_logged)| !is_logged) {
-            problem.iter().for_each(|problem| tracing::warn!(node = cluster.handle.node(), "{problem}"));
+            for problem in problem.iter() {
+                tracing::warn!(node = cluster.handle.node(), "{problem}");
+            }
         }
         if kinds != logged && !kinds.contains(&true) {
             tracing::info!("the store's clocks agree again");
         }
-        let (offset, is_ok) = (error_us as f64 / 1e6, f64::from(!kinds.contains(&true)));
+        let offset = error_us as f64 / 1e6;
+        let is_ok = f64::from(!kinds.contains(&true));
         let report = Report::default()
             .gauge("synod_kv_clock_offset_seconds", "This node's system time minus the store's time.", offset)
             .gauge("synod_kv_clock_ok", "Whether this node's clock, most clocks and the groups' times agree.", is_ok);

@@ -157,7 +157,8 @@ impl World {
 
     fn begin(&mut self, id: TransactionId) -> (Transaction, Operation) {
         let mut parts = BTreeMap::<GroupId, Part>::new();
-        let (from, to) = (1 + self.random.below(GROUPS), 1 + self.random.below(GROUPS));
+        let from = 1 + self.random.below(GROUPS);
+        let to = 1 + self.random.below(GROUPS);
         let operation = match self.random.below(3) {
             0 => {
                 for group in 1..=GROUPS {
@@ -297,14 +298,18 @@ fn have_common_order(orders: &[Vec<TransactionId>]) -> bool {
         // One that comes first wherever it still is.
         let first = fronts.iter().map(|front| front[0]).find(|id| fronts.iter().all(|front| !front[1..].contains(id)));
         let Some(first) = first else { return false };
-        fronts.iter_mut().filter(|front| front[0] == first).for_each(|front| *front = &front[1..]);
+        for front in fronts.iter_mut().filter(|front| front[0] == first) {
+            *front = &front[1..];
+        }
     }
 }
 
 fn run(seed: u64, flaw: Flaw) -> Result<usize, String> {
     let mut world = World::new(seed, flaw);
     let mut clients: Vec<Work> = (0..CLIENTS).map(|_| Work::Nothing).collect();
-    let (mut next, mut ends, mut groups_of) = (1, BTreeMap::new(), BTreeMap::new());
+    let mut next = 1;
+    let mut ends = BTreeMap::new();
+    let mut groups_of = BTreeMap::new();
     while next <= TransactionId::from(TRANSACTIONS) || clients.iter().any(|work| !matches!(work, Work::Nothing)) {
         world.happen();
         let at = world.random.below(CLIENTS) as usize;
@@ -327,9 +332,9 @@ fn run(seed: u64, flaw: Flaw) -> Result<usize, String> {
             };
         }
         if flaw == Flaw::AbortsAreForgotten {
-            world.groups.values_mut().for_each(|machine| {
+            for machine in world.groups.values_mut() {
                 machine.txns.decided.retain(|_, of| !matches!(of, Decision::Aborted { .. }));
-            });
+            }
         }
         clients[at] = world.step(work, &mut ends)?;
     }

@@ -58,7 +58,9 @@ impl Buffers {
         // SAFETY: the layout is not empty, and zeros are a valid `Memory`.
         let memory = NonNull::new(unsafe { std::alloc::alloc_zeroed(layout) }).ok_or(io::ErrorKind::OutOfMemory)?;
         let mut buffers = Self { memory: memory.cast(), tail: 0, held: BUFFERS };
-        (0..BUFFERS).for_each(|id| buffers.release(Filled { id, unread: 0..0 }));
+        for id in 0..BUFFERS {
+            buffers.release(Filled { id, unread: 0..0 });
+        }
         let address = memory.as_ptr().expose_provenance() as u64;
         // SAFETY: the offers are at the start of the memory, which stays until they are unregistered.
         match unsafe { ring.submitter().register_buf_ring_with_flags(address, BUFFERS, GROUP, 0) } {

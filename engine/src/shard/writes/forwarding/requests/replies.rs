@@ -80,7 +80,8 @@ impl Writes {
             group.delivery.responses.expect(committed.first_index, committed.count);
             watched.push((request.key, committed));
         }
-        let (origin, uid) = (SubmitterOrigin::Here, Some(group.ids.uid));
+        let origin = SubmitterOrigin::Here;
+        let uid = Some(group.ids.uid);
         let sender = Sender { origin, group: group.ids.id, uid, attempt: 0, epoch: 0, lone_key: None };
         (!watched.is_empty()).then(|| Box::new(RequestReply { sender, occasion: Occasion::Watched, requests: watched }))
     }
@@ -96,7 +97,9 @@ impl Writes {
     ) {
         let RequestReply { sender, occasion, mut requests } = reply;
         if let Occasion::Proposed(idx) = occasion {
-            requests.iter().for_each(|(key, _)| self.forwarding.deduplication.on_outcome(idx, *key));
+            for (key, _) in requests.iter() {
+                self.forwarding.deduplication.on_outcome(idx, *key);
+            }
             let proposal = match outcome {
                 Ok(proposal) => proposal,
                 Err(error) => {
@@ -165,7 +168,8 @@ impl Writes {
             let message = ForwardMessage::RequestsApplied { requests };
             self.forwarding.fragments.push(connection, (sender.group, sender.uid), &message, &responses);
         };
-        let (mut requests, mut packed) = (Vec::new(), Entries::new());
+        let mut requests = Vec::new();
+        let mut packed = Entries::new();
         for (key, committed, responses) in applied {
             let responses = responses.filter(|all| packed_bytes(all) <= LARGE_ENTRY_BYTES_MAX).unwrap_or_default();
             let fits = packed.body_bytes() + packed_bytes(&responses) <= ENTRY_BYTES_MAX

@@ -227,7 +227,8 @@ impl Shard {
 
     fn decide(&mut self, deciding: &Deciding, request: ForwardedRequest, entries: Entries) -> Decision {
         let Self { cx, groups, peers, storage, writes, .. } = self;
-        let (idx, key) = (deciding.idx, request.key);
+        let idx = deciding.idx;
+        let key = request.key;
         let is_first = match groups[idx].request_status(key, &entries) {
             RequestStatus::Repeated(slot, first_index) => {
                 return Decision::Repeated(Committed { slot: slot.0, first_index, count: request.entries });

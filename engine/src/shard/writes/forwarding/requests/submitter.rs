@@ -246,7 +246,9 @@ impl RequestSubmitter {
 
     fn requeue_all(&mut self) {
         self.queued.clear();
-        self.clients_where(|call| call.committed().is_none()).into_iter().for_each(|client| self.requeue(client));
+        for client in self.clients_where(|call| call.committed().is_none()) {
+            self.requeue(client);
+        }
     }
 
     pub(crate) fn on_no_route(&mut self, reason: SubmitError) {
@@ -263,7 +265,9 @@ impl RequestSubmitter {
         self.no_route = None;
         if self.route.replace(sending.route) != Some(sending.route) {
             self.requeue_all();
-            self.calls.values_mut().for_each(|call| call.submission.queued_ns = now_ns);
+            for call in self.calls.values_mut() {
+                call.submission.queued_ns = now_ns;
+            }
         }
         let mut attempt =
             RequestAttempt { number, epoch: sending.route.epoch, requests: Vec::new(), entries: Entries::new() };

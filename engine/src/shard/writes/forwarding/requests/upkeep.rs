@@ -106,7 +106,8 @@ impl Fetch {
                 && !peers.replica_of(group, *peer).is_witness()
         });
         if !sources.is_empty() {
-            let (peer, message) = (sources[self.unanswered % sources.len()], ForwardMessage::WantPage { indexes });
+            let peer = sources[self.unanswered % sources.len()];
+            let message = ForwardMessage::WantPage { indexes };
             send_forwarding_with(peer, (group.ids.id, group.ids.uid), &message, &Entries::new(), peers);
         }
     }
