@@ -64,12 +64,32 @@ impl SoleCopies {
         let Some(SoleCopy { node, others_begin }) = self.0.get(&group).filter(|copy| !stays(copy.node)) else {
             return Ok(());
         };
-        let before = others_begin.map_or("INDEX".into(), |index| index.to_string());
-        Err(ToolError::Failed(format!(
-            "group {group} cannot leave node {node}: only that node has the entries before its damaged records. Save \
-             them with `synod tail --node {node} --group {group}`, and with --from after each range that the repair \
-             has named as lost. Then drop the readers that are behind, and give the entries up with `synod trim \
-             --node {node} --group {group} --before {before}`. If node {node} is lost, trim another node instead"
-        )))
+        let text = match others_begin {
+            Some(before) => describe(group, *node, *before),
+            None => format!(
+                "its log has damaged records, which no new replica can copy. First place the group on node {node} and \
+                 on the new nodes"
+            ),
+        };
+        Err(ToolError::Failed(format!("group {group} cannot leave node {node}: {text}")))
     }
+}
+
+/// Says that only `node` has a group's entries before an index, and how to save them and give them up.
+pub(crate) fn describe(group: GroupId, node: NodeId, before: u64) -> String {
+    format!(
+        "only node {node} has the entries of group {group} before index {before}, on both sides of its damaged records. \
+         Save them with `synod tail --node {node} --group {group}`; after each damaged record, continue with --from \
+         the index that the error names. Then drop the readers that are behind, and give the entries up with `synod trim \
+         --node {node} --group {group} --before {before}`. If node {node} is lost, trim another node instead"
+    )
+}
+
+/// Says that a sole copy is gone, because its node has a new WAL.
+pub(crate) fn describe_loss(group: GroupId, node: NodeId, before: u64) -> String {
+    format!(
+        "no replica has the entries of group {group} before index {before}: only an earlier WAL of node {node} had \
+         them. If that WAL was set aside (`shard-N.damaged-...`), keep it: it has their bytes. Accept the loss with `synod \
+         trim --node {node} --group {group} --before {before}`"
+    )
 }

@@ -20,6 +20,7 @@ use synod::{Cluster, GroupId, NodeId, Overload, time_text};
 
 use crate::clients::Clients;
 use crate::error::ToolError;
+use crate::sole_copies;
 use crate::survey::Survey;
 use crate::target::ClusterFile;
 use crate::terminal::{complain, say};
@@ -179,6 +180,7 @@ struct LogStatus {
     health: Option<ReplicaHealth>,
     writer_epoch: u64,
     is_sealed: bool,
+    sole_copy: Option<(NodeId, u64)>,
 }
 
 impl LogStatus {
@@ -189,6 +191,18 @@ impl LogStatus {
             (self.writer_epoch > 0).then(|| self.writer_epoch.to_string())
         }
     }
+}
+
+/// One message per group whose first entries are only on one node, or were.
+fn sole_copy_messages(logs: &Logs) -> impl Iterator<Item = String> {
+    let copies = BTreeMap::from_iter(logs.iter().filter_map(|((_, group), log)| Some((*group, log.sole_copy?))));
+    copies.into_iter().map(|(group, (node, before))| {
+        if logs.get(&(node, group)).is_some_and(|log| log.first_index >= before) {
+            sole_copies::describe_loss(group, node, before)
+        } else {
+            sole_copies::describe(group, node, before)
+        }
+    })
 }
 
 /// One message per node that rejects proposals for lack of space: the duration, and a remedy unless the node

@@ -25,6 +25,7 @@ use crate::placement::{holders, list, placed};
 use crate::reader::{self, CursorUpdater};
 use crate::signals;
 use crate::target::Source;
+use crate::terminal::complain;
 use crate::waiting::{REPORT_AFTER, report_wait};
 
 const EXAMPLES: &str = "\
@@ -109,6 +110,13 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Some(timeout) => find_end(&mut client, (node, group), timeout)?,
         None => u64::MAX,
     };
+    if let Ok(Some(log)) = client.log(node, group, RESPONSE_TIMEOUT.0)
+        && let Some((holder, before)) = log.sole_copy
+        && holder != node
+        && args.from.is_none_or(|from| from < before)
+    {
+        complain(format_args!("the entries of group {group} before index {before} are only on node {holder}"));
+    }
     let mut output = Output::new()?;
     let mut copier = Copier::new(&mut client, (node, group), end, timeout);
     copier.follows = args.source.node.is_none();

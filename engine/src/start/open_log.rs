@@ -87,7 +87,8 @@ impl Opening<'_> {
                     new = format!("{new:032x}"),
                     reason,
                     "this log must not be voted with again: it is set aside in the data directory and replaced by an \
-                     empty WAL. The new replica catches up from the other nodes, which then make it a voter"
+                     empty WAL. The new replica catches up from the other nodes, which then make it a voter. Keep \
+                     the old WAL while `synod status` reports entries that only it has"
                 );
                 self.recover(shard).map_err(|error| error.to_string())
             }

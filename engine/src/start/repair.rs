@@ -236,12 +236,19 @@ impl Repair {
         let mut made = Vec::new();
         let mut dropped = BTreeSet::new();
         let mut directories = Vec::new();
+        let mut placed_elsewhere = BTreeMap::new();
         for number in 0..first_shards as u64 {
             let (planned, finding, after) =
                 sources.plan_group(&survivors, &config, &meta, SourceGroup::of(catalog_group(number)))?;
             made.extend(SourceGroup::all_of(&after.catalog));
             let placed = after.catalog.placements().into_iter().flat_map(|all| all.groups.keys());
             dropped.extend(placed.copied().filter(|id| after.catalog.is_dropping(*id)));
+            for (id, assignment) in after.catalog.placements().into_iter().flat_map(|all| &all.groups) {
+                let is_held = survivors.iter().any(|survivor| assignment.incarnation_of(survivor.meta.node).is_some());
+                if !is_held && !dropped.contains(id) {
+                    placed_elsewhere.insert(*id, assignment.nodes());
+                }
+            }
             directories.push((planned, finding));
         }
         let apart = dropped.iter().filter(|id| !config.shard_map().is_with_catalog(**id));
@@ -257,6 +264,16 @@ impl Repair {
         for subject in (1..=config.groups).filter(|id| !dropped.contains(id)).map(SourceGroup::of).chain(made) {
             let ids = (subject.id, subject.uid(&config));
             let (planned, finding, after) = sources.plan_group(&survivors, &config, &meta, subject)?;
+            // Without any record of the group, `Self::warnings` reports it.
+            if let Some(nodes) = placed_elsewhere.get(&finding.group)
+                && finding.accepted > 0
+            {
+                let rest = match after.next_index - 1 {
+                    0 => "it would begin empty".to_owned(),
+                    last => format!("it would have only its old entries up to index {last}"),
+                };
+                sources.warnings.push(format!("{} was moved to the nodes {nodes:?}: {rest}", finding.name()));
+            }
             let (cursors, moved_back) = found_readers.of_group(ids, after.next_index);
             for name in moved_back {
                 sources.warnings.push(format!(

@@ -304,7 +304,8 @@ impl<'a> Resharding<'a> {
 fn damaged(what: &str, shards: usize) -> String {
     format!(
         "{what}. Start the node with `shards = {shards}` first, and let it run until `synod wal verify` succeeds: it \
-         repairs this WAL from the other nodes, or replaces it"
+         repairs this WAL from the other nodes, or replaces it. If no node has a good copy, `synod trim` the damaged \
+         entries"
     )
 }
 

@@ -39,6 +39,8 @@ pub(crate) struct Survey {
     /// The nodes that the last survey has not heard from.
     silent: BTreeSet<NodeId>,
     clocks: Clocks,
+    /// The uids of the groups whose sole copies have been reported.
+    reported: BTreeSet<u128>,
 }
 
 impl Survey {
@@ -49,6 +51,7 @@ impl Survey {
             timed_out: BTreeMap::new(),
             silent: BTreeSet::new(),
             clocks: Clocks::default(),
+            reported: BTreeSet::new(),
         }
     }
 
@@ -90,6 +93,20 @@ impl Survey {
         Ok((logs, Doubts { stale: groups, failure }))
     }
 
+    /// A new archive begins where the leader's log does, and so may lack entries that another node still has.
+    fn report_sole_copy(&mut self, log: &LogInfo) {
+        if let Some((node, before)) = log.sole_copy
+            && self.reported.insert(log.uid)
+        {
+            tracing::warn!(
+                group = log.group,
+                node,
+                before,
+                "the archive may lack the entries before this index, which only one damaged replica has: see `synod status`"
+            );
+        }
+    }
+
     /// Asks the cluster file's nodes and their peers. Fails only if no node responds.
     pub(crate) async fn logs(&mut self) -> Result<Logs> {
         let mut due = Vec::from_iter(self.cluster.members.iter().map(|member| member.node));
@@ -115,7 +132,7 @@ impl Survey {
             }
             let Some((node, response, reading, client)) = tasks.join_next().await.transpose()? else { break };
             self.clients.insert(node, client);
-            for reading in reading {
+            if let Some(reading) = reading {
                 self.clocks.record(node, reading);
             }
             if response.is_err() && started.elapsed() > TIMEOUT / 2 {
@@ -125,6 +142,7 @@ impl Survey {
                 due = peers;
                 self.silent.remove(&node);
                 for replica in replicas {
+                    self.report_sole_copy(&replica);
                     let best = logs.entry((replica.group, replica.uid)).or_insert(replica);
                     // The size must not depend on which replica is ahead: its growth starts a round.
                     let bytes = best.bytes.max(replica.bytes);

@@ -9,6 +9,7 @@ use synod::{CommittedEntries, Consistency, GroupId, NodeId};
 use super::pin::LogPin;
 use crate::clients::Clients;
 use crate::error::ToolError;
+use crate::sole_copies;
 use crate::survey::Survey;
 use crate::waiting::{WaitFor, Waiting};
 
@@ -129,6 +130,13 @@ impl Log {
                 }
                 Ok(read)
             });
+            if read.is_err()
+                && let Some((node, before)) = self.logs().into_iter().find_map(|(_, log)| log.ok()?.sole_copy)
+                && index < before
+            {
+                let sole_copy = sole_copies::describe(self.group, node, before);
+                return Err(ToolError::Failed(format!("entry {index} cannot be read: {sole_copy}")));
+            }
             self.read = read.map_err(|error| match error {
                 // The entry was trimmed after the command started.
                 ClientError::Trimmed { .. } => {

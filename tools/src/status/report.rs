@@ -10,7 +10,7 @@ use synod::{GroupId, NodeId, hosts};
 
 use super::snapshot::Snapshot;
 use super::verdict::{Obstacle, Verdict, find_divergence, judge, name};
-use super::{Logs, TIMEOUT, out_of_space_messages, why_leaderless};
+use super::{Logs, TIMEOUT, out_of_space_messages, sole_copy_messages, why_leaderless};
 use crate::clients::Clients;
 use crate::survey::Survey;
 use crate::terminal::Progress;
@@ -92,6 +92,7 @@ impl Report {
         }
         let advises = |node| health.get(&node).is_some_and(|of| !matches!(&*of.version, "0.1.0" | "0.1.1"));
         problems.extend(out_of_space_messages(&logs, advises));
+        problems.extend(sole_copy_messages(&logs));
         problems.extend(disconnected_pairs(&peers));
         problems.extend(find_divergence(&survey).map(|obstacle| obstacle.to_string()));
 

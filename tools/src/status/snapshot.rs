@@ -79,10 +79,22 @@ impl Snapshot {
         let mut logs = client.logs(node, TIMEOUT)?;
         logs.extend(client.logs_of_groups(node, &catalogs, TIMEOUT)?);
         self.logs.extend(logs.into_iter().map(
-            |LogInfo { group, first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, backup, .. }| {
+            |LogInfo {
+                 group,
+                 first_index,
+                 keep,
+                 bytes,
+                 refuses,
+                 health,
+                 writer_epoch,
+                 is_sealed,
+                 backup,
+                 sole_copy,
+                 ..
+             }| {
                 (
                     (node, group),
-                    LogStatus { first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, backup },
+                    LogStatus { first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, backup, sole_copy },
                 )
             },
         ));

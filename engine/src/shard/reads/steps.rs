@@ -73,7 +73,7 @@ impl Shard {
         }
         if let Some(repair) = self.storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) {
             client.set_charge(0);
-            return match repair.read_error(group, index) {
+            return match self.storage.damage_error(repair, group, index) {
                 Some(error) => self.clients.send_response(reply, failed(&error.to_string()), &mut self.cx),
                 None => self.storage.await_repair(ReadPurpose::Part {
                     group: idx,
@@ -370,7 +370,7 @@ impl Shard {
             return;
         }
         if let Some(repair) = storage.repair_of_entry(idx, request.from_index, group) {
-            let error = match repair.read_error(group, request.from_index) {
+            let error = match storage.damage_error(repair, group, request.from_index) {
                 Some(error) => error,
                 None if cx.stopping => ReadError::Stopping,
                 None if group.frozen => ReadError::Moving,

@@ -29,6 +29,14 @@ impl Storage {
         let live = account.live >> 20;
         let size = account.size >> 20;
         let state = format!("shard {shard} is out of space: {cause}, with {live} MiB live in a WAL of {size} MiB");
+        if let Some(idx) = self.group_with_lost_record() {
+            let id = groups[idx].ids.id;
+            let remedy = format!(
+                "save its entries with `synod tail --node {} --group {id}`, and `synod trim` it past the damage",
+                cx.node
+            );
+            return (id, format!("{state}. A damaged record of group {id} stops compaction: {remedy}, or {more_room}"));
+        }
         if let Some((id, text)) = self.advice_without_reserve(cx, groups) {
             return (id, format!("{state}, and {text}"));
         }

@@ -48,21 +48,6 @@ pub(crate) enum RepairState {
     Failed,
 }
 
-impl RepairState {
-    /// The error for a reader of the damaged entry; `None` while the reader should wait.
-    pub(crate) fn read_error(self, group: &Group, index: u64) -> Option<ReadError> {
-        let damage = format!("the WAL record of index {index} in group {} is damaged on this node", group.ids.id);
-        let text = match self {
-            Self::Pending => return None,
-            Self::Overdue => format!("{damage}, and no other replica has sent a copy yet: check that all nodes are up"),
-            Self::Failed => format!(
-                "{damage}, and {NO_GOOD_COPY}: restore the segment file from a backup, or trim the log past the entry"
-            ),
-        };
-        Some(ReadError::Disk(text))
-    }
-}
-
 /// A record that repair has appended.
 enum Replacement {
     Value(Value<BatchHeader>),
@@ -214,6 +199,42 @@ impl Storage {
         };
         let (slot, _) = group.indexes.at(position);
         self.repair_of_slots(idx, slot.0..slot.0 + group.indexes.slots(slot), group)
+    }
+
+    /// The error for a reader of a damaged entry; `None` while the reader should wait.
+    pub(crate) fn damage_error(&self, state: RepairState, group: &Group, index: u64) -> Option<ReadError> {
+        let damage = format!("the WAL record of index {index} in group {} is damaged on this node", group.ids.id);
+        let text = match state {
+            RepairState::Pending => return None,
+            RepairState::Overdue => {
+                format!("{damage}, and no other replica has sent a copy yet: check that all nodes are up")
+            }
+            RepairState::Failed => format!(
+                "{damage}, and {NO_GOOD_COPY}: restore the segment file from a backup, or trim the log past the entry. \
+                 The next intact entry has index {}",
+                self.next_intact_index(group, index)
+            ),
+        };
+        Some(ReadError::Disk(text))
+    }
+
+    /// The first index after a damaged entry that can be read, or else the end of the log.
+    fn next_intact_index(&self, group: &Group, damaged: u64) -> u64 {
+        let later = group.indexes.partition_point(|(_, first)| *first <= damaged);
+        let mut first_indexes = group.indexes.iter_from(later).map(|(_, first)| first);
+        let intact = first_indexes.find(|index| self.repair_of_entry(group.idx, *index, group).is_none());
+        intact.unwrap_or(group.apply.next_index)
+    }
+
+    /// A group with a record in the oldest segment for which no replica has a copy. Compaction cannot pass it.
+    pub(super) fn group_with_lost_record(&self) -> Option<GroupIdx> {
+        let oldest = self.oldest_generation();
+        let blocks = |repair: &GroupRepair| {
+            let GroupDamage { values, spans, .. } = &repair.damage;
+            repair.search.state() == RepairState::Failed
+                && (!spans.is_empty() || values.values().any(|value| value.location.generation == oldest))
+        };
+        self.repairs.groups.iter().find(|(_, repair)| blocks(repair)).map(|(idx, _)| *idx)
     }
 
     /// Holds a client's read of a damaged part of a large entry.

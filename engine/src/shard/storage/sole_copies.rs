@@ -22,19 +22,19 @@ impl Group {
 /// Records that this replica is about to let a peer's log begin at index `before`, after its damaged records.
 pub(super) fn claim(group: &mut Group, before: u64, cx: &mut Context, peers: &mut Peers) {
     if group.retention.pins.shared.sole_copies.add(cx.node, before) {
-        tracing::warn!(group = group.ids.id, before, "only this node has the entries before its damaged records");
+        tracing::warn!(group = group.ids.id, before, "only this node has the entries before this index");
         persist(group, cx);
     }
     broadcast(group, peers);
 }
 
-/// Ends the sole copies that are deleted or no longer needed, and repeats the state for peers that have missed it.
+/// Ends the sole copies that are no longer needed, and repeats the state for peers that have missed it. A copy that is
+/// lost with its node's WAL stays listed: only an operator can accept that loss.
 pub(super) fn exchange(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
     let has_window = retention_policy(group, cx) == Some(Retention::Window);
     for (node, before) in Vec::from_iter(group.retention.pins.shared.sole_copies.needed()) {
-        let is_deleted = node == cx.node && group.first_index() >= before;
         let has_left_window = has_window && group.first_index() > before;
-        if is_deleted || has_left_window || group.released_index() >= before {
+        if has_left_window || group.released_index() >= before {
             group.retention.pins.shared.sole_copies.give_up(node, before);
             persist(group, cx);
         }

@@ -14,6 +14,7 @@ use super::pins::CursorStep;
 use super::records::split_value_record;
 use super::repair::is_damage;
 use super::retention::TrimBlocker;
+use super::sole_copies;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
 use crate::api::binding::Binding;
@@ -293,6 +294,7 @@ impl Shard {
                 mark(Mark::TrimOrdered);
                 let trimmed = &mut self.groups[idx].retention.trim_index;
                 *trimmed = before.max(*trimmed);
+                sole_copies::exchange(&mut self.groups[idx], &mut self.cx, &mut self.peers);
                 assert!(self.storage.trim_requests.len() < TRIM_REQUESTS_MAX, "the limit was just checked");
                 let oldest = self.storage.oldest_generation();
                 self.storage.trim_requests.push(TrimRequest {

@@ -114,7 +114,7 @@ impl Shard {
             Some(state @ RepairState::Failed)
                 if other_voters(group, cx).is_empty() && !group.replica.configuration().is_end() =>
             {
-                let error = state.read_error(group, index).expect("a failed repair is an error");
+                let error = storage.damage_error(state, group, index).expect("a failed repair is an error");
                 cx.fail(format!("group {} cannot be replayed: {error}", group.ids.id));
             }
             Some(_) => group.checkpoints.needs_fetch = group.checkpoints.supported,
