@@ -218,3 +218,30 @@ fn imports_are_found_in_lists_too() {
     let text = "use crate::{\n    PAGE, buf::{A, B},\n    frame::C,\n    log\n};\nuse crate::ids::{D, E};\nlet x = crate::index::new();";
     assert_eq!(used(text, "crate::"), ["PAGE", "buf", "frame", "log", "ids", "index"]);
 }
+
+/// Clippy has no lints for these forms.
+#[test]
+fn the_libraries_use_plain_statements() {
+    let mut files = Vec::new();
+    for folder in ["src", "core/src", "c/src", "../wal/src", "../transport/src", "../tools/kv/src", "../tools/archive/src"] {
+        sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(folder), &mut files);
+    }
+    // The store's simulators are tests.
+    files.retain(|file| !file.to_string_lossy().contains("kv/src") || !file.to_string_lossy().contains("simulation"));
+    let mut findings = Vec::new();
+    for file in files {
+        for line in code_of(&file).lines().map(str::trim) {
+            let advice = if line.contains(".filter(|_|") {
+                "use `if`"
+            } else if line.contains(".for_each(") {
+                "use `for`"
+            } else if line.starts_with('(') && line.contains(") = ") || line.starts_with("let (") && line.contains(") = (") {
+                "use one assignment in a statement"
+            } else {
+                continue;
+            };
+            findings.push(format!("{}: {advice}: {line}", file.display()));
+        }
+    }
+    assert!(findings.is_empty(), "{}", findings.join("\n"));
+}
