@@ -94,16 +94,19 @@ pub(crate) struct Cluster {
 }
 
 /// The background threads of a [`Cluster`]. Dropping this stops and joins them.
-pub(crate) struct Threads(Arc<Cluster>, Vec<JoinHandle<()>>);
+pub(crate) struct Threads {
+    cluster: Arc<Cluster>,
+    handles: Vec<JoinHandle<()>>,
+}
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        self.0.stop();
-        for thread in self.1.iter() {
+        self.cluster.stop();
+        for thread in &self.handles {
             thread.thread().unpark();
         }
-        for thread in self.1.drain(..) {
-            drop(thread.join());
+        for thread in self.handles.drain(..) {
+            let _ = thread.join();
         }
     }
 }
@@ -111,8 +114,8 @@ impl Drop for Threads {
 impl Threads {
     /// Spawns a thread. `run` must park between iterations, and return once the cluster [stops](Cluster::is_stopping).
     pub(crate) fn spawn(&mut self, name: &str, run: impl FnOnce(Arc<Cluster>) + Send + 'static) -> io::Result<()> {
-        let cluster = Arc::clone(&self.0);
-        self.1.push(thread::Builder::new().name(name.into()).spawn(move || run(cluster))?);
+        let cluster = Arc::clone(&self.cluster);
+        self.handles.push(thread::Builder::new().name(name.into()).spawn(move || run(cluster))?);
         Ok(())
     }
 }
@@ -144,7 +147,7 @@ impl Cluster {
             legacy: Legacy::new(nodes),
         });
         requests::serve(&cluster);
-        let mut threads = Threads(Arc::clone(&cluster), Vec::new());
+        let mut threads = Threads { cluster: Arc::clone(&cluster), handles: Vec::new() };
         threads.spawn("synod-kv-peers", peers::run)?;
         threads.spawn("synod-kv-upkeep", move |cluster| {
             open::run(&cluster, groups);
@@ -219,7 +222,8 @@ impl Cluster {
     /// The group's leader according to the local replica, or else according to the heartbeats.
     async fn leader(&self, group: GroupId) -> Option<NodeId> {
         match self.handle.info_async(group).await {
-            Some(info) if info.votes || info.leader != 0 => Some(info.leader).filter(|leader| *leader != 0),
+            Some(info) if info.leader != 0 => Some(info.leader),
+            Some(info) if info.votes => None,
             _ => self.topology.leader(group),
         }
     }

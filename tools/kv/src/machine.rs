@@ -364,9 +364,11 @@ impl Machine {
     }
 
     fn finish(&mut self, id: TransactionId, is_committed: bool) {
-        let undone = self.txns.finish(id).filter(|_| !is_committed);
-        for (key, item) in undone.into_iter().flat_map(|part| part.undo_log) {
-            self.store.put(&key, item);
+        let Some(part) = self.txns.finish(id) else { return };
+        if !is_committed {
+            for (key, item) in part.undo_log {
+                self.store.put(&key, item);
+            }
         }
     }
 
@@ -486,7 +488,10 @@ impl StateMachine for Machine {
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         // Free the old state first: both may not fit in memory.
         self.store = Store::default();
-        (self.store, self.txns, self.dedup) = checkpoint::read(&mut BufReader::new(input))?;
+        let (store, txns, dedup) = checkpoint::read(&mut BufReader::new(input))?;
+        self.store = store;
+        self.txns = txns;
+        self.dedup = dedup;
         self.store.begin(index);
         self.memory.set(self.store.bytes());
         Ok(())

@@ -36,7 +36,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
-use crate::cluster::coordinator::{self, Plan};
+use crate::cluster::coordinator::{self, Execution, Plan};
 use crate::cluster::runtime::{RuntimeHandle, block_on, until};
 use crate::cluster::topology::address_text;
 use crate::cluster::{Cluster, Threads, read, runner};
@@ -101,7 +101,8 @@ async fn accept(service: Arc<Service>, listening: Listening, is_on_shards: bool)
     loop {
         match listening.listener.accept().await {
             Ok((stream, _)) => {
-                let (service, counted) = (Arc::clone(&service), service.stats.clients.count());
+                let service = Arc::clone(&service);
+                let counted = service.stats.clients.count();
                 let has_room = service.stats.clients.get() <= service.settings.clients_max;
                 let id = 1 + service.stats.connections.fetch_add(1, Ordering::Relaxed);
                 if !has_room || service.cluster.handle.admit_client(&stream).is_err() {
@@ -272,7 +273,7 @@ impl Server {
         let commands: Vec<Strings> = commands.iter().map(|argv| owned(argv)).collect();
         let watched: Vec<_> = watched.iter().map(|(key, version)| (key.to_vec(), *version)).collect();
         let plan = Plan::of(cluster, &commands, &watched)?;
-        let (reply, cleanup) = match plan.needs_sandbox() {
+        let Execution { reply, cleanup } = match plan.needs_sandbox() {
             true => block_on(runner::execute_transaction(cluster, commands, &watched, Protocol::Two))?,
             false => block_on(coordinator::execute(cluster, &plan, true, Protocol::Two)),
         };
@@ -299,7 +300,9 @@ impl Drop for Server {
             thread::sleep(Duration::from_millis(1));
         }
         // The caller may be an async task, where a blocking shutdown is not allowed.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
         self.threads = None;
     }
 }

@@ -78,7 +78,7 @@ impl Store {
         let locks = Locks::default();
         let rng_state = self.rng_state.clone();
         let mut copy = Self { keys: Keyspace::default(), deadlines, locks, rng_state, ..*self };
-        for key in keys.iter() {
+        for key in keys {
             copy.put(key, self.item(key).map(ItemRef::to_item));
         }
         copy

@@ -125,7 +125,9 @@ impl LockClient {
                 }
                 Err(_) => {
                     // The cluster client does not report why it cannot connect, so check the credentials.
-                    self.nodes.iter().try_for_each(|node| node.check_login(request_timeout))?;
+                    for node in &self.nodes {
+                        node.check_login(request_timeout)?;
+                    }
                     thread::sleep(RETRY_DELAY);
                     continue;
                 }

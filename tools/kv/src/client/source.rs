@@ -87,16 +87,26 @@ impl Key {
 
     /// Takes the reply to [`next_page`](Self::next_page). A scan may return any number of elements, also none.
     fn set_page(&mut self, link: &Link, reply: Value) -> Result<(), Error> {
-        (self.cursor, self.page) = match self.kind {
-            Type::Text => (0, Vec::from_iter(link.parse::<Option<Vec<u8>>>(reply)?)),
-            Type::List => {
-                let items: Strings = link.parse(reply)?;
-                (if items.len() < self.count { 0 } else { self.cursor + self.count as u64 }, items)
+        match self.kind {
+            Type::Text => {
+                self.page = Vec::from_iter(link.parse::<Option<Vec<u8>>>(reply)?);
+                self.cursor = 0;
             }
-            _ => link.parse(reply)?,
-        };
+            Type::List => {
+                self.page = link.parse(reply)?;
+                self.cursor = if self.page.len() < self.count { 0 } else { self.cursor + self.count as u64 };
+            }
+            _ => {
+                let (cursor, page) = link.parse(reply)?;
+                self.cursor = cursor;
+                self.page = page;
+            }
+        }
         if self.kind == Type::Sorted {
-            self.page.chunks_mut(2).for_each(<[_]>::reverse);
+            // `ZSCAN` puts the member first, but `ZADD` takes the score first.
+            for pair in self.page.chunks_mut(2) {
+                pair.reverse();
+            }
         }
         let element_bytes = 1 + bytes_of(&self.page) / self.elements().len().max(1);
         self.count = (ROUND_BYTES / element_bytes).clamp(1, ELEMENTS_MAX);
@@ -114,7 +124,9 @@ impl Key {
         let mut bytes = 0;
         for (element, offset) in self.elements().zip(self.offset..) {
             let args = element.iter().map(Vec::as_slice);
-            if let Some(piece) = pieces.last_mut().filter(|_| Piece::has_room(count, bytes, bytes_of(element))) {
+            if let Some(piece) = pieces.last_mut()
+                && Piece::has_room(count, bytes, bytes_of(element))
+            {
                 piece.args.extend(args);
             } else {
                 let Self { kind, deadline_ms, .. } = *self;
@@ -157,7 +169,8 @@ impl Source {
         for range in link.query::<Vec<Vec<Value>>>(redis::cmd("cluster").arg("slots"))? {
             let mut primary = link.parse::<Vec<Value>>(range.into_iter().nth(2).unwrap_or(Value::Nil))?.into_iter();
             let mut next = || primary.next().unwrap_or(Value::Nil);
-            let (host, port): (Option<String>, u16) = (link.parse(next())?, link.parse(next())?);
+            let host: Option<String> = link.parse(next())?;
+            let port: u16 = link.parse(next())?;
             let id: Option<String> = link.parse(next())?;
             // No host means the one that was asked. "?" is a missing host name: the metadata then has the IP address.
             let host = match host.as_deref() {
@@ -177,7 +190,8 @@ impl Source {
 
     /// The number of keys in the server's other databases.
     pub(super) fn keys_outside(&mut self, database: i64) -> Result<u64, Error> {
-        let (info, own): (String, _) = (self.link.query(redis::cmd("info").arg("keyspace"))?, format!("db{database}"));
+        let info: String = self.link.query(redis::cmd("info").arg("keyspace"))?;
+        let own = format!("db{database}");
         let others = info.lines().filter_map(|line| line.split_once(":keys=")).filter(|(name, _)| *name != own);
         Ok(others.filter_map(|(_, counts)| counts.split(',').next()?.parse::<u64>().ok()).sum())
     }
@@ -187,14 +201,16 @@ impl Source {
         &mut self,
         mut on_names: impl FnMut(&mut Self, BTreeSet<Vec<u8>>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut cursor = Some(0_u64);
-        while let Some(from) = cursor {
+        let mut cursor = 0_u64;
+        loop {
             let (next, names): (u64, Strings) =
-                self.link.query(redis::cmd("scan").arg(from).arg("count").arg(KEYS_AT_ONCE))?;
+                self.link.query(redis::cmd("scan").arg(cursor).arg("count").arg(KEYS_AT_ONCE))?;
             on_names(self, names.into_iter().filter(|name| name != MARKER).collect())?;
-            cursor = Some(next).filter(|next| *next != 0);
+            if next == 0 {
+                return Ok(());
+            }
+            cursor = next;
         }
-        Ok(())
     }
 
     /// Reads keys into `loader`, or only checks them. A key may turn out to be unsupported after its first pieces.
@@ -229,7 +245,11 @@ impl Source {
                     Some(why) => read
                         .unsupported
                         .push(Unsupported { name: key.name, kind: format!("{} {why}", key.kind.name()) }),
-                    None if key.cursor == 0 => read.complete += u64::from(offset > 0),
+                    None if key.cursor == 0 => {
+                        if offset > 0 {
+                            read.complete += 1;
+                        }
+                    }
                     None => keys.push_back(Key { page: Strings::new(), offset, ..key }),
                 }
             }
@@ -240,7 +260,7 @@ impl Source {
     fn pipeline<T: FromRedisValue>(&mut self, commands: impl Iterator<Item = Cmd>) -> Result<Vec<T>, Error> {
         let mut all = redis::pipe();
         for command in commands {
-            _ = all.add_command(command);
+            all.add_command(command);
         }
         self.link.query_all(all)?.into_iter().map(|reply| self.link.parse(reply)).collect()
     }
@@ -294,7 +314,9 @@ impl Source {
             let fields = Vec::from_iter(key.page.iter().step_by(2));
             on_key("hpttl", &key.name).arg("fields").arg(fields.len()).arg(fields).take()
         };
-        if let (None, Some(first)) = (self.has_field_ttls, hashes.first()) {
+        if self.has_field_ttls.is_none()
+            && let Some(first) = hashes.first()
+        {
             // Not with `COMMAND INFO`, which a user that may only read is denied.
             self.has_field_ttls = Some(self.link.query_if_known::<Vec<i64>>(&command(first))?.is_some());
         }

@@ -112,7 +112,10 @@ impl Backup {
 
     pub(crate) async fn begin(cluster: &Arc<Cluster>) -> Result<Self, Error> {
         let begin = Instant::now();
-        for attempt in (0..).take_while(|_| begin.elapsed() < CUT_TIMEOUT) {
+        for attempt in 0.. {
+            if begin.elapsed() >= CUT_TIMEOUT {
+                break;
+            }
             let time = HOLD_MAX.min(HOLD_MIN * (1 << (attempt / ATTEMPTS_PER_HOLD).min(10)));
             let hold = Hold::new(cluster, 0);
             if cluster.groups() > 1 {

@@ -164,7 +164,9 @@ impl Subscriber {
 
     pub(crate) fn next(&self) -> Option<Delivery> {
         let mut queue = self.inbox.queue();
-        queue.deliveries.pop_front().inspect(|delivery| queue.bytes -= delivery.bytes())
+        let delivery = queue.deliveries.pop_front()?;
+        queue.bytes -= delivery.bytes();
+        Some(delivery)
     }
 
     /// Whether messages were dropped because the client does not read them.

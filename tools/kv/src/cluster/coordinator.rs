@@ -53,10 +53,13 @@ impl Plan {
     /// Plans a transaction. `watched` has the versions that the watched keys must still have.
     pub(crate) fn of(cluster: &Cluster, commands: &[Strings], watched: &[(Vec<u8>, u64)]) -> Result<Self, Error> {
         let mut plan = Self::default();
-        for (key, version) in watched.iter() {
+        for (key, version) in watched {
             plan.watch(cluster.group_of_key(key), key, *version);
         }
-        commands.iter().try_for_each(|argv| plan.add(cluster, argv, false)).map(|()| plan)
+        for argv in commands {
+            plan.add(cluster, argv, false)?;
+        }
+        Ok(plan)
     }
 
     pub(crate) fn groups(&self) -> Vec<GroupId> {
@@ -158,12 +161,16 @@ impl Plan {
     /// Adds a sandbox's writes. Their replies are discarded, and a failure aborts the transaction.
     pub(crate) fn add_writes(&mut self, cluster: &Cluster, commands: &[Strings]) -> Result<(), Error> {
         self.is_strict = true;
-        commands.iter().try_for_each(|argv| self.add(cluster, argv, false).map(|()| drop(self.recipes.pop())))
+        for argv in commands {
+            self.add(cluster, argv, false)?;
+            self.recipes.pop();
+        }
+        Ok(())
     }
 
     /// Adds a sandbox's watched keys, messages and remaining writes.
     pub(super) fn add_effects(&mut self, cluster: &Cluster, effects: Effects) -> Result<(), Error> {
-        for (key, version) in effects.watched.iter() {
+        for (key, version) in &effects.watched {
             self.watch(cluster.group_of_key(key), key, *version);
         }
         self.messages.extend(effects.messages);
@@ -224,10 +231,12 @@ async fn drive(
         if proposals.is_empty() {
             return Outcome::Done(Vec::new());
         }
-        for (_, entry) in proposals.iter().filter(|_| !plan.is_holder) {
-            if let Err(error) = write::wait_writable(cluster, entry, begin).await {
-                *why = Some(Failure::Rejected(error));
-                return transaction.give_up();
+        if !plan.is_holder {
+            for (_, entry) in &proposals {
+                if let Err(error) = write::wait_writable(cluster, entry, begin).await {
+                    *why = Some(Failure::Rejected(error));
+                    return transaction.give_up();
+                }
             }
         }
         let results = propose_all(cluster, proposals).await;
@@ -249,18 +258,23 @@ async fn drive(
     }
 }
 
-/// Executes a plan. Returns the client's reply (an array if `is_multi`; `None` if a watched key has changed), and the
-/// cleanup to run after the reply is sent.
-pub(crate) async fn execute(
-    cluster: &Arc<Cluster>,
-    plan: &Plan,
-    is_multi: bool,
-    protocol: Protocol,
-) -> (Option<Vec<u8>>, Cleanup) {
+/// The result of [`execute`].
+pub(crate) struct Execution {
+    /// The client's reply; `None` if a watched key has changed.
+    pub(crate) reply: Option<Vec<u8>>,
+    /// Runs after the reply is sent.
+    pub(crate) cleanup: Cleanup,
+}
+
+/// Executes a plan. The client's reply is an array if `is_multi`.
+pub(crate) async fn execute(cluster: &Arc<Cluster>, plan: &Plan, is_multi: bool, protocol: Protocol) -> Execution {
     let begin = Instant::now();
     let mut why = None;
     let failed = |error: Error| Some(Reply::from(error).encoded(protocol));
-    for attempt in (0..).take_while(|_| begin.elapsed() < TIMEOUT) {
+    for attempt in 0.. {
+        if begin.elapsed() >= TIMEOUT {
+            break;
+        }
         let id = TransactionId::from(random()) << 64 | TransactionId::from(random());
         let parts = plan.parts.iter().map(|(group, part)| (*group, part.clone())).collect();
         let mut transaction = Transaction::new(id, cluster.clock.transaction_ms(), parts, plan.is_strict, protocol);
@@ -274,7 +288,7 @@ pub(crate) async fn execute(
                 let mut out = if is_multi { format!("*{}\r\n", plan.recipes.len()).into_bytes() } else { Vec::new() };
                 plan.assemble(&replies, &mut out);
                 for (channel, message) in plan.messages.iter().cloned() {
-                    _ = channels::publish(cluster, channel, message);
+                    channels::publish(cluster, channel, message);
                 }
                 Some(out)
             }
@@ -287,28 +301,31 @@ pub(crate) async fn execute(
             Outcome::Aborted => {
                 run_cleanup(cluster, cleanup).await;
                 // A group whose time has jumped ahead rejects every transaction as expired, so catch up with its time.
-                for group in plan.parts.keys().filter(|_| attempt > 0) {
-                    let times: Result<(u64, u64), _> = query_any(cluster, *group, Query::Times).await;
-                    if let Ok((_, latest_ms)) = times {
-                        cluster.clock.observe(latest_ms);
+                if attempt > 0 {
+                    for group in plan.parts.keys() {
+                        let times: Result<(u64, u64), _> = query_any(cluster, *group, Query::Times).await;
+                        if let Ok((_, latest_ms)) = times {
+                            cluster.clock.observe(latest_ms);
+                        }
                     }
                 }
                 continue;
             }
         };
-        return (reply, cleanup);
+        return Execution { reply, cleanup };
     }
     let error = match why {
         Some(Failure::Rejected(error)) => error,
         Some(_) => Error::new("TRYAGAIN a group has not answered in time"),
         None => Error::new("TRYAGAIN another transaction has locked a key"),
     };
-    (failed(error), Cleanup::default())
+    Execution { reply: failed(error), cleanup: Cleanup::default() }
 }
 
 pub(crate) async fn run_cleanup(cluster: &Arc<Cluster>, mut cleanup: Cleanup) {
     while let Some(next) = cleanup.proposal() {
-        let proposals = Some(cleanup.finishes()).filter(|finishes| finishes.len() > 1).unwrap_or_else(|| vec![next]);
+        let finishes = cleanup.finishes();
+        let proposals = if finishes.len() > 1 { finishes } else { vec![next] };
         for result in propose_all(cluster, proposals).await {
             let result = result.inspect_err(|failure| {
                 tracing::debug!(?failure, "transaction cleanup failed; the leaders will recover it")

@@ -31,7 +31,10 @@ const EXPIRY_ENTRIES_MAX: usize = 32;
 
 /// A sample of a replica's state.
 struct View {
-    times: (u64, u64),
+    /// The group's time for key expiry.
+    expiry_ms: u64,
+    /// The group's time for transaction deadlines.
+    latest_ms: u64,
     usage: Usage,
     /// This and the following fields are filled only on the leader.
     due: usize,
@@ -68,26 +71,30 @@ pub(super) fn run(cluster: &Arc<Cluster>) {
 impl Maintenance<'_> {
     fn views(&self) -> Vec<(GroupId, View)> {
         let Cluster { handle, topology, clock, .. } = &**self.cluster;
-        let query = |group: &GroupId| {
-            let (group, leads, now_ms) = (*group, topology.leads(*group), clock.now_ms());
+        let query = |&group: &GroupId| {
+            let leads = topology.leads(group);
+            let now_ms = clock.now_ms();
             let sample = move |machine: &Machine| {
                 machine.sweep(monotonic_ms());
                 let (due, cleanups, leases) = match leads {
                     true => (machine.due(now_ms), Cleanup::of(group, &machine.txns), machine.leases()),
                     false => Default::default(),
                 };
-                View { times: machine.times(), usage: machine.usage(), due, cleanups, leases }
+                let (expiry_ms, latest_ms) = machine.times();
+                View { expiry_ms, latest_ms, usage: machine.usage(), due, cleanups, leases }
             };
             (group, handle.query(group, Consistency::Stale, PERIOD, sample))
         };
         let groups: Vec<GroupId> = (1..=self.cluster.groups()).filter(|group| topology.has_copy(*group)).collect();
         let mut views = Vec::new();
         for groups in groups.chunks(GROUPS_AT_ONCE) {
-            let (queries, end): (Vec<_>, _) = (groups.iter().map(query).collect(), Instant::now() + 5 * PERIOD);
-            let left = || end.saturating_duration_since(Instant::now());
-            views.extend(
-                queries.into_iter().filter_map(|(group, view)| Some((group, view.wait_timeout(left()).ok()?.ok()?))),
-            );
+            let queries: Vec<_> = groups.iter().map(query).collect();
+            let deadline = Instant::now() + 5 * PERIOD;
+            for (group, pending) in queries {
+                if let Ok(Ok(view)) = pending.wait_timeout(deadline.saturating_duration_since(Instant::now())) {
+                    views.push((group, view));
+                }
+            }
         }
         views
     }
@@ -97,12 +104,12 @@ impl Maintenance<'_> {
         let Cluster { topology, clock, keeper, .. } = &**self.cluster;
         let views = self.views();
         topology.set_usage(&views.iter().map(|(group, view)| (*group, view.usage)).collect::<Vec<_>>());
-        for (_, view) in views.iter() {
-            clock.observe(view.times.1);
+        for (_, view) in &views {
+            clock.observe(view.latest_ms);
         }
-        let latest = views.iter().max_by_key(|(_, view)| view.times.0);
+        let latest = views.iter().max_by_key(|(_, view)| view.expiry_ms);
         if let Some((group, view)) = latest {
-            keeper.set_latest(*group, view.times.0);
+            keeper.set_latest(*group, view.expiry_ms);
         }
         self.lease_timers.retain(|group, _| topology.leads(*group));
         let mut before = std::mem::take(&mut self.open);
@@ -114,7 +121,7 @@ impl Maintenance<'_> {
                 self.end_leases(group, view.leases);
                 has_backlog |= self.expire(group, view.due);
             }
-            self.set_back(group, view.times.0);
+            self.set_back(group, view.expiry_ms);
             for cleanup in view.cleanups {
                 let key = (group, cleanup.id());
                 let open =

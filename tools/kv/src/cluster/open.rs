@@ -96,10 +96,12 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
 /// Creates the groups. Other nodes may be faster, and a later step tries again.
 fn create_groups(handle: &Handle, groups: &[GroupId]) -> Result<(), String> {
     let creations: Vec<_> = groups.iter().map(|group| (group, handle.create_group(*group, STEP_TIMEOUT))).collect();
-    creations.into_iter().try_for_each(|(group, creation)| match creation.wait() {
-        Err(error @ (GroupError::TooMany | GroupError::UsedUp)) => Err(format!("cannot create group {group}: {error}")),
-        _ => Ok(()),
-    })
+    for (group, creation) in creations {
+        if let Err(error @ (GroupError::TooMany | GroupError::UsedUp)) = creation.wait() {
+            return Err(format!("cannot create group {group}: {error}"));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

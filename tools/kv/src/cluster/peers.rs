@@ -60,7 +60,10 @@ pub(super) fn refresh(cluster: &Cluster, groups: u64, with_layout: bool) {
 
 pub(super) fn run(cluster: Arc<Cluster>) {
     let mut started = BTreeSet::new();
-    for tick in (0..).take_while(|_| !cluster.is_stopping()) {
+    for tick in 0.. {
+        if cluster.is_stopping() {
+            break;
+        }
         // Until the store is open, only group 1, which stores the layout, is tracked.
         refresh(&cluster, cluster.groups().max(1), tick % LAYOUT_TICKS == 0);
         for node in cluster.topology.peers().into_iter().filter(|node| started.insert(*node)) {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use synod::GroupId;
 use tokio::sync::oneshot::channel;
 
-use super::coordinator::{self, Plan};
+use super::coordinator::{self, Execution, Plan};
 use super::holds::Hold;
 use super::requests::{Query, local, query_any};
 use super::script_queues::{Job, QueueId};
@@ -173,8 +173,10 @@ async fn run_batch(cluster: &Arc<Cluster>, group: GroupId, jobs: &mut VecDeque<J
         match commit(cluster, group, &effects, attempts.is_holder()).await {
             Ok(false) => attempts.conflict().await?,
             outcome => {
-                for (channel, message) in effects.messages.into_iter().filter(|_| outcome.is_ok()) {
-                    channels::publish(cluster, channel, message);
+                if outcome.is_ok() {
+                    for (channel, message) in effects.messages {
+                        channels::publish(cluster, channel, message);
+                    }
                 }
                 for (job, reply) in jobs.drain(..replies.len().min(jobs.len())).zip(replies) {
                     match &outcome {
@@ -208,7 +210,7 @@ pub(crate) async fn execute_transaction(
     commands: Vec<Strings>,
     watched: &[(Vec<u8>, u64)],
     protocol: Protocol,
-) -> Result<(Option<Vec<u8>>, Cleanup), Error> {
+) -> Result<Execution, Error> {
     let commands = Arc::new(commands);
     let mut keys = keys_of(commands.iter());
     keys.extend(watched.iter().map(|(key, _)| &key[..]));
@@ -221,14 +223,14 @@ pub(crate) async fn execute_transaction(
         }
         let mut sandbox = Sandbox::new(snapshots, cluster.clock.now_us(), random());
         if watched.iter().any(|(key, version)| sandbox.watch(key) != *version) {
-            return Ok((None, Cleanup::default()));
+            return Ok(Execution { reply: None, cleanup: Cleanup::default() });
         }
         let shared = Arc::clone(cluster);
         let commands = Arc::clone(&commands);
         let mut plan = cluster.runtime.blocking(move || plan(&shared, sandbox, &commands, protocol)).await?;
         plan.is_holder = attempts.is_holder();
         match coordinator::execute(cluster, &plan, true, protocol).await {
-            (None, cleanup) => coordinator::run_cleanup(cluster, cleanup).await,
+            Execution { reply: None, cleanup } => coordinator::run_cleanup(cluster, cleanup).await,
             done => return Ok(done),
         }
         attempts.conflict().await?;

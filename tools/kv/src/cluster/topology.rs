@@ -301,7 +301,9 @@ impl Topology {
             route.votes = info.as_ref().is_some_and(|info| !info.witness && info.votes);
             let leads = route.leader == Some(self.node);
             own.leads.remove(group);
-            own.leads.extend(info.as_ref().filter(|_| leads).map(|info| (*group, info.epoch)));
+            if leads && let Some(info) = info {
+                own.leads.insert(*group, info.epoch);
+            }
             let statuses = route.replicas.iter().filter_map(|node| match peers.get(node) {
                 Some(peer) => peer.is_up().then_some(&peer.status),
                 None => (*node == self.node).then_some(&*own),
@@ -310,8 +312,8 @@ impl Topology {
             let is_full = route.is_placed && { statuses }.any(|status| status.full.binary_search(group).is_ok());
             let has_followers = leads && route.replicas.len() > 1;
             let flags = [(leads, LEADS), (route.votes, IS_LOCAL), (is_full, IS_FULL), (has_followers, HAS_FOLLOWERS)];
-            self.flags[*group as usize]
-                .store(flags.iter().filter(|flag| flag.0).map(|flag| flag.1).sum(), Ordering::Relaxed);
+            let bits = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, bit)| bit).sum();
+            self.flags[*group as usize].store(bits, Ordering::Relaxed);
         }
     }
 }

@@ -239,7 +239,7 @@ impl Cleanup {
     }
 
     pub(crate) fn proposal(&self) -> Option<Proposal> {
-        self.steps.front().map(|next| self.proposal_of(next))
+        self.steps.front().map(|(group, action)| self.proposal_of(*group, action))
     }
 
     /// The leading `Finish` entries, which can run concurrently, so that an unavailable group blocks no other. Includes
@@ -248,12 +248,12 @@ impl Cleanup {
         self.steps
             .iter()
             .take_while(|(_, action)| matches!(action, Action::Finish { .. } | Action::Decide { is_committed: false }))
-            .map(|next| self.proposal_of(next))
+            .map(|(group, action)| self.proposal_of(*group, action))
             .collect()
     }
 
-    fn proposal_of(&self, (group, action): &(GroupId, Action)) -> Proposal {
-        (*group, entry(&TxnMessage { id: self.id, until_ms: self.until_ms, is_strict: false, action: action.clone() }))
+    fn proposal_of(&self, group: GroupId, action: &Action) -> Proposal {
+        (group, entry(&TxnMessage { id: self.id, until_ms: self.until_ms, is_strict: false, action: action.clone() }))
     }
 
     /// Handles the response to the next entry. `None` is an unknown outcome.

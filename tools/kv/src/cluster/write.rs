@@ -241,7 +241,9 @@ pub(super) async fn execute_until_reply(cluster: &Arc<Cluster>, group: GroupId, 
             Err(failure @ (Failure::Unknown(_) | Failure::ReplyLost)) => unknown = Some(failure),
             result => return result,
         }
-        if let Some(unknown) = unknown.take_if(|_| !can_retry(cluster, group)) {
+        if !can_retry(cluster, group)
+            && let Some(unknown) = unknown
+        {
             return Err(unknown);
         }
         cluster.runtime.sleep(RETRY_PAUSE).await;

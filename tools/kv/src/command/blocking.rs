@@ -52,7 +52,9 @@ impl<'a, 'b> Pop<'a, 'b> {
         let (last, args) = args.split_last().expect("the arity was checked");
         let name = &name[1..];
         let (sources, destination) = args.split_at(if matches!(name, "lmove" | "rpoplpush") { 1 } else { args.len() });
-        destination.iter().skip(1).try_for_each(|end| lists::at_front(end).map(drop))?;
+        for end in destination.iter().skip(1) {
+            lists::at_front(end)?;
+        }
         Ok(Self { name, sources, destination, timeout: timeout(last)? })
     }
 

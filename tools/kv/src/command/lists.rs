@@ -31,7 +31,10 @@ pub(super) const COMMANDS: &[Command] = &[
         Ok(Reply::maybe(at.map(|at| list.get(at))))
     }),
     write("lset", 4, ONE, |store, args| {
-        let len = Some(list(store, args[0])?.len()).filter(|len| *len > 0).ok_or(Error::NO_KEY)?;
+        let len = list(store, args[0])?.len();
+        if len == 0 {
+            return Err(Error::NO_KEY);
+        }
         let at = resolve_index(integer(args[1])?, len).ok_or(Error::OUT_OF_RANGE)?;
         store.edit(args[0], |list: &mut List| list.set(at, args[2]))?;
         Ok(Reply::OK)
@@ -72,7 +75,7 @@ pub(super) fn at_front(side: &[u8]) -> Result<bool, Error> {
 
 fn push(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Response {
     store.edit(args[0], |list: &mut List| {
-        for item in args[1..].iter() {
+        for item in &args[1..] {
             list.push(item, at_front);
         }
         Reply::count(list.len())
@@ -110,7 +113,7 @@ fn insert(store: &mut Store, args: Args<'_, '_>) -> Response {
     }
     let Some(at) = list(store, args[0])?.iter().position(|item| item == pivot) else { return Ok(Reply::Whole(-1)) };
     store.edit(args[0], |list: &mut List| {
-        list.insert(at + usize::from(is_after), args[3]);
+        list.insert(if is_after { at + 1 } else { at }, args[3]);
         Reply::count(list.len())
     })
 }

@@ -36,9 +36,11 @@ fn one(pattern: &[u8], byte: u8) -> Option<usize> {
 
 fn class(pattern: &[u8], byte: u8) -> Option<usize> {
     let is_not = pattern.get(1) == Some(&b'^');
-    let mut at = 1 + usize::from(is_not);
+    let mut at = if is_not { 2 } else { 1 };
     let mut is_in = false;
-    while let Some(&first) = pattern.get(at).filter(|first| **first != b']') {
+    while let Some(&first) = pattern.get(at)
+        && first != b']'
+    {
         let first = match pattern.get(at + 1) {
             Some(escaped) if first == b'\\' => {
                 at += 1;
@@ -46,8 +48,13 @@ fn class(pattern: &[u8], byte: u8) -> Option<usize> {
             }
             _ => first,
         };
-        let last = pattern.get(at + 2).filter(|_| pattern.get(at + 1) == Some(&b'-'));
-        let last = last.copied().inspect(|_| at += 2).unwrap_or(first);
+        let last = match pattern.get(at + 2) {
+            Some(&last) if pattern[at + 1] == b'-' => {
+                at += 2;
+                last
+            }
+            _ => first,
+        };
         is_in |= (first.min(last)..=first.max(last)).contains(&byte);
         at += 1;
     }

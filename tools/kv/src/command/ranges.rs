@@ -60,8 +60,9 @@ impl<'a> Members<'a> {
             Self::Names(first, last) => {
                 // A lexicographic range is defined only if all scores are equal.
                 let Some(score) = set.common_score() else { return 0..0 };
-                let count_below = |name, or_equal| {
-                    set.rank(name, score).map_or_else(|rank| rank, |rank| rank + usize::from(or_equal))
+                let count_below = |name, or_equal| match set.rank(name, score) {
+                    Ok(rank) if or_equal => rank + 1,
+                    Ok(rank) | Err(rank) => rank,
                 };
                 (first.rank(true, set.len(), count_below), last.rank(false, set.len(), count_below))
             }

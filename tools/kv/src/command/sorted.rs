@@ -105,14 +105,19 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Response {
             if new.is_nan() {
                 return Err(NAN);
             }
-            let is_refused = old.map_or(if_there, |old| if_new || if_greater && new <= old || if_less && new >= old);
+            let is_refused = match old {
+                Some(old) => if_new || (if_greater && new <= old) || (if_less && new >= old),
+                None => if_there,
+            };
             if is_refused {
                 continue;
             }
             last = Reply::Real(new);
             if old != Some(new) {
                 set.insert(member, new);
-                added += usize::from(old.is_none());
+                if old.is_none() {
+                    added += 1;
+                }
                 changed += 1;
             }
         }

@@ -132,7 +132,7 @@ fn set(store: &mut Store, args: Args<'_, '_>) -> Response {
     if if_there.is_some_and(|wanted| wanted != item.is_some()) {
         return Ok(if gets { old } else { Reply::Nothing });
     }
-    let kept = item.and_then(|item| item.deadline_ms).filter(|_| keeps);
+    let kept = if keeps { item.and_then(|item| item.deadline_ms) } else { None };
     put(store, key, value, until.or(kept));
     Ok(old)
 }
@@ -148,7 +148,9 @@ fn getex(store: &mut Store, args: Args<'_, '_>) -> Response {
         _ => return Err(Error::SYNTAX),
     };
     let old = text(store, args[0]).map(Reply::maybe)?;
-    if let Some(until) = until.filter(|_| old != Reply::Nothing) {
+    if let Some(until) = until
+        && old != Reply::Nothing
+    {
         store.set_deadline(args[0], until);
     }
     Ok(old)

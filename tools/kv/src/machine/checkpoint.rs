@@ -57,18 +57,31 @@ fn put_value(out: &mut dyn Write, value: &Value) -> io::Result<()> {
     out.write_all(&[value.kind() as u8])?;
     put_count(out, value.len())?;
     match value {
-        Value::Text(text) => out.write_all(text),
-        Value::Hash(hash) => hash.iter().try_for_each(|(field, value)| {
-            put(out, field)?;
-            put(out, value)
-        }),
-        Value::List(list) => list.iter().try_for_each(|item| put(out, item)),
-        Value::Set(Set(set)) => set.iter().try_for_each(|(member, _)| put(out, member)),
-        Value::Sorted(sorted) => sorted.unsorted().try_for_each(|(member, score)| {
-            put(out, member)?;
-            out.write_all(&score.to_le_bytes())
-        }),
+        Value::Text(text) => out.write_all(text)?,
+        Value::Hash(hash) => {
+            for (field, value) in hash.iter() {
+                put(out, field)?;
+                put(out, value)?;
+            }
+        }
+        Value::List(list) => {
+            for item in list.iter() {
+                put(out, item)?;
+            }
+        }
+        Value::Set(Set(set)) => {
+            for (member, _) in set.iter() {
+                put(out, member)?;
+            }
+        }
+        Value::Sorted(sorted) => {
+            for (member, score) in sorted.unsorted() {
+                put(out, member)?;
+                out.write_all(&score.to_le_bytes())?;
+            }
+        }
     }
+    Ok(())
 }
 
 fn put_item(out: &mut dyn Write, key: &[u8], item: &Item) -> io::Result<()> {
@@ -93,7 +106,10 @@ impl<'de> Deserialize<'de> for Item {
 
 fn put_groups(out: &mut dyn Write, groups: &[u64]) -> io::Result<()> {
     put_count(out, groups.len())?;
-    groups.iter().try_for_each(|group| out.write_all(&group.to_le_bytes()))
+    for group in groups {
+        out.write_all(&group.to_le_bytes())?;
+    }
+    Ok(())
 }
 
 fn put_txns(out: &mut dyn Write, txns: &TxnState) -> io::Result<()> {
@@ -153,7 +169,9 @@ fn put_locks(out: &mut dyn Write, Locks(locks): &Locks) -> io::Result<()> {
 fn put_dedup(out: &mut dyn Write, DedupTable(servers): &DedupTable) -> io::Result<()> {
     put_count(out, servers.len())?;
     for (server, cached @ CachedReplies { watermark, last_index, .. }) in servers {
-        [server, watermark, last_index].into_iter().try_for_each(|number| out.write_all(&number.to_le_bytes()))?;
+        for number in [server, watermark, last_index] {
+            out.write_all(&number.to_le_bytes())?;
+        }
         put_count(out, cached.replies().len())?;
         for (number, reply) in cached.replies() {
             out.write_all(&number.to_le_bytes())?;

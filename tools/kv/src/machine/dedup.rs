@@ -95,14 +95,16 @@ impl DedupTable {
         if !self.0.contains_key(&request_id.server) && self.0.len() >= SERVERS_MAX {
             let oldest = self.0.iter().min_by_key(|(_, cached)| cached.last_index).map(|(server, _)| *server);
             if let Some(server) = oldest {
-                drop(self.0.remove(&server));
+                self.0.remove(&server);
             }
         }
         let cached = self.0.entry(request_id.server).or_default();
         cached.last_index = index;
         if request_id.watermark > cached.watermark {
             cached.watermark = request_id.watermark;
-            while let Some(first) = cached.replies.first_entry().filter(|first| *first.key() < request_id.watermark) {
+            while let Some(first) = cached.replies.first_entry()
+                && *first.key() < request_id.watermark
+            {
                 cached.long_bytes -= long_bytes(&first.remove());
             }
         }
@@ -120,7 +122,8 @@ impl DedupTable {
         cached.insert(request_id.number, reply);
         while is_long
             && self.0.values().map(|cached| cached.long_bytes).sum::<usize>() > LONG_TOTAL_BYTES_MAX
-            && let Some(oldest) = self.0.values_mut().filter(|of| of.long_bytes > 0).min_by_key(|of| of.last_index)
+            && let Some(oldest) =
+                self.0.values_mut().filter(|cached| cached.long_bytes > 0).min_by_key(|cached| cached.last_index)
             && let Some((&number, _)) = oldest.replies.iter().find(|(_, reply)| long_bytes(reply) > 0)
         {
             oldest.insert(number, LOST.into());

@@ -39,7 +39,7 @@ pub(crate) struct Piece<'a> {
 impl<'a> Piece<'a> {
     fn append(&self, chunk: &mut Vec<u8>) {
         let mut head = vec![self.kind as u8, self.is_last.into()];
-        for number in [self.deadline_ms.unwrap_or(0), self.offset].iter() {
+        for number in [self.deadline_ms.unwrap_or(0), self.offset] {
             head.extend(number.to_le_bytes());
         }
         let start = chunk.len() + 4;

@@ -89,7 +89,9 @@ impl Machine {
         if flags & (FLAG_TRANSACTION | FLAG_CROSS_GROUP) == 0 {
             return Command::of(&argv).map(|command| command.keys_of(&argv)).unwrap_or_default();
         }
-        let part = Part::decode(&argv[usize::from(flags & FLAG_CROSS_GROUP != 0)..]);
+        // In a cross-group entry, the transaction's message precedes the part.
+        let first = if flags & FLAG_CROSS_GROUP == 0 { 0 } else { 1 };
+        let part = Part::decode(&argv[first..]);
         part.map(|part| part.keys().collect()).unwrap_or_default()
     }
 
@@ -170,13 +172,13 @@ impl<'a> Part<'a> {
 
 fn join_part<W: AsRef<[u8]>>(commands: &[Vec<W>], watched: &[(&[u8], u64)], out: &mut Vec<u8>) {
     let mut packed = Vec::new();
-    for (key, version) in watched.iter() {
+    for (key, version) in watched {
         join(&[key, &version.to_le_bytes()], &mut packed);
     }
     join(&[&packed], out);
     for argv in commands {
         packed.clear();
-        for arg in argv.iter() {
+        for arg in argv {
             join(&[arg.as_ref()], &mut packed);
         }
         join(&[&packed], out);
@@ -184,7 +186,10 @@ fn join_part<W: AsRef<[u8]>>(commands: &[Vec<W>], watched: &[(&[u8], u64)], out:
 }
 
 pub(super) fn request_id_of(entry: &[u8]) -> Option<RequestId> {
-    let after = entry.get(HEADER_BYTES..).filter(|_| Machine::has_request_id(entry))?;
+    let after = entry.get(HEADER_BYTES..)?;
+    if !Machine::has_request_id(entry) {
+        return None;
+    }
     after.first_chunk().map(RequestId::decode)
 }
 

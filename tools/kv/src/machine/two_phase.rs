@@ -163,17 +163,20 @@ impl TxnMessage {
         let (kind, groups): (u8, &[GroupId]) = match &self.action {
             Action::Prepare { home } => (0, std::slice::from_ref(home)),
             Action::Commit { participants } => (1, participants),
-            Action::Finish { is_committed } => (2 + u8::from(*is_committed), &[]),
+            Action::Finish { is_committed: false } => (2, &[]),
+            Action::Finish { is_committed: true } => (3, &[]),
             Action::Resolve => (4, &[]),
-            Action::Complete { is_forgotten } => (5 + u8::from(*is_forgotten), &[]),
+            Action::Complete { is_forgotten: false } => (5, &[]),
+            Action::Complete { is_forgotten: true } => (6, &[]),
             Action::Stage { home, participants } => (7, &[&[*home], &participants[..]].concat()),
             Action::Probe => (8, &[]),
-            Action::Decide { is_committed } => (9 + u8::from(*is_committed), &[]),
+            Action::Decide { is_committed: false } => (9, &[]),
+            Action::Decide { is_committed: true } => (10, &[]),
         };
         let mut out = vec![kind, self.is_strict.into()];
         out.extend_from_slice(&self.id.to_le_bytes());
         out.extend_from_slice(&self.until_ms.to_le_bytes());
-        for group in groups.iter() {
+        for group in groups {
             out.extend_from_slice(&group.to_le_bytes());
         }
         out
@@ -226,7 +229,7 @@ impl TxnResult {
         match self {
             Self::Done(replies) => {
                 let mut out = vec![0];
-                for reply in replies.iter() {
+                for reply in replies {
                     join(&[reply], &mut out);
                 }
                 out

@@ -77,7 +77,9 @@ impl Waiters {
             if registration.granted.is_none() && registration.waiter.kind == item.kind {
                 registration.grant(key);
             }
-            elements -= usize::from(registration.granted.as_deref() == Some(key) && elements > 0);
+            if registration.granted.as_deref() == Some(key) && elements > 0 {
+                elements -= 1;
+            }
             if elements == 0 {
                 return;
             }
@@ -116,8 +118,8 @@ impl Machine {
         let waiters = &mut *self.waiters.borrow_mut();
         let Waiter { ticket, keys, kind, is_new } = waiter.clone();
         let previous = waiters.remove(ticket).and_then(|registration| registration.granted);
-        for key in keys.iter() {
-            _ = waiters.queues.entry(key.clone()).or_default().insert(ticket);
+        for key in &keys {
+            waiters.queues.entry(key.clone()).or_default().insert(ticket);
         }
         let notify = Some(AssertUnwindSafe(notify));
         waiters

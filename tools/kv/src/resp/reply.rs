@@ -131,7 +131,11 @@ impl Reply {
         let head = |out: &mut Vec<u8>, kind: char, number: usize| {
             write!(out, "{kind}{number}\r\n").expect("writes to memory succeed");
         };
-        let all = |out: &mut Vec<u8>, replies: &[Self]| replies.iter().for_each(|reply| reply.write(protocol, out));
+        let all = |out: &mut Vec<u8>, replies: &[Self]| {
+            for reply in replies {
+                reply.write(protocol, out);
+            }
+        };
         match self {
             Self::Word(word) => {
                 for part in [b"+", word.as_bytes(), b"\r\n"] {

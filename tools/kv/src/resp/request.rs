@@ -102,9 +102,11 @@ fn split(line: &[u8]) -> Option<Strings> {
                     end if end == *quote => break,
                     b'\\' if *quote == b'"' => {
                         let (code, after) = rest.split_first()?;
-                        let hex =
-                            rest.get(1..3).filter(|_| *code == b'x').and_then(|hex| std::str::from_utf8(hex).ok());
-                        if let Some(byte) = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
+                        if *code == b'x'
+                            && let Some(hex) = rest.get(1..3)
+                            && let Ok(hex) = std::str::from_utf8(hex)
+                            && let Ok(byte) = u8::from_str_radix(hex, 16)
+                        {
                             arg.push(byte);
                             rest = &rest[3..];
                             continue;

@@ -122,14 +122,20 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
             scope.create_function(|_, error: Value| Ok(error.as_error().map(|error| guard.explain(error))))?;
         let record_line = scope.create_function(|lua, ()| {
             let script_line = |frame: &mlua::debug::Debug| {
-                frame.current_line().filter(|_| frame.source().source.as_deref() == Some(NAME))
+                let number = frame.current_line()?;
+                let is_in_script = frame.source().source.as_deref() == Some(NAME);
+                is_in_script.then_some(number)
             };
             line.set((0..20).map_while(|level| lua.inspect_stack(level, script_line)).flatten().next());
             is_handled.set(true);
             Ok(())
         })?;
-        let search = scope.create_function(|lua, args| patterns::search(lua, guard, args))?;
-        let replace = scope.create_function(|lua, args| patterns::replace(lua, guard, args))?;
+        let search = scope.create_function(|lua, (text, pattern, from, kind)| {
+            patterns::search(lua, guard, text, pattern, from, kind)
+        })?;
+        let replace = scope.create_function(|lua, (text, pattern, template, most)| {
+            patterns::replace(lua, guard, text, pattern, template, most)
+        })?;
         let draw = scope.create_function_mut(|_, seed: Option<f64>| {
             if let Some(seed) = seed {
                 rng.begin(seed.to_bits());
@@ -222,7 +228,7 @@ fn bit_library(lua: &Lua) -> mlua::Result<Table> {
     type Unary = fn(i32) -> i32;
     type Binary = fn(i32, i32) -> i32;
     let library = lua.create_table()?;
-    let unary: [(&str, Unary); 3] = [("tobit", |of| of), ("bnot", |of| !of), ("bswap", i32::swap_bytes)];
+    let unary: [(&str, Unary); 3] = [("tobit", |bits| bits), ("bnot", |bits| !bits), ("bswap", i32::swap_bytes)];
     for (name, run) in unary {
         library.set(name, lua.create_function(move |_, number: f64| Ok(run(bits(number))))?)?;
     }

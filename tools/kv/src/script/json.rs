@@ -187,7 +187,9 @@ impl Decoder<'_> {
                     out.extend_from_slice(text.ok_or_else(|| self.expected("unicode escape"))?.as_bytes());
                 }
                 [b'\\', letter, ..] => {
-                    out.push(ESCAPES.iter().find(|of| of.1 == letter).ok_or_else(|| self.expected("escape"))?.0);
+                    let escape = ESCAPES.iter().find(|(_, escaped)| *escaped == letter);
+                    let (byte, _) = escape.ok_or_else(|| self.expected("escape"))?;
+                    out.push(*byte);
                     self.at += 2;
                 }
                 [plain, ..] => {

@@ -70,11 +70,11 @@ fn split_item(pattern: &[u8]) -> Result<(&[u8], &[u8])> {
         [b'%'] => return Err(Error::runtime("malformed pattern (ends with '%')")),
         [b'%', ..] => 2,
         [b'[', ..] => {
-            let mut end = 1 + usize::from(pattern.get(1) == Some(&b'^'));
+            let mut end = if pattern.get(1) == Some(&b'^') { 2 } else { 1 };
             // The first byte of a set may be `]`.
             loop {
                 let byte = pattern.get(end).ok_or_else(|| Error::runtime("malformed pattern (missing ']')"))?;
-                end += 1 + usize::from(*byte == b'%');
+                end += if *byte == b'%' { 2 } else { 1 };
                 if pattern.get(end) == Some(&b']') {
                     break end + 1;
                 }
@@ -214,10 +214,14 @@ impl Matcher<'_> {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
         }
-        let mut unclosed = 1;
+        let mut unclosed: i64 = 1;
         for next in at + 1..self.text.len() {
             self.spend(1)?;
-            unclosed += if self.text[next] == close { -1 } else { i64::from(self.text[next] == open) };
+            if self.text[next] == close {
+                unclosed -= 1;
+            } else if self.text[next] == open {
+                unclosed += 1;
+            }
             if unclosed == 0 {
                 return Ok(Some(next + 1));
             }
@@ -238,20 +242,24 @@ impl Matcher<'_> {
     }
 
     /// Appends the replacement of a match.
-    fn expand(&mut self, (begin, end): (usize, usize), template: &[u8], out: &mut Vec<u8>) -> Result<()> {
+    fn expand(&mut self, begin: usize, end: usize, template: &[u8], out: &mut Vec<u8>) -> Result<()> {
         self.spend(template.len())?;
         let mut bytes = template.iter().copied();
         while let Some(byte) = bytes.next() {
-            match if byte == b'%' { Err(bytes.next().unwrap_or(0)) } else { Ok(byte) } {
-                Err(b'0') => out.extend_from_slice(&self.text[begin..end]),
-                Err(b'1') if self.captures.is_empty() => out.extend_from_slice(&self.text[begin..end]),
-                Err(digit @ b'1'..=b'9') => match self.captures.get(usize::from(digit - b'1')) {
-                    Some(Capture::Closed(begin, end)) => out.extend_from_slice(&self.text[*begin..*end]),
-                    Some(Capture::Position(at)) => out.extend_from_slice((at + 1).to_string().as_bytes()),
-                    Some(Capture::Open(_)) => return Err(Error::runtime("unfinished capture")),
-                    None => return Err(Error::runtime("invalid capture index")),
-                },
-                Ok(plain) | Err(plain) => out.push(plain),
+            if byte == b'%' {
+                match bytes.next().unwrap_or(0) {
+                    b'0' => out.extend_from_slice(&self.text[begin..end]),
+                    b'1' if self.captures.is_empty() => out.extend_from_slice(&self.text[begin..end]),
+                    digit @ b'1'..=b'9' => match self.captures.get(usize::from(digit - b'1')) {
+                        Some(Capture::Closed(begin, end)) => out.extend_from_slice(&self.text[*begin..*end]),
+                        Some(Capture::Position(at)) => out.extend_from_slice((at + 1).to_string().as_bytes()),
+                        Some(Capture::Open(_)) => return Err(Error::runtime("unfinished capture")),
+                        None => return Err(Error::runtime("invalid capture index")),
+                    },
+                    escaped => out.push(escaped),
+                }
+            } else {
+                out.push(byte);
             }
             if out.len() > MEMORY_BYTES_MAX {
                 return Err(Error::MemoryError(String::new()));
@@ -274,7 +282,10 @@ fn strip_anchor(pattern: &[u8]) -> (&[u8], bool) {
 pub(super) fn search(
     lua: &Lua,
     guard: &Guard,
-    (text, pattern, from, kind): (LuaString, LuaString, Option<f64>, LuaString),
+    text: LuaString,
+    pattern: LuaString,
+    from: Option<f64>,
+    kind: LuaString,
 ) -> Result<MultiValue> {
     let text = text.as_bytes();
     let whole = pattern.as_bytes();
@@ -306,7 +317,10 @@ pub(super) fn search(
 pub(super) fn replace(
     lua: &Lua,
     guard: &Guard,
-    (text, pattern, template, most): (LuaString, LuaString, LuaString, Option<f64>),
+    text: LuaString,
+    pattern: LuaString,
+    template: LuaString,
+    most: Option<f64>,
 ) -> Result<(Value, usize)> {
     let text = text.as_bytes();
     let pattern = pattern.as_bytes();
@@ -322,7 +336,7 @@ pub(super) fn replace(
         && let Some((begin, end)) = matcher.find(from, pattern, is_anchored)?
     {
         out.extend_from_slice(&text[copied..begin]);
-        matcher.expand((begin, end), &template, &mut out)?;
+        matcher.expand(begin, end, &template, &mut out)?;
         count += 1;
         copied = end;
         from = end.max(begin + 1);

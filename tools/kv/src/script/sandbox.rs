@@ -46,8 +46,9 @@ pub(crate) struct Sandbox {
     store: Store,
     /// A synthetic log index, greater than any real one.
     index: u64,
-    /// The cluster time in microseconds, and when it was read.
-    clock: (u64, Instant),
+    /// The cluster time in microseconds, as of `clock_read_at`.
+    clock_us: u64,
+    clock_read_at: Instant,
     /// Each key's version in the snapshot, and whether a command has used the key.
     keys: BTreeMap<Vec<u8>, (u64, bool)>,
     commands: Vec<Strings>,
@@ -85,7 +86,8 @@ impl Sandbox {
             bytes_at_first: store.bytes(),
             store,
             index: 1 << 63 | seed >> 2,
-            clock: (clock_us, Instant::now()),
+            clock_us,
+            clock_read_at: Instant::now(),
             keys,
             commands: Vec::new(),
             messages: Vec::new(),
@@ -98,7 +100,7 @@ impl Sandbox {
 
     /// Unix time in microseconds.
     pub(crate) fn time_us(&self) -> u64 {
-        self.clock.0 + self.clock.1.elapsed().as_micros() as u64
+        self.clock_us + self.clock_read_at.elapsed().as_micros() as u64
     }
 
     /// Keeps test results independent of the speed of the build and the host.
@@ -139,8 +141,8 @@ impl Sandbox {
     /// Executes a command on keys of the snapshot.
     pub(crate) fn execute(&mut self, command: &Command, argv: &[&[u8]]) -> Response {
         let keys = command.keys_of(argv);
-        for key in keys.iter() {
-            _ = self.watch(key);
+        for key in &keys {
+            self.watch(key);
         }
         self.index += 1;
         self.store.begin(self.index);
@@ -180,8 +182,10 @@ impl Sandbox {
             }
             ("spop", _) => {
                 let popped = if let Reply::Set(members) = reply { &members[..] } else { std::slice::from_ref(reply) };
-                let members =
-                    popped.iter().filter_map(|of| if let Reply::Bytes(of) = of { Some(&of[..]) } else { None });
+                let members = popped.iter().filter_map(|member| match member {
+                    Reply::Bytes(name) => Some(&name[..]),
+                    _ => None,
+                });
                 [b"srem", argv[1]].into_iter().chain(members).collect()
             }
             _ if is_blocking(command) => {

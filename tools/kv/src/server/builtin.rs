@@ -282,8 +282,10 @@ async fn backup(session: &mut Session, subcommand: &[u8]) -> Response {
         ));
     }
     // The session keeps the backup only while more chunks can follow.
-    let mut backup =
-        session.backup.take().filter(|_| is(subcommand, "next")).ok_or(Error::new("ERR no backup has begun"))?;
+    let mut backup = match session.backup.take() {
+        Some(backup) if is(subcommand, "next") => backup,
+        _ => return Err(Error::new("ERR no backup has begun")),
+    };
     let Some(chunk) = backup.next_chunk().await? else { return Ok(Reply::Nothing) };
     session.backup = Some(backup);
     Ok(Reply::Bytes(chunk))

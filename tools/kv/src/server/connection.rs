@@ -20,9 +20,8 @@ use super::wire::{OUT_BYTES, UNSENT_BYTES_MAX, Wire};
 use super::{all_keys, builtin, subscriptions};
 use crate::cluster::blocking::Blocked;
 use crate::cluster::channels::INBOX_BYTES_MAX;
-use crate::cluster::coordinator::{self, Plan};
+use crate::cluster::coordinator::{self, Execution, Plan};
 use crate::cluster::runtime::until;
-use crate::cluster::transaction::Cleanup;
 use crate::cluster::write::{self, Pipeline};
 use crate::cluster::{read, runner};
 use crate::command::Command;
@@ -129,10 +128,10 @@ impl<S: Socket> Connection<S> {
                 }
             } else {
                 let late = Box::pin(cluster.runtime.sleep(login_deadline.saturating_duration_since(Instant::now())));
-                until(late, self.wire.progress())
-                    .await
-                    .filter(|_| Instant::now() < login_deadline)
-                    .ok_or(io::ErrorKind::TimedOut)??;
+                match until(late, self.wire.progress()).await {
+                    Some(progress) if Instant::now() < login_deadline => progress?,
+                    _ => return Err(io::ErrorKind::TimedOut.into()),
+                }
             }
         }
     }
@@ -148,7 +147,7 @@ impl<S: Socket> Connection<S> {
                 Ok(Some(argv)) if argv.is_empty() => {}
                 Ok(Some(mut argv)) => {
                     if let Err(error) = self.handle(&mut argv).await {
-                        for transaction in self.session.transaction.iter_mut() {
+                        if let Some(transaction) = &mut self.session.transaction {
                             transaction.is_broken = true;
                         }
                         self.flush_pending().await;
@@ -415,7 +414,10 @@ impl<S: Socket> Connection<S> {
             let grant = until(self.wire.disconnected(), until(timeout, blocked.wait_for_grant())).await;
             self.busy = service.busy();
             self.session.renew_login();
-            let Some(grant) = grant.filter(|_| self.busy.is_some() && !self.session.ends) else { break };
+            if self.busy.is_none() || self.session.ends {
+                break;
+            }
+            let Some(grant) = grant else { break };
             let is_last = grant.is_none();
             let key = if let Some(key) = grant { Some(key?) } else { blocked.first_existing_key().await? };
             let watch = async {
@@ -491,7 +493,8 @@ impl<S: Socket> Connection<S> {
         Ok(())
     }
 
-    async fn finish(&mut self, (reply, cleanup): (Option<Vec<u8>>, Cleanup), if_changed: &Reply) {
+    async fn finish(&mut self, execution: Execution, if_changed: &Reply) {
+        let Execution { reply, cleanup } = execution;
         self.wire.out.extend(reply.unwrap_or_else(|| if_changed.encoded(self.session.protocol)));
         // Reply first: the client need not wait for the cleanup.
         self.session.ends |= self.wire.flush().is_err();

@@ -36,32 +36,38 @@ type Parse<T> = fn(&[PathBuf], &[String]) -> io::Result<T>;
 pub(super) struct Watched<T> {
     files: Vec<PathBuf>,
     parse: Parse<T>,
-    state: Mutex<(Vec<String>, Arc<T>)>,
+    state: Mutex<Loaded<T>>,
+}
+
+/// The last valid contents of the files, and the value parsed from them.
+struct Loaded<T> {
+    texts: Vec<String>,
+    value: Arc<T>,
 }
 
 impl<T> Watched<T> {
     pub(super) fn new(files: Vec<PathBuf>, parse: Parse<T>) -> io::Result<Self> {
         let texts = files.iter().map(|file| read_text(file)).collect::<io::Result<Vec<_>>>()?;
         let value = Arc::new(parse(&files, &texts)?);
-        Ok(Self { files, parse, state: Mutex::new((texts, value)) })
+        Ok(Self { files, parse, state: Mutex::new(Loaded { texts, value }) })
     }
 
-    fn state(&self) -> MutexGuard<'_, (Vec<String>, Arc<T>)> {
+    fn state(&self) -> MutexGuard<'_, Loaded<T>> {
         self.state.lock().expect("no holder panics")
     }
 
     pub(super) fn get(&self) -> Arc<T> {
-        Arc::clone(&self.state().1)
+        Arc::clone(&self.state().value)
     }
 
     /// Returns whether the value has changed.
     pub(super) fn reload(&self) -> io::Result<bool> {
         let texts = self.files.iter().map(|file| read_text(file)).collect::<io::Result<Vec<_>>>()?;
-        if texts == self.state().0 {
+        if texts == self.state().texts {
             return Ok(false);
         }
         let value = Arc::new((self.parse)(&self.files, &texts)?);
-        *self.state() = (texts, value);
+        *self.state() = Loaded { texts, value };
         tracing::info!(files = ?self.files, "reloaded changed files");
         Ok(true)
     }

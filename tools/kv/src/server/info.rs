@@ -77,7 +77,7 @@ pub(super) async fn info(session: &Session, wanted: Args<'_, '_>) -> Reply {
     ];
     let is_wanted = |section: &str| {
         wanted.is_empty()
-            || wanted.iter().any(|name| [section, "all", "default", "everything"].iter().any(|of| is(name, of)))
+            || wanted.iter().any(|name| [section, "all", "default", "everything"].iter().any(|choice| is(name, choice)))
     };
     let section = |(name, fields): (&str, Vec<(&str, String)>)| {
         fields.into_iter().fold(format!("# {name}\r\n"), |mut text, (name, value)| {

@@ -95,7 +95,9 @@ impl Service {
 
     /// Marks a connection as busy. `None` during shutdown, when no new command may start.
     pub(super) fn busy(&self) -> Option<GaugeGuard> {
-        Some(self.stats.busy.count()).filter(|_| !self.cluster.is_stopping())
+        // Count before the check: a shutdown sets its flag first, and then waits for the counted connections.
+        let guard = self.stats.busy.count();
+        if self.cluster.is_stopping() { None } else { Some(guard) }
     }
 
     pub(super) fn has_users(&self) -> bool {

@@ -123,7 +123,10 @@ impl Session {
 
     /// Without forwarding: fails with `CROSSSLOT` if the keys span groups, or with `MOVED` if another node leads.
     pub(super) async fn check_leader(&self, keys: &[&[u8]]) -> Result<(), Error> {
-        let Some(first) = keys.first().filter(|_| !self.forwards) else { return Ok(()) };
+        if self.forwards {
+            return Ok(());
+        }
+        let Some(first) = keys.first() else { return Ok(()) };
         self.common_group(slot_of(first), keys.iter().copied())?;
         self.cluster.redirect(slot_of(first)).await
     }

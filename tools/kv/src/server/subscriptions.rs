@@ -55,7 +55,9 @@ pub(super) fn change(session: &mut Session, command: &str, args: Args<'_, '_>, o
     for (name, count) in confirmed {
         push(session.protocol, vec![Reply::text(command), name, Reply::count(count)], out);
     }
-    session.subscriber.take_if(|_| count == 0);
+    if count == 0 {
+        session.subscriber = None;
+    }
 }
 
 /// Executes `PUBSUB`, for the subscriptions on this node.

@@ -76,7 +76,9 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<Credentials> {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(file) => {
             let mut roots = RootCertStore::empty();
-            certificates(2)?.into_iter().try_for_each(|ca| roots.add(ca)).map_err(|error| invalid_file(file, error))?;
+            for ca in certificates(2)? {
+                roots.add(ca).map_err(|error| invalid_file(file, error))?;
+            }
             WebPkiClientVerifier::builder_with_provider(roots.into(), provider)
                 .build()
                 .map_err(|error| invalid_file(file, error))?

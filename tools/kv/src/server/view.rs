@@ -47,7 +47,7 @@ impl View {
     pub(super) fn new(mut nodes: Vec<NodeView>, own: NodeId, groups: u64, forwards: bool) -> Self {
         let mut shards = Vec::new();
         // Until the store is open, no group has slots.
-        for node in nodes.iter_mut() {
+        for node in &mut nodes {
             node.leads.retain(|group| *group <= groups);
         }
         if forwards {
@@ -155,8 +155,10 @@ impl View {
             let (failed, link) = if node.is_up { ("", "connected") } else { (",fail", "disconnected") };
             write!(text, "{id} {address}@0 {own}{role}{failed} {primary} 0 0 {epoch} {link}")
                 .expect("writes to memory succeed");
-            for slots in self.slots_of(shard).into_iter().filter(|_| rank == 0) {
-                write!(text, " {}-{}", slots.start, slots.end - 1).expect("writes to memory succeed");
+            if rank == 0 {
+                for slots in self.slots_of(shard) {
+                    write!(text, " {}-{}", slots.start, slots.end - 1).expect("writes to memory succeed");
+                }
             }
             text.push('\n');
         }

@@ -201,7 +201,7 @@ impl<S: Socket> Wire<S> {
     /// Sends the remaining replies. Discards further input, so that a client blocked in a write gets to read them.
     pub(super) async fn close(&mut self) -> io::Result<()> {
         self.flush()?;
-        for tls in self.tls.iter_mut() {
+        if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
         }
         self.flush()?;

@@ -152,7 +152,9 @@ impl LargeValues {
 
     /// Empties a slot, which stays reserved.
     fn take(&mut self, handle: u32) -> Option<Arc<Value>> {
-        self.slot(handle).take().inspect(|value| self.bytes -= large_bytes(value))
+        let value = self.slot(handle).take()?;
+        self.bytes -= large_bytes(&value);
+        Some(value)
     }
 
     fn release(&mut self, handle: u32) {

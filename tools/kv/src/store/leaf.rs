@@ -149,8 +149,13 @@ impl<const W: usize> Leaf<W> {
     /// Replaces a record in place, if the size is unchanged and no snapshot shares the leaf. Returns whether it did.
     pub(super) fn overwrite(&mut self, index: usize, record: Record<'_>) -> bool {
         let span = self.span(index..index + 1);
-        let out = Arc::get_mut(&mut self.0).filter(|_| span.len() == record.bytes());
-        out.map(|out| record.write(&mut out[span])).is_some()
+        match Arc::get_mut(&mut self.0) {
+            Some(out) if span.len() == record.bytes() => {
+                record.write(&mut out[span]);
+                true
+            }
+            _ => false,
+        }
     }
 
     pub(super) fn join(runs: &[Run<'_, W>]) -> Self {
@@ -158,13 +163,18 @@ impl<const W: usize> Leaf<W> {
             Run::Of(leaf, indexes) => (indexes.len(), leaf.span(indexes.clone()).len()),
             Run::One(record) => (1, record.bytes()),
         };
-        let (len, bytes) = runs.iter().map(size).fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
+        let mut len = 0;
+        let mut bytes = 0;
+        for (run_len, run_bytes) in runs.iter().map(size) {
+            len += run_len;
+            bytes += run_bytes;
+        }
         let mut leaf = zeroed(HEAD_BYTES + len * (W + 2) + bytes);
         let (head, out) = Arc::get_mut(&mut leaf).expect("a new leaf is not shared").split_at_mut(HEAD_BYTES);
         head.copy_from_slice(&(len as u16).to_le_bytes());
         let (orders, out) = out.split_at_mut(len * W);
         let (offsets, records) = out.split_at_mut(len * 2);
-        let offsets = offsets.as_chunks_mut::<2>().0;
+        let (offsets, _) = offsets.as_chunks_mut::<2>();
         let mut index = 0;
         let mut offset = 0;
         for run in runs {

@@ -9,7 +9,11 @@ const BYTES_MIN: usize = 4 << 20;
 static GARBAGE: LazyLock<Sender<Box<dyn Send>>> = LazyLock::new(|| {
     let (sender, garbage) = channel();
     // If the thread cannot start, `send` fails and the caller frees the value.
-    let _ = std::thread::Builder::new().name("synod-kv-free".into()).spawn(|| garbage.into_iter().for_each(drop));
+    let _ = std::thread::Builder::new().name("synod-kv-free".into()).spawn(|| {
+        for value in garbage {
+            drop(value);
+        }
+    });
     sender
 });
 

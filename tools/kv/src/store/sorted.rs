@@ -75,7 +75,8 @@ impl Sorted {
 
     /// The number of members with a lower score, or with `or_equal`, a lower or equal score.
     pub(crate) fn count_below(&self, score: f64, or_equal: bool) -> usize {
-        self.ranks.count_below(order(score) + u64::from(or_equal))
+        let end = if or_equal { order(score) + 1 } else { order(score) };
+        self.ranks.count_below(end)
     }
 
     /// The members' score, if all have the same one.

@@ -36,8 +36,10 @@ struct State {
     is_agreed: bool,
     /// Since when there has been a leader, but no majority of agreeing clocks.
     unconfirmed_since: Option<Instant>,
-    /// The group with the highest time, and that time.
-    latest: (GroupId, u64),
+    /// The group with the highest time.
+    latest_group: GroupId,
+    /// The time of `latest_group`.
+    latest_ms: u64,
     /// The kinds of problem that were last logged.
     logged: [bool; 3],
 }
@@ -57,7 +59,9 @@ impl Keeper {
     }
 
     pub(crate) fn set_latest(&self, group: GroupId, now_ms: u64) {
-        self.state().latest = (group, now_ms);
+        let mut state = self.state();
+        state.latest_group = group;
+        state.latest_ms = now_ms;
     }
 
     /// `None` if the node did not respond. Its reading is dropped: it may restart with another clock or release.
@@ -80,7 +84,7 @@ impl Keeper {
         let offsets: Vec<i64> = state.readings.values().map(|reading| reading.offset_us).collect();
         let own = own_offset_us();
         let nodes = 1 + cluster.topology.servers().len();
-        let floor = i64::try_from(state.latest.1).unwrap_or(i64::MAX).saturating_mul(1000) - monotonic_us();
+        let floor = i64::try_from(state.latest_ms).unwrap_or(i64::MAX).saturating_mul(1000) - monotonic_us();
         let verdict = state.vote.take(own, &offsets, nodes, floor);
         clock.offset_us.store(verdict.offset_us, Ordering::Relaxed);
         state.is_agreed = verdict.is_agreed;
@@ -90,7 +94,7 @@ impl Keeper {
         clock.is_ready.fetch_or(verdict.is_agreed || lacks_majority, Ordering::Release);
 
         let error_us = own - verdict.offset_us;
-        let ahead_ms = state.latest.1.saturating_sub(clock.now_ms());
+        let ahead_ms = state.latest_ms.saturating_sub(clock.now_ms());
         let problems = [
             (verdict.is_agreed && error_us.abs() > TOLERANCE_US).then(|| {
                 format!(
@@ -103,8 +107,8 @@ impl Keeper {
         ];
         let kinds = problems.each_ref().map(Option::is_some);
         let logged = std::mem::replace(&mut state.logged, kinds);
-        for (problem, _) in problems.iter().zip(logged).filter(|(_, is_logged)| !is_logged) {
-            for problem in problem.iter() {
+        for (problem, was_logged) in problems.iter().zip(logged) {
+            if !was_logged && let Some(problem) = problem {
                 tracing::warn!(node = cluster.handle.node(), "{problem}");
             }
         }
@@ -138,11 +142,11 @@ fn no_majority(cluster: &Cluster, state: &State, own: i64) -> String {
 fn group_ahead(cluster: &Cluster, state: &State, ahead_ms: u64) -> String {
     let is_missing = |node: &NodeId| state.readings.get(node).is_none_or(|reading| reading.format < FORMAT_VERSION);
     let missing: String =
-        cluster.topology.servers().into_iter().filter(is_missing).map(|of| format!(", also node {of}")).collect();
+        cluster.topology.servers().into_iter().filter(is_missing).map(|node| format!(", also node {node}")).collect();
     format!(
         "a wrong clock has left the time of group {} {} ahead, so its keys do not expire; its leader sets the time back once \
          most clocks agree and all nodes are up and run this release{missing}",
-        state.latest.0,
+        state.latest_group,
         time_text(Duration::from_secs((ahead_ms + 500) / 1000)),
     )
 }

@@ -22,8 +22,8 @@ impl Vote {
     pub(crate) fn take(&mut self, own: i64, peers: &[i64], nodes: usize, floor: i64) -> Verdict {
         let mut clocks = [&[own], peers].concat();
         clocks.sort_unstable();
-        let ends = |majority: &[i64]| (majority[0], majority[majority.len() - 1]);
-        let agreeing = || clocks.windows(nodes / 2 + 1).filter(|of| ends(of).1 - ends(of).0 <= TOLERANCE_US);
+        let spread = |majority: &[i64]| majority[majority.len() - 1] - majority[0];
+        let agreeing = || clocks.windows(nodes / 2 + 1).filter(|majority| spread(majority) <= TOLERANCE_US);
         // Prefer the local clock: its reading has no network delay.
         let agreed = if agreeing().any(|majority| majority.contains(&own)) {
             Some(own)
