@@ -45,10 +45,13 @@ pub extern "C" fn synod_may_block() -> *mut synod_error {
 impl synod_completion {
     /// Runs the body of an exported function. The body returns a value if it has blocked for one.
     pub(crate) fn enter(self, body: impl FnOnce() -> Fallible<Option<Value>>) -> *mut synod_error {
-        let out = Some(self.context.cast::<*mut synod_result>()).filter(|out| self.blocks() && !out.is_null());
+        let out = self.context.cast::<*mut synod_result>();
+        let wants_result = self.blocks() && !out.is_null();
         let store = |value: Option<Value>| {
-            // SAFETY: the argument of `synod_wait` is valid during the call.
-            out.map_or((), |out| unsafe { out.write(value.map_or(ptr::null_mut(), Value::into_raw)) })
+            if wants_result {
+                // SAFETY: the argument of `synod_wait` is valid during the call.
+                unsafe { out.write(value.map_or(ptr::null_mut(), Value::into_raw)) }
+            }
         };
         enter(|| {
             store(None);

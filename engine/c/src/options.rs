@@ -128,8 +128,12 @@ impl Hooks {
 
     /// Runs `call` with a callback and its context, if both are valid.
     fn call<F, T>(&self, callback: Option<F>, call: impl FnOnce(F, *mut c_void) -> T) -> Option<T> {
+        // The lock is held during the callback, so `close` waits for running callbacks.
         let is_open = self.is_open.read().unwrap_or_else(PoisonError::into_inner);
-        callback.filter(|_| *is_open).map(|callback| call_back(|| call(callback, self.options.context)))
+        if !*is_open {
+            return None;
+        }
+        callback.map(|callback| call_back(|| call(callback, self.options.context)))
     }
 
     fn open_machine(&self, group: GroupId) -> Result<Option<Box<dyn StateMachine>>, MachineError> {

@@ -84,8 +84,8 @@ pub(crate) struct OwnedResult {
     value: Value,
 }
 
-pub(crate) fn array<T>(items: &[T]) -> (*const T, usize) {
-    (if items.is_empty() { std::ptr::null() } else { items.as_ptr() }, items.len())
+pub(crate) fn pointer_or_null<T>(items: &[T]) -> *const T {
+    if items.is_empty() { std::ptr::null() } else { items.as_ptr() }
 }
 
 impl OwnedResult {
@@ -103,7 +103,8 @@ impl OwnedResult {
             Value::Entries(read) => {
                 entries.extend(read.entries.iter().map(synod_bytes::from));
                 view.index = read.first_index;
-                (view.entries, view.entry_count) = array(&entries);
+                view.entries = pointer_or_null(&entries);
+                view.entry_count = entries.len();
             }
             Value::End(index) => {
                 view.index = *index;
@@ -117,10 +118,14 @@ impl OwnedResult {
             }
             Value::Members(members) => {
                 view.version = members.version;
-                (view.voters, view.voter_count) = array(&members.voters);
+                view.voters = pointer_or_null(&members.voters);
+                view.voter_count = members.voters.len();
             }
             Value::Text(text) => view.text = text.as_ptr(),
-            Value::Groups(groups) => (view.groups, view.group_count) = groups.view(),
+            Value::Groups(groups) => {
+                view.groups = pointer_or_null(groups.pointers());
+                view.group_count = groups.pointers().len();
+            }
         }
         Self { view, entries, value }
     }

@@ -10,7 +10,7 @@ use crate::boundary::{create, required};
 use crate::error::synod_code::SYNOD_ERROR_UNAVAILABLE;
 use crate::error::synod_error;
 use crate::handle::synod_handle;
-use crate::result::{Value, array, synod_result};
+use crate::result::{Value, pointer_or_null, synod_result};
 
 /// A node's state in a group.
 #[repr(C)]
@@ -88,8 +88,8 @@ impl Groups {
         Self { groups: List::new(groups), _followers: followers }
     }
 
-    pub(crate) fn view(&self) -> (*const *const synod_group_status, usize) {
-        array(&self.groups.pointers)
+    pub(crate) fn pointers(&self) -> &[*const synod_group_status] {
+        &self.groups.pointers
     }
 }
 
@@ -97,7 +97,8 @@ fn describe(shard: &ShardMetrics, metrics: &GroupMetrics) -> (synod_group_status
     let GroupMetrics { group, state, leader, first_index, next_index, applied_index, log_bytes, .. } = *metrics;
     let follower = |&FollowerMetrics { node, lag, is_reachable, .. }| synod_follower_status { node, lag, is_reachable };
     let list = List::new(shard.followers.get(&group).into_iter().flatten().map(follower).collect());
-    let (followers, follower_count) = array(&list.pointers);
+    let followers = pointer_or_null(&list.pointers);
+    let follower_count = list.pointers.len();
     let state = match state {
         GroupState::Leader => SYNOD_GROUP_LEADER,
         GroupState::Follower => SYNOD_GROUP_FOLLOWER,

@@ -91,7 +91,11 @@ fn drain() {
         }
         drop(queue);
         // A pipe would mix a longer write with the program's own lines.
-        let _ = lines.split_inclusive(|byte| *byte == b'\n').try_for_each(|line| stderr.write_all(line));
+        for line in lines.split_inclusive(|byte| *byte == b'\n') {
+            if stderr.write_all(line).is_err() {
+                break;
+            }
+        }
     }
 }
 

@@ -37,7 +37,9 @@ impl Inbox {
         change(&mut work);
         let waker = work.waker.take();
         drop(work);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 }
 

@@ -107,7 +107,9 @@ impl Archive {
             };
             let store_fails = round.failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::Store);
             let detail = round.failure.as_ref().map(Error::detail);
-            archiver.take_if(|_| detail == Some(Detail::RolledBack));
+            if detail == Some(Detail::RolledBack) {
+                archiver = None;
+            }
             if store_fails && may_block && detail != Some(Detail::UnknownArchive) {
                 tracing::warn!(
                     "the store fails: allowing gaps in the cluster's archive, until an archiver runs that blocks"

@@ -90,9 +90,9 @@ impl Chunks {
 pub(crate) async fn point_before(history: &History, point: Position, wanted: &Wanted) -> Result<Option<Position>> {
     let is_early = |state: &State| {
         state.position.sequence <= point.sequence
-            && wanted
-                .iter()
-                .all(|(id, (uid, indexes))| state.group(*id, *uid).is_none_or(|of| of.entries.end <= indexes.start))
+            && wanted.iter().all(|(id, (uid, indexes))| {
+                state.group(*id, *uid).is_none_or(|group| group.entries.end <= indexes.start)
+            })
     };
     Ok(history.search(is_early).await?.map(|state| state.position))
 }

@@ -78,7 +78,7 @@ impl Archive {
         let history = History::open(&self.bucket).await?;
         let floor = history.floor().await?;
         let State { position, cluster, groups, losses, timeline, absences } = history.newest().await?;
-        for id in absences.half_restored.iter() {
+        for id in &absences.half_restored {
             tracing::warn!("{}", half_restored_warning(*id));
         }
         let groups = groups.iter().filter(|(id, _)| !absences.half_restored.contains(id));

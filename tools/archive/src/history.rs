@@ -127,7 +127,7 @@ impl History {
                 _ => error,
             })?
         };
-        for floor in self.floor.iter() {
+        if let Ok(floor) = &self.floor {
             state.prune_to(floor);
         }
         Ok(state)
@@ -163,7 +163,11 @@ impl History {
             }
             middle = rest.len() / 2;
         }
-        if found.is_some() { Ok(found) } else { Ok(Some(self.floor().await?).filter(is_early)) }
+        if found.is_some() {
+            return Ok(found);
+        }
+        let floor = self.floor().await?;
+        Ok(is_early(&floor).then_some(floor))
     }
 
     /// The manifests in a range. Before the floor, only those that pruning has left.

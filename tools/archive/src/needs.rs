@@ -81,7 +81,7 @@ impl Needs {
                 break;
             }
         }
-        Ok(Some(pieces).filter(|pieces| !pieces.is_empty()))
+        Ok(if pieces.is_empty() { None } else { Some(pieces) })
     }
 
     async fn add(&mut self, manifest: Manifest, pieces: &mut Vec<Piece>) -> Result<()> {

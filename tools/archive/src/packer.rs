@@ -13,6 +13,10 @@ const OBJECT_BYTES: u32 = 8 << 20;
 const UPLOADS_IN_FLIGHT: usize = 3;
 /// Smaller pieces have their own objects: a quiet group's entries may be kept for long, and so is all that is beside them.
 const BULK_BYTES: usize = 128 << 10;
+/// The index of the object for small pieces in [`Uploads::open`].
+const SMALL: usize = 0;
+/// The index of the object for bulk pieces.
+const BULK: usize = 1;
 
 pub(crate) struct Packer {
     bucket: Bucket,
@@ -50,7 +54,7 @@ impl Packer {
         let mut uploads = self.uploads.lock().await;
         let plain_bytes = plain.len();
         let stored = compress(plain).into_boxed_slice();
-        let class = usize::from(is_busy || plain_bytes >= BULK_BYTES);
+        let class = if is_busy || plain_bytes >= BULK_BYTES { BULK } else { SMALL };
         let id = || DataId { sequence: self.sequence, random: format::random() };
         let object = uploads.open[class].get_or_insert_with(|| Object { id: id(), parts: Vec::new(), bytes: 0 });
         let stored_bytes = stored.len() as u32;
@@ -80,7 +84,8 @@ impl Uploads {
         if self.open[class].is_none() {
             return;
         }
-        let (bucket, permit) = (bucket.clone(), bucket.upload_permit().await);
+        let bucket = bucket.clone();
+        let permit = bucket.upload_permit().await;
         let Object { id, parts, .. } = self.open[class].take().expect("the object is open");
         self.tasks.spawn(async move {
             let _permit = permit;

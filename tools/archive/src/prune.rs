@@ -121,7 +121,8 @@ impl Pruning {
     }
 
     async fn garbage(&mut self, folder: &str) -> Result<BTreeMap<Name, u64>> {
-        let end = self.floor.position.sequence + u64::from(folder == MANIFESTS);
+        let floor = self.floor.position.sequence;
+        let end = if folder == MANIFESTS { floor + 1 } else { floor };
         let mut objects = self.history.bucket.list(folder, None).await?;
         objects.retain(|name, _| name.sequence() < end && !self.kept.contains(name));
         Ok(objects)

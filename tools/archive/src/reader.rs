@@ -129,10 +129,9 @@ impl Reader {
     }
 
     fn subscribe(&mut self) -> bool {
-        self.source
-            .as_ref()
-            .inspect(|source| self.input = Input::Cluster(source.subscribe(self.next_index).boxed()))
-            .is_some()
+        let Some(source) = &self.source else { return false };
+        self.input = Input::Cluster(source.subscribe(self.next_index).boxed());
+        true
     }
 
     fn queue(&mut self, chunk: &Chunk) -> Result<()> {

@@ -105,7 +105,7 @@ impl Archive {
         mut on_progress: impl FnMut(&RestoreProgress),
     ) -> Result<RestoreProgress> {
         let plan = self.plan(options).await?;
-        for warning in plan.warnings.iter() {
+        for warning in &plan.warnings {
             tracing::warn!("{warning}");
         }
         let mut target = Target::new(&plan, inventory::take(&plan).await?, cluster, options)?;

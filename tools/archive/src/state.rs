@@ -84,7 +84,7 @@ impl State {
         self.losses.retain(|loss| loss.before.sequence >= position.floor);
         self.timeline.advance(self.position, manifest, self.groups.values().all(Group::is_caught_up));
         self.position = position;
-        for absences in manifest.absences.iter() {
+        if let Some(absences) = &manifest.absences {
             self.absences.clone_from(absences);
         }
         // The writer's survey is older than its records.

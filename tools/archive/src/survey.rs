@@ -72,20 +72,22 @@ impl Survey {
             let infos = responsive.iter_mut().filter_map(|(node, client)| client.info(**node, TIMEOUT).ok());
             let led = infos.flat_map(|info| info.groups).filter(|group| group.epoch > 0);
             let leaders = BTreeMap::from_iter(led.map(|group| (group.group, group.leader)));
-            let client = &mut responsive[0].1;
+            let (_, client) = &mut responsive[0];
             client.set_timeout(TIMEOUT);
             (leaders, client.current_layout(), clients)
         };
-        let (leaders, layout);
-        (leaders, layout, self.clients) = tokio::task::spawn_blocking(inquire).await?;
+        let (leaders, layout, clients) = tokio::task::spawn_blocking(inquire).await?;
+        self.clients = clients;
         // A replica may have caught up only since the first survey, on becoming the leader.
         let logs = self.logs().await?;
         let mut groups = BTreeSet::from_iter(logs.keys().map(|(id, _)| *id));
         let failure = layout.map_or_else(
             |error| Some(error.into()),
             |layout| {
-                let missing =
-                    layout.groups.iter().find(|of| (!of.is_dropped() || of.moving) && !groups.contains(&of.group))?;
+                let missing = layout
+                    .groups
+                    .iter()
+                    .find(|listed| (!listed.is_dropped() || listed.moving) && !groups.contains(&listed.group))?;
                 Some(Error::new(ErrorKind::Cluster, "no replica responds").in_group(missing.group))
             },
         );
@@ -146,14 +148,14 @@ impl Survey {
                     let best = logs.entry((replica.group, replica.uid)).or_insert(replica);
                     // The size must not depend on which replica is ahead: its growth starts a round.
                     let bytes = best.bytes.max(replica.bytes);
-                    *best = std::cmp::max_by_key(*best, replica, |of| {
+                    *best = std::cmp::max_by_key(*best, replica, |candidate| {
                         (
-                            of.next_index,
-                            of.writer_epoch,
-                            of.is_sealed,
-                            of.backup.restored_end,
-                            of.backup.is_restoring,
-                            of.first_index,
+                            candidate.next_index,
+                            candidate.writer_epoch,
+                            candidate.is_sealed,
+                            candidate.backup.restored_end,
+                            candidate.backup.is_restoring,
+                            candidate.first_index,
                         )
                     });
                     best.bytes = bytes;

@@ -46,7 +46,7 @@ impl Timeline {
         let Coverage { archived, surveyed } =
             manifest.coverage.unwrap_or(Coverage { archived: None, surveyed: (!is_empty).then_some(time) });
         let before = self.complete.max(archived);
-        self.complete = before.max(surveyed.filter(|_| is_caught_up));
+        self.complete = if is_caught_up { before.max(surveyed) } else { before };
         self.previous_complete = if is_empty { self.complete } else { before };
     }
 }

@@ -64,7 +64,9 @@ impl Archive {
             let reads = pieces.chunk_by(|one, next| {
                 bytes += u64::from(next.plain_bytes);
                 let continues = one.object == next.object && bytes <= VERIFIED_BYTES_MAX;
-                bytes *= u64::from(continues);
+                if !continues {
+                    bytes = 0;
+                }
                 continues
             });
             let reads = stream::iter(Vec::from_iter(reads.map(<[_]>::to_vec)));
@@ -73,11 +75,13 @@ impl Archive {
             while let Some((result, pieces)) = reads.next().await {
                 match result {
                     Err(error) if error.kind() == ErrorKind::Damaged => {
-                        _ = damage.insert(pieces[0].object, error.to_string())
+                        damage.insert(pieces[0].object, error.to_string());
                     }
                     result => result?,
                 }
-                totals.objects += u64::from(objects.insert(pieces[0].object));
+                if objects.insert(pieces[0].object) {
+                    totals.objects += 1;
+                }
                 totals.bytes += pieces.iter().map(|piece| u64::from(piece.stored_bytes)).sum::<u64>();
                 on_progress(totals);
             }

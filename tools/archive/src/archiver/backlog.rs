@@ -84,7 +84,14 @@ impl Backlog {
         let Ok(Some(outcome)) = tokio::time::timeout(duration, self.task.join_next()).await else { return Ok(false) };
         let Outcome { records, last, failure } = outcome?;
         let before = self.waiting.len();
-        (self.turn, self.failure) = (last, records.map(|records| self.add(records)).err().or(failure));
+        self.turn = last;
+        match records {
+            Ok(records) => {
+                self.add(records);
+                self.failure = failure;
+            }
+            Err(error) => self.failure = Some(error),
+        }
         Ok(self.waiting.len() > before)
     }
 
@@ -92,19 +99,24 @@ impl Backlog {
     /// archive or with one of the round's `ends`: the point would lack the requests of those entries.
     pub(super) fn ready(&self, state: &State, ends: &BTreeMap<Key, u64>) -> Vec<Record> {
         let mut ready = Vec::new();
-        let mut reached = ((0, 0), 0, 0);
+        // The records are sorted by group. `end` and `age` describe the ready records of the `current` group.
+        let mut current: Key = (0, 0);
+        let mut end = 0;
+        let mut age = 0;
         for ((key, start), record) in &self.waiting {
-            if reached.0 != *key {
-                reached = (*key, state.group(key.0, key.1).map_or(u64::MAX, |group| group.entries.end), 0);
+            let (id, uid) = *key;
+            if current != *key {
+                current = *key;
+                end = state.group(id, uid).map_or(u64::MAX, |group| group.entries.end);
+                age = 0;
             }
-            let (_, end, age) = &mut reached;
-            let archived = state.group(key.0, key.1).map(|group| &group.state.bounds.next_index);
-            if *start <= *end && Some(&indexes(record).end) <= ends.get(key).max(archived) {
-                *end = indexes(record).end.max(*end);
+            let archived = state.group(id, uid).map(|group| &group.state.bounds.next_index);
+            if *start <= end && Some(&indexes(record).end) <= ends.get(key).max(archived) {
+                end = indexes(record).end.max(end);
                 if let Change::Entries { piece, .. } = record.change {
-                    *age = piece.object.sequence.max(*age);
+                    age = piece.object.sequence.max(age);
                 }
-                ready.push((*age, record));
+                ready.push((age, record));
             }
         }
         // A restore reads in this order, so the pieces of one object should stay together.

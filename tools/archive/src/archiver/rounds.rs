@@ -286,8 +286,8 @@ impl Archiver {
             }
         }
         drop(visits);
-        for record in records.iter() {
-            _ = self.failed.remove(&(record.group, record.uid));
+        for record in &records {
+            self.failed.remove(&(record.group, record.uid));
         }
         self.failed.extend(failed);
         Ok((records, is_complete))
@@ -381,18 +381,22 @@ impl Archiver {
     async fn advance_claims(&mut self, round: &mut Round) {
         self.claimed
             .retain(|(id, uid), index| self.state.group(*id, *uid).is_some_and(|group| claim_index(group) == *index));
-        let advance = |key @ (id, uid): Key| {
-            let group = self.state.group(id, uid).filter(|_| !self.claimed.contains_key(&key))?;
+        let advance = |key: Key| {
+            if self.claimed.contains_key(&key) {
+                return None;
+            }
+            let (id, uid) = key;
+            let group = self.state.group(id, uid)?;
             Some((key, Source::new(&self.client, id, uid), self.claim(claim_index(group))))
         };
         let mut claims = stream::iter(Vec::from_iter(self.settled.keys().copied().filter_map(advance)))
             .map(|(key, source, claim)| async move { (key, source.claim(claim).await.map(|()| claim.next_index)) })
             .buffer_unordered(COMMANDS_IN_FLIGHT);
-        while let Some((key, claimed)) = claims.next().await {
+        while let Some((key @ (id, _), claimed)) = claims.next().await {
             match claimed {
                 Ok(index) => _ = self.claimed.insert(key, index),
                 Err(LogError::NotFound) => {}
-                Err(error) => round.failure = Some(Error::from(error).in_group(key.0)),
+                Err(error) => round.failure = Some(Error::from(error).in_group(id)),
             }
         }
     }
@@ -400,7 +404,8 @@ impl Archiver {
 
 /// A group that cannot be restored without a checkpoint counts as one entry behind, so that a drop waits for that too.
 fn claim_index(group: &Group) -> u64 {
-    group.entries.end - u64::from(group.state.takes_checkpoints && group.restore_index().is_none())
+    let lacks_checkpoint = group.state.takes_checkpoints && group.restore_index().is_none();
+    if lacks_checkpoint { group.entries.end - 1 } else { group.entries.end }
 }
 
 fn is_unchanged(log: &LogInfo, group: &Group) -> bool {

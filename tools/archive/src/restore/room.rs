@@ -17,7 +17,10 @@ pub(super) fn check(client: &mut Client, needed: &BTreeMap<GroupId, u64>) -> Res
         return Ok(());
     }
     let nodes = Vec::from_iter(client.connector().members.iter().map(|member| member.node));
-    nodes.into_iter().try_for_each(|node| check_node(client, node, needed))
+    for node in nodes {
+        check_node(client, node, needed)?;
+    }
+    Ok(())
 }
 
 fn check_node(client: &mut Client, node: NodeId, needed: &BTreeMap<GroupId, u64>) -> Result<()> {

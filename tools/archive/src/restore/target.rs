@@ -75,8 +75,10 @@ impl<'a> Target<'a> {
                 Err(LogError::NotFound) => continue,
                 state => state?,
             };
-            let obstacle = obstacle(group, &state).filter(|_| !self.has_begun);
-            return obstacle.map_or(Ok(Some(state)), |text| Err(Error::refused(text)));
+            return match obstacle(group, &state) {
+                Some(text) if !self.has_begun => Err(Error::refused(text)),
+                _ => Ok(Some(state)),
+            };
         }
         if id > self.cluster.groups {
             return Ok(None);
@@ -97,17 +99,21 @@ impl<'a> Target<'a> {
         settings.sort_by_key(|(_, found, _)| found.is_some());
         let mut admin = self.cluster.client();
         let copies = self.options.copies;
-        let prepare = move |(id, found, keep): (GroupId, Option<_>, _)| {
-            let created = match (found, copies) {
-                (Some(_), _) => Ok(()),
-                (None, None) => admin.create_group(id, 0).map(drop),
-                (None, Some(copies)) => admin.create_group_on(id, 0, &Replicas::Copies(copies)).map(drop),
-            };
-            // If the group exists after all, the next attempt checks it.
-            let kept = created.and_then(|()| if found == Some(keep) { Ok(()) } else { admin.set_retention(id, keep) });
-            kept.map_err(|error| Error::from(error).in_group(id))
+        let prepare_all = move || {
+            for (id, found, keep) in settings {
+                let created = match (found, copies) {
+                    (Some(_), _) => Ok(()),
+                    (None, None) => admin.create_group(id, 0).map(drop),
+                    (None, Some(copies)) => admin.create_group_on(id, 0, &Replicas::Copies(copies)).map(drop),
+                };
+                // If the group exists after all, the next attempt checks it.
+                let kept =
+                    created.and_then(|()| if found == Some(keep) { Ok(()) } else { admin.set_retention(id, keep) });
+                kept.map_err(|error| Error::from(error).in_group(id))?;
+            }
+            Ok(())
         };
-        tokio::task::spawn_blocking(|| settings.into_iter().try_for_each(prepare)).await?
+        tokio::task::spawn_blocking(prepare_all).await?
     }
 
     /// Only a group that exists has a known room. So a refusal drops the groups that were just created.
