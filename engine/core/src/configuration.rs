@@ -98,8 +98,11 @@ impl Configuration {
     /// A group's initial configuration. Voters get ids from 1, in the given order.
     #[must_use]
     pub fn genesis(voters: impl IntoIterator<Item = (u64, ReplicaId)>) -> Self {
-        let number = |(at, (node, replica))| Voter { member: MemberId(at as u16 + 1), node, replica };
-        let voters: Vec<Voter> = voters.into_iter().enumerate().map(number).collect();
+        let voters: Vec<Voter> = voters
+            .into_iter()
+            .enumerate()
+            .map(|(index, (node, replica))| Voter { member: MemberId(index as u16 + 1), node, replica })
+            .collect();
         Self { version: 0, next_member: voters.len() as u16 + 1, phase_2: 0, voters }
     }
 
@@ -107,7 +110,8 @@ impl Configuration {
     /// voters, or witnesses alone would be a quorum. Later changes use [`Configuration::resize`].
     #[must_use]
     pub fn with_phase_2(self, phase_2: u16) -> Option<Self> {
-        Some(Self { phase_2, ..self }).filter(Self::is_legal)
+        let next = Self { phase_2, ..self };
+        if next.is_legal() { Some(next) } else { None }
     }
 
     /// The next configuration, with another phase-2 quorum size; `None` as for [`Configuration::with_phase_2`].
@@ -134,8 +138,9 @@ impl Configuration {
     /// [`Configuration::replace`], or if `node` has another voter.
     #[must_use]
     pub fn exchange(&self, old: u64, node: u64, replica: ReplicaId) -> Option<Self> {
-        let votes = self.member_of(replica).is_some() || old != node && self.voter_on(node).is_some();
-        if votes || self.next_member >= MemberId::LEARNERS {
+        let replica_votes = self.member_of(replica).is_some();
+        let node_is_taken = old != node && self.voter_on(node).is_some();
+        if replica_votes || node_is_taken || self.next_member >= MemberId::LEARNERS {
             return None;
         }
         let mut next = self.clone();
@@ -154,8 +159,8 @@ impl Configuration {
     /// voters or member ids is reached, or witnesses alone would be a quorum.
     #[must_use]
     pub fn add(&self, node: u64, replica: ReplicaId) -> Option<Self> {
-        let known = self.voter_on(node).is_some() || self.member_of(replica).is_some();
-        if known || self.voters.len() == VOTERS_MAX || self.next_member >= MemberId::LEARNERS {
+        let already_votes = self.voter_on(node).is_some() || self.member_of(replica).is_some();
+        if already_votes || self.voters.len() == VOTERS_MAX || self.next_member >= MemberId::LEARNERS {
             return None;
         }
         let mut next = self.clone();
@@ -163,7 +168,7 @@ impl Configuration {
         next.version += 1;
         next.next_member += 1;
         debug_assert!(next.follows(self));
-        Some(next).filter(Self::is_legal)
+        if next.is_legal() { Some(next) } else { None }
     }
 
     /// The next configuration, without the voter on `node`. `None` if there is no such voter, it is the only one, fewer
@@ -174,7 +179,7 @@ impl Configuration {
         let mut next = self.clone();
         next.voters.retain(|voter| voter.node != node);
         next.version += 1;
-        (!next.voters.is_empty() && next.is_legal()).then_some(next)
+        if !next.voters.is_empty() && next.is_legal() { Some(next) } else { None }
     }
 
     /// The final configuration, which drops the group: it has no voters, so no later slot is ever chosen.
@@ -193,9 +198,8 @@ impl Configuration {
     /// changes only `phase_2`, or ends the group.
     #[must_use]
     pub fn follows(&self, before: &Self) -> bool {
-        let missing = |of: &Self, other: &Self| of.voters.iter().filter(|voter| !other.voters.contains(voter)).count();
-        let removed = missing(before, self);
-        let added = missing(self, before);
+        let removed = before.voters.iter().filter(|voter| !self.voters.contains(voter)).count();
+        let added = self.voters.iter().filter(|voter| !before.voters.contains(voter)).count();
         let one_change = if self.phase_2 == before.phase_2 { removed <= 1 && added <= 1 } else { removed + added == 0 };
         self.version == before.version + 1 && (self.voters.is_empty() || one_change)
     }
@@ -229,16 +233,23 @@ impl Configuration {
     #[must_use]
     pub fn is_legal(&self) -> bool {
         let voters = &self.voters;
-        voters.len() <= VOTERS_MAX
-            && usize::from(self.phase_2) <= voters.len()
-            && self.next_member <= MemberId::LEARNERS
-            && voters.iter().enumerate().all(|(at, voter)| {
-                voter.member < MemberId(self.next_member)
-                    && voters[..at].iter().all(|other| {
-                        other.member != voter.member && other.node != voter.node && other.replica != voter.replica
-                    })
-            })
-            && (voters.is_empty() || self.witnesses() < self.quorums().phase_2)
+        // This check comes first, because `quorums` panics if `phase_2` exceeds the number of voters.
+        if voters.len() > VOTERS_MAX || usize::from(self.phase_2) > voters.len() {
+            return false;
+        }
+        if self.next_member > MemberId::LEARNERS {
+            return false;
+        }
+        for (index, voter) in voters.iter().enumerate() {
+            let is_duplicate = voters[..index].iter().any(|earlier| {
+                earlier.member == voter.member || earlier.node == voter.node || earlier.replica == voter.replica
+            });
+            if is_duplicate || voter.member >= MemberId(self.next_member) {
+                return false;
+            }
+        }
+        // Every phase-2 quorum must include a voter that stores the payload.
+        voters.is_empty() || self.witnesses() < self.quorums().phase_2
     }
 }
 
@@ -279,11 +290,14 @@ impl Electorate {
         let mut witnesses = 0;
         for voter in &configuration.voters {
             voters.ids[usize::from(voters.len)] = voter.member;
-            witnesses |= u16::from(voter.is_witness()) << voters.len;
+            if voter.is_witness() {
+                witnesses |= 1 << voters.len;
+            }
             voters.len += 1;
         }
-        // An unknown configuration has version 0 too.
-        let revision = configuration.version.wrapping_add((*configuration != Configuration::default()).into());
+        // The initial configuration has version 0, as an unknown one does, but must have a higher revision.
+        let is_known = *configuration != Configuration::default();
+        let revision = if is_known { configuration.version.wrapping_add(1) } else { 0 };
         Self { me: configuration.member_of(replica), voters, witnesses, revision, quorums: configuration.quorums() }
     }
 
@@ -307,24 +321,25 @@ impl Electorate {
     }
 
     pub(crate) fn is_witness(&self, member: MemberId) -> bool {
-        self.is_voter(member) && self.witnesses >> self.index_of(member) & 1 == 1
+        self.is_voter(member) && self.witnesses & (1 << self.index_of(member)) != 0
     }
 
     /// The next voter after `member`, cyclically, that stores payloads and is not this replica.
     pub(crate) fn next_full_voter(&self, member: MemberId) -> Option<MemberId> {
-        let at = self.voters.iter().position(|voter| *voter == member).unwrap_or(0);
-        let n = self.voters.len();
-        let mut others = (1..=n).map(|step| self.voters[(at + step) % n]);
+        let start = self.voters.iter().position(|voter| *voter == member).unwrap_or(0);
+        let count = self.voters.len();
+        let mut others = (1..=count).map(|step| self.voters[(start + step) % count]);
         others.find(|voter| Some(*voter) != self.me && !self.is_witness(*voter))
     }
 
     #[inline]
     pub(crate) fn index_of(&self, member: MemberId) -> usize {
-        self.voters.iter().position(|v| *v == member).expect("only voters are looked up")
+        self.voters.iter().position(|voter| *voter == member).expect("only voters are looked up")
     }
 
+    /// The voters other than this replica.
     pub(crate) fn peers(&self) -> impl Iterator<Item = MemberId> + '_ {
-        self.voters.iter().copied().filter(|v| Some(*v) != self.me)
+        self.voters.iter().copied().filter(|voter| Some(*voter) != self.me)
     }
 }
 

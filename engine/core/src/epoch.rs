@@ -33,7 +33,11 @@ impl EpochRun {
             // A configuration is proposed only once all earlier slots are chosen, so it leaves no gap in the epoch.
             Body::Configuration(_) => false,
             Body::Batch(_) => {
-                self.open &= value.origin == self.origin;
+                // Another leader's batch breaks the run. Only an epoch start begins a new run, so no later batch of
+                // this epoch can take effect without its predecessors.
+                if value.origin != self.origin {
+                    self.open = false;
+                }
                 self.open
             }
         }

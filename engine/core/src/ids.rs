@@ -125,6 +125,12 @@ impl Ballot {
         MemberId(self.0 as u16)
     }
 
+    /// Whether this ballot is more than [`Ballot::ROUND_JUMP_MAX`] rounds above `round`, and must be ignored.
+    #[inline(always)]
+    pub(crate) fn jumps_too_far_from(self, round: u64) -> bool {
+        self.round() > round.saturating_add(Self::ROUND_JUMP_MAX)
+    }
+
     /// The 64-bit form, which sorts like the ballot itself.
     #[must_use]
     pub fn pack(self) -> u64 {

@@ -50,8 +50,8 @@ impl<P: Payload> Log<P> {
     /// The entry in `slot`, if it is in memory.
     #[inline(always)]
     pub fn get(&self, slot: Slot) -> Option<&Entry<P>> {
-        let at = slot.0.checked_sub(self.floor.0 + 1)?;
-        self.entries.get(usize::try_from(at).ok()?)
+        let index = slot.0.checked_sub(self.floor.0 + 1)?;
+        self.entries.get(usize::try_from(index).ok()?)
     }
 
     /// See [`Replica::relocate`](crate::Replica::relocate).
@@ -72,8 +72,8 @@ impl<P: Payload> Log<P> {
         if slot == self.last().next() {
             self.entries.push_back(entry);
         } else {
-            let at = (slot.0 - self.floor.0 - 1) as usize;
-            self.entries[at] = entry;
+            let index = (slot.0 - self.floor.0 - 1) as usize;
+            self.entries[index] = entry;
         }
     }
 
@@ -101,8 +101,9 @@ impl<P: Payload> Log<P> {
     #[inline(always)]
     fn drop_front(&mut self, up_to: Slot) {
         if up_to > self.floor {
-            let held = (up_to.0 - self.floor.0).min(self.entries.len() as u64);
-            for _ in 0..held {
+            // A snapshot may reach beyond the last entry.
+            let count = (up_to.0 - self.floor.0).min(self.entries.len() as u64);
+            for _ in 0..count {
                 drop(self.entries.pop_front());
             }
             self.floor = up_to;

@@ -3,7 +3,7 @@
 //! With thousands of groups, most of a group's queues hold one or two elements. In a `VecDeque`, each would cost a cache
 //! miss that cannot begin before its owner has arrived.
 //!
-//! Invariant: the first `len.min(N)` places of `inline` are filled, and `rest` has the other elements.
+//! Invariant: the first `len.min(N)` cells of `inline` are filled, and `rest` has the other elements.
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -80,8 +80,8 @@ impl<T, const N: usize> Queue<T, N> {
     #[inline(always)]
     pub fn push_back(&mut self, element: T) {
         match self.inline.get_mut(self.len) {
-            // The place is empty, and `forget` spares the code that would drop its content.
-            Some(place) => core::mem::forget(place.replace(element)),
+            // The cell is empty, and `forget` spares the code that would drop its content.
+            Some(cell) => core::mem::forget(cell.replace(element)),
             None => self.rest.get_or_insert_default().push_back(element),
         }
         self.len += 1;
@@ -96,7 +96,9 @@ impl<T, const N: usize> Queue<T, N> {
             self.inline.swap(position - 1, position);
         }
         if self.len >= N {
-            core::mem::forget(core::mem::replace(&mut self.inline[N - 1], self.rest.as_mut()?.pop_front()));
+            // Refill the last inline cell. As in `push_back`, the cell is empty and needs no drop.
+            let next = self.rest.as_mut()?.pop_front();
+            core::mem::forget(core::mem::replace(&mut self.inline[N - 1], next));
         }
         front
     }
@@ -110,9 +112,15 @@ impl<T, const N: usize> Queue<T, N> {
     /// Like [`Self::iter`].
     #[inline(always)]
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        let mut rest = self.rest.as_mut().filter(|_| self.len > N).map(|rest| rest.iter_mut());
+        let mut rest = match &mut self.rest {
+            Some(rest) if self.len > N => Some(rest.iter_mut()),
+            _ => None,
+        };
         let mut inline = self.inline[..self.len.min(N)].iter_mut();
-        core::iter::from_fn(move || inline.next().map_or_else(|| rest.as_mut()?.next(), Option::as_mut))
+        core::iter::from_fn(move || match inline.next() {
+            Some(cell) => cell.as_mut(),
+            None => rest.as_mut()?.next(),
+        })
     }
 
     /// Lends the elements as a `VecDeque`, for all other operations. Only the inline elements are moved.

@@ -88,6 +88,7 @@ pub enum Timer {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Following {
     pub(crate) ballot: Ballot,
+    /// The first slot in which the leader proposes.
     pub(crate) first: Slot,
 }
 
@@ -99,6 +100,13 @@ pub(crate) struct Learning {
     pub(crate) target: Slot,
     /// The local chosen prefix when the request was sent.
     pub(crate) since: Slot,
+}
+
+/// The fields that every WAL record has.
+pub(crate) struct RecordStamp {
+    pub(crate) seq: RecordSeq,
+    /// The chosen prefix (commit index) that the record persists.
+    pub(crate) chosen: Slot,
 }
 
 /// The tag comes first, because a follower reads nothing else.
@@ -118,6 +126,7 @@ pub struct Replica<P> {
     pub(crate) following: Option<Following>,
     pub(crate) learning: Option<Learning>,
     pub(crate) electorate: Electorate,
+    /// The sequence number of the last WAL record.
     records: RecordSeq,
     /// The chosen prefix (commit index) stored in the last WAL record.
     pub(crate) chosen_recorded: Slot,
@@ -222,7 +231,7 @@ impl<P: Payload> Replica<P> {
         match &self.role {
             Role::Leader(leader) => Some(leader.ballot),
             Role::Follower if !self.votes() => self.known_leader,
-            Role::Candidate(_) | Role::Follower => self.following.map(|f| f.ballot),
+            Role::Candidate(_) | Role::Follower => self.following.map(|following| following.ballot),
         }
     }
 
@@ -234,6 +243,7 @@ impl<P: Payload> Replica<P> {
     /// The leader's ballot, if this replica leads and its epoch start (initial no-op) is chosen.
     pub fn epoch(&self) -> Option<Ballot> {
         match &self.role {
+            // Until the epoch start is chosen, the chosen prefix may lack slots that an earlier leader acknowledged.
             Role::Leader(leader) if leader.open => Some(leader.ballot),
             _ => None,
         }
@@ -278,33 +288,30 @@ impl<P: Payload> Replica<P> {
     /// Handles a message from another replica of the group.
     pub fn receive(&mut self, from: MemberId, message: Message<P>, out: Out<'_, P>) {
         self.check_invariants();
+        // Try the steady-state shortcut first. It takes only a batch, with its payload, that is new at this ballot.
         if let Message::Accept { ballot, first, slot, chosen, value: Value { origin, body: Body::Batch(ref batch) } } =
             message
             && origin == ballot
             && !batch.is_stub()
             && let Some(Acceptance { vote, chosen }) =
-                self.accept_next(from, AcceptHeader { ballot, first, slot, chosen }, |seq, record| {
-                    record.persist_batch(seq, batch, out)
+                self.accept_next(from, AcceptHeader { ballot, first, slot, chosen }, |seq, header| {
+                    header.persist_batch(seq, batch, out)
                 })
         {
             out.push(Action::SendAfter { to: from, vote });
-            return out.extend(chosen.map(|up_to| Action::Chosen { up_to }));
+            if let Some(up_to) = chosen {
+                out.push(Action::Chosen { up_to });
+            }
+            return;
         }
         match message {
-            Message::LearnRequest { from: slot, bytes } => {
-                self.report_caught_up(from, slot, out);
-                // A witness serves only voters, which may hold the payloads. The exception is an ended group: it has no
-                // voters, and the witness may be the only replica that knows of the end.
-                let serves = !self.is_witness() || self.is_voting_peer(from) || self.configuration.is_end();
-                if serves && slot > Slot::ZERO && slot <= self.log().chosen() {
-                    out.push(Action::ServeLearn { to: from, from: slot, bytes });
-                }
-            }
+            Message::LearnRequest { from: slot, bytes } => self.on_learn_request(from, slot, bytes, out),
             Message::Learned { slot, through, value } => self.on_learned(from, slot, through, value, out),
             Message::Behind { chosen, ballot } => self.on_behind(from, chosen, ballot, out),
+            // The arms below this one run only between two voters of the current configuration.
             message if !self.is_voting_peer(from) => self.receive_as_non_voter(from, &message, out),
             Message::PreVote { ballot, version } => {
-                if self.same_configuration(from, version, out) {
+                if self.reconcile_version(from, version, out) {
                     self.on_pre_vote(from, ballot, out);
                 }
             }
@@ -313,32 +320,14 @@ impl<P: Payload> Replica<P> {
             }
             Message::Accept { ballot, first, slot, chosen, value } => {
                 self.on_accept(from, ballot, first, slot, value, out);
-                self.on_commit(ballot, first, chosen, out);
+                self.apply_commit_index(ballot, first, chosen, out);
             }
             Message::Expected { ballot, next } => self.on_expected(from, ballot, next, out),
             Message::Reject { ballot, promised } => self.on_reject(ballot, promised, out),
-            Message::Commit { ballot, first, chosen, low, .. } => {
-                if ballot < self.promised() && ballot.member() == from {
-                    // The sender is a stale leader. In an idle group, only this Reject tells it so.
-                    mark(Mark::CommitBelowPromise);
-                    let promised = self.promised();
-                    out.push(Action::Send { to: from, message: Message::Reject { ballot, promised } });
-                }
-                self.follow(from, ballot, first, out);
-                self.promise_followed(ballot, out);
-                self.on_commit(ballot, first, chosen, out);
-                if self.log().chosen() < chosen && !matches!(self.role, Role::Leader(_)) {
-                    // The leader is idle, or no longer streams the missing slots.
-                    self.learn(from, chosen, out);
-                }
-                if self.following.is_some_and(|f| f.ballot == ballot) {
-                    self.low = self.low.max(low.min(self.log().chosen()));
-                    self.acknowledge_chosen(chosen, out);
-                }
-            }
+            Message::Commit { ballot, first, chosen, low, .. } => self.on_commit(from, ballot, first, chosen, low, out),
             Message::Campaign { ballot, .. } => self.on_campaign(from, ballot, out),
             Message::Resign { ballot } => {
-                if self.following.is_some_and(|f| f.ballot == ballot) {
+                if self.is_following(ballot) {
                     mark(Mark::ResignHeard);
                     self.leader_lost(out);
                 }
@@ -349,7 +338,7 @@ impl<P: Payload> Replica<P> {
     /// Handles a commit index [`Hint`]. It triggers no catch-up: the Commit that follows does.
     pub fn receive_hint(&mut self, from: MemberId, hint: Hint, out: Out<'_, P>) {
         if self.is_voting_peer(from) {
-            self.on_commit(hint.ballot, hint.first, hint.chosen, out);
+            self.apply_commit_index(hint.ballot, hint.first, hint.chosen, out);
         }
     }
 
@@ -357,7 +346,7 @@ impl<P: Payload> Replica<P> {
     pub fn receive_vote(&mut self, from: MemberId, vote: Vote<P>, out: Out<'_, P>) {
         self.check_invariants();
         if let Vote::Prepare { version, .. } = &vote
-            && !self.same_configuration(from, *version, out)
+            && !self.reconcile_version(from, *version, out)
         {
             return;
         }
@@ -384,12 +373,13 @@ impl<P: Payload> Replica<P> {
     /// Reports that WAL record `seq` and all earlier ones are durable.
     pub fn durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
         if let Some(tally) = self.count_own_votes(seq) {
-            return out.extend(tally.action());
+            tally.emit(out);
+            return;
         }
         match &mut self.role {
-            Role::Leader(_) => self.own_durable(seq, out),
+            Role::Leader(_) => self.on_own_votes_durable(seq, out),
             Role::Candidate(candidate) => {
-                if candidate.own_promise_durable(seq) {
+                if candidate.record_own_promise(seq) {
                     self.conclude_phase_1(out);
                 }
             }
@@ -404,16 +394,7 @@ impl<P: Payload> Replica<P> {
             Timer::Off => {}
             Timer::Election => self.on_election_timeout(out),
             Timer::Progress => self.on_progress_timeout(out),
-            Timer::Learn => {
-                mark(Mark::LearnElsewhere);
-                // Send the catch-up request to another peer: this one may be down.
-                let learning = self.learning.take();
-                self.report_stable(out);
-                match learning {
-                    Some(learning) if self.votes() => self.learn_after(learning.from, learning.target, out),
-                    _ => self.learn_from_next(out),
-                }
-            }
+            Timer::Learn => self.on_learn_timeout(out),
         }
     }
 
@@ -502,17 +483,24 @@ impl<P: Payload> Replica<P> {
         self.electorate.me.is_some_and(|me| me != from) && self.electorate.is_voter(from)
     }
 
+    /// Whether this replica follows the leader of exactly this ballot.
+    #[inline(always)]
+    pub(crate) fn is_following(&self, ballot: Ballot) -> bool {
+        self.following.is_some_and(|following| following.ballot == ballot)
+    }
+
+    /// Appends a record to the WAL, and returns the sequence number for which a vote on that record must wait.
     pub(crate) fn persist(&mut self, record: Record<P>, out: Out<'_, P>) -> RecordSeq {
-        let (seq, chosen) = self.next_record();
+        let RecordStamp { seq, chosen } = self.next_record();
         out.push(Action::Persist { seq, chosen, record });
         seq
     }
 
     /// A new record's sequence number, and the chosen prefix that it carries.
-    pub(crate) fn next_record(&mut self) -> (RecordSeq, Slot) {
+    pub(crate) fn next_record(&mut self) -> RecordStamp {
         self.records.0 += 1;
         self.chosen_recorded = self.log().chosen();
-        (self.records, self.chosen_recorded)
+        RecordStamp { seq: self.records, chosen: self.chosen_recorded }
     }
 
     /// The last WAL record's sequence number. Once that record is durable, so is everything appended so far.
@@ -520,6 +508,7 @@ impl<P: Payload> Replica<P> {
         self.records
     }
 
+    /// Sends a message to all other voters.
     pub(crate) fn broadcast(&self, message: &Message<P>, out: Out<'_, P>) {
         for to in self.electorate.peers() {
             out.push(Action::Send { to, message: message.clone() });
@@ -528,11 +517,9 @@ impl<P: Payload> Replica<P> {
 
     /// Follows the leader of `ballot`, unless a higher ballot is promised here.
     pub(crate) fn follow(&mut self, from: MemberId, ballot: Ballot, first: Slot, out: Out<'_, P>) {
-        if ballot < self.promised()
-            || ballot.member() != from
-            || ballot.round() > self.promised().round().saturating_add(Ballot::ROUND_JUMP_MAX)
-            || self.following.is_some_and(|f| f.ballot >= ballot)
-        {
+        let is_valid = ballot.member() == from && !ballot.jumps_too_far_from(self.promised().round());
+        let follows_same_or_newer = self.following.is_some_and(|following| following.ballot >= ballot);
+        if !is_valid || ballot < self.promised() || follows_same_or_newer {
             return;
         }
         match &self.role {
@@ -550,15 +537,39 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
+    /// Handles a [`Message::Commit`].
+    fn on_commit(&mut self, from: MemberId, ballot: Ballot, first: Slot, chosen: Slot, low: Slot, out: Out<'_, P>) {
+        if ballot < self.promised() && ballot.member() == from {
+            // The sender is a stale leader. In an idle group, only this Reject tells it so.
+            mark(Mark::CommitBelowPromise);
+            self.reject(from, ballot, out);
+        }
+        self.follow(from, ballot, first, out);
+        self.promise_followed(ballot, out);
+        // Even a stale leader's commit index is true: a chosen slot stays chosen.
+        self.apply_commit_index(ballot, first, chosen, out);
+        if self.log().chosen() < chosen && !self.leads() {
+            // The leader is idle, or no longer streams the missing slots.
+            self.learn(from, chosen, out);
+        }
+        if self.is_following(ballot) {
+            // The low watermark permits trimming, so it must not pass the local chosen prefix.
+            self.low = self.low.max(low.min(self.log().chosen()));
+            self.acknowledge_chosen(chosen, out);
+        }
+    }
+
     /// Advances the chosen prefix, given that slots `first..=chosen` were chosen by votes at `ballot`. Only values
     /// accepted here at `ballot` or above qualify; the others must be fetched.
-    fn on_commit(&mut self, ballot: Ballot, first: Slot, chosen: Slot, out: Out<'_, P>) {
+    fn apply_commit_index(&mut self, ballot: Ballot, first: Slot, chosen: Slot, out: Out<'_, P>) {
         if matches!(self.role, Role::Leader(_)) {
             return;
         }
         let mut up_to = self.log().chosen();
         while up_to < chosen && up_to.next() >= first {
             match self.log().get(up_to.next()) {
+                // Once a value is chosen at a ballot, that ballot and all higher ones propose no other value in the
+                // slot. A value from a lower ballot may be a different one.
                 Some(entry) if entry.accepted >= ballot => up_to = up_to.next(),
                 _ => {
                     mark(Mark::CommitNotHeld);
@@ -574,6 +585,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Grows the chosen prefix to `up_to`, if that is higher, and activates any configuration in the new slots.
     pub(crate) fn choose(&mut self, up_to: Slot, out: Out<'_, P>) {
         if up_to > self.log().chosen() {
             let before = self.log().chosen();
@@ -589,8 +601,10 @@ impl<P: Payload> Replica<P> {
         if target <= self.log().chosen() {
             return;
         }
-        if self.electorate.is_witness(from) && (self.is_witness() || self.log().last() == self.log().chosen()) {
-            return self.learn_after(from, target, out);
+        let may_hold_payloads = !self.is_witness() && self.log().last() != self.log().chosen();
+        if self.electorate.is_witness(from) && !may_hold_payloads {
+            self.learn_after(from, target, out);
+            return;
         }
         if let Some(learning) = &mut self.learning {
             learning.target = learning.target.max(target);
@@ -602,6 +616,32 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
+    /// Handles a catch-up request for the chosen values from `slot` on.
+    fn on_learn_request(&mut self, from: MemberId, slot: Slot, bytes: u32, out: Out<'_, P>) {
+        self.report_caught_up(from, slot, out);
+        // A witness serves only voters, which may hold the payloads. The exception is an ended group: it has no
+        // voters, and the witness may be the only replica that knows of the end.
+        let serves = !self.is_witness() || self.is_voting_peer(from) || self.configuration.is_end();
+        // The requester takes the response as chosen, so only chosen slots may be served.
+        let is_chosen = slot > Slot::ZERO && slot <= self.log().chosen();
+        if serves && is_chosen {
+            out.push(Action::ServeLearn { to: from, from: slot, bytes });
+        }
+    }
+
+    /// Sends the catch-up request to another peer, because the current source may be down.
+    fn on_learn_timeout(&mut self, out: Out<'_, P>) {
+        mark(Mark::LearnElsewhere);
+        let learning = self.learning.take();
+        self.report_stable(out);
+        match learning {
+            Some(learning) if self.votes() => self.learn_after(learning.from, learning.target, out),
+            _ => self.learn_from_next(out),
+        }
+    }
+
+    /// Handles one value of a catch-up response that ends at slot `through`. Only the value that directly follows the
+    /// chosen prefix is stored, so the prefix has no gaps.
     fn on_learned(&mut self, from: MemberId, slot: Slot, through: Slot, value: Value<P>, out: Out<'_, P>) {
         let Some(learning) = self.learning else { return };
         let next = self.log().chosen().next();
@@ -613,16 +653,20 @@ impl<P: Payload> Replica<P> {
             // (slot, origin) identifies a value, so one that is already stored need not be written again.
             let is_missing = self.log().get(slot).is_none_or(|entry| entry.value.origin != value.origin);
             if self.lacks_payload(&value) {
-                mark(if is_missing { Mark::StubNotHeld } else { Mark::StubLearned });
                 if is_missing {
+                    // A witness has named a value that is not stored here. Only a full voter can send the payload.
+                    mark(Mark::StubNotHeld);
                     self.learning = None;
-                    return self.learn_after(from, learning.target.max(slot), out);
+                    self.learn_after(from, learning.target.max(slot), out);
+                    return;
                 }
+                mark(Mark::StubLearned);
             }
             let value = self.stored_form(value);
             if is_missing {
                 mark(Mark::LearnedWritten);
                 debug_assert!(self.is_witness() || !value.is_stub(), "only a witness stores stubs");
+                // Learning is not a vote: the entry has no ballot, and the promise is unchanged.
                 self.acceptor.log.put(slot, Entry { accepted: Ballot::ZERO, value: value.clone() });
                 self.persist(Record::Learned { slot, value }, out);
             } else {
@@ -649,6 +693,7 @@ impl<P: Payload> Replica<P> {
         self.end_learning(out);
     }
 
+    /// Ends a catch-up. A follower rejoins the stream of Accepts, and a candidate counts its promises again.
     fn end_learning(&mut self, out: Out<'_, P>) {
         self.learning = None;
         out.push(Action::RestartTimer);
@@ -664,28 +709,26 @@ impl<P: Payload> Replica<P> {
 
     /// In an idle group: persists and acknowledges the chosen prefix, so that the log below it can be trimmed.
     fn acknowledge_chosen(&mut self, chosen: Slot, out: Out<'_, P>) {
-        if let Some(following) = self.following
-            && self.chosen_recorded < self.log().chosen()
-        {
+        let Some(Following { ballot, first }) = self.following else { return };
+        if self.chosen_recorded < self.log().chosen() {
             let seq = self.persist(Record::Chosen, out);
-            self.acknowledge(following.ballot, following.first, seq, out);
-        } else if let Some(following) = self.following
-            && self.log().chosen() == chosen
-            && self.low < chosen
-        {
+            self.acknowledge(ballot, first, seq, out);
+        } else if self.log().chosen() == chosen && self.low < chosen {
             // The earlier acknowledgement may have been lost, and without it no voter could ever trim its log.
             mark(Mark::SettledAgain);
             let seq = self.last_record();
-            self.acknowledge(following.ballot, following.first, seq, out);
+            self.acknowledge(ballot, first, seq, out);
         }
     }
 
     /// Tells the leader the persisted chosen prefix of a follower whose catch-up stalls. Its disk may be full of slots
     /// that it keeps until the low watermark passes them.
     fn report_stable(&self, out: Out<'_, P>) {
+        let Some(Following { ballot, .. }) = self.following else { return };
         let stable = self.chosen_recorded;
-        let seq = self.last_record();
-        if let Some(Following { ballot, .. }) = self.following.filter(|_| self.low < stable) {
+        if self.low < stable {
+            // The last record carries this chosen prefix, so the vote waits for that record.
+            let seq = self.last_record();
             let vote = Vote::Accepted { ballot, up_to: stable, stable };
             out.push(Action::SendAfter { to: ballot.member(), vote: HeldVote::new(seq, vote) });
         }

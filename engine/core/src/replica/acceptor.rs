@@ -14,6 +14,7 @@ use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
 use crate::message::{Message, Vote};
 use crate::replica::{Out, Replica, Role};
+use crate::steady::AcceptRecord;
 use crate::value::{Payload, Value};
 
 /// A replica's acceptor state: its promise and its accepted values.
@@ -47,7 +48,8 @@ impl<P: Payload> Acceptor<P> {
             Some(run) if run.ballot == ballot => run.up_to.max(self.log.chosen()),
             _ => self.log.chosen(),
         };
-        // Stop at a slot that was accepted at an older ballot.
+        // Stop at a slot that was accepted at an older ballot. Otherwise votes from two ballots could add up to one
+        // quorum.
         while self.log.get(up_to.next()).is_some_and(|entry| entry.accepted == ballot) {
             up_to = up_to.next();
         }
@@ -57,7 +59,8 @@ impl<P: Payload> Acceptor<P> {
         up_to
     }
 
-    /// Skips to a snapshot at `slot`. The promise and later votes are kept.
+    /// Skips to a snapshot at `slot`. The promise and later votes are kept: other replicas may rely on them, and the
+    /// next phase 1 could otherwise miss a chosen value.
     pub(crate) fn skip_to(&mut self, slot: Slot) {
         self.log.skip_to(slot);
         self.run = None;
@@ -71,23 +74,23 @@ impl<P: Payload> Acceptor<P> {
             self.log.get(slot).is_none_or(|entry| entry.accepted <= ballot),
             "a slot's accepted ballot never decreases"
         );
+        // This acceptor may have missed the Prepare. Without the promise, a lower ballot could overwrite the value.
         self.promised = ballot;
         self.log.put(slot, Entry { accepted: ballot, value });
     }
 }
 
 impl<P: Payload> Replica<P> {
+    /// Phase 1b: promises `ballot` unless a higher one is promised, and reports every value above the chosen prefix.
     pub(crate) fn on_prepare(&mut self, from: MemberId, ballot: Ballot, attempt: u32, out: Out<'_, P>) {
-        if ballot.member() != from
-            || ballot.round() > self.promised().round() + Ballot::ROUND_JUMP_MAX
-            || self.electorate.is_witness(from)
-        {
+        let is_valid_ballot = ballot.member() == from && !ballot.jumps_too_far_from(self.promised().round());
+        // A witness never leads, so its Prepare is invalid.
+        if !is_valid_ballot || self.electorate.is_witness(from) {
             return;
         }
         if ballot < self.promised() {
             mark(Mark::PrepareBelowPromise);
-            let promised = self.promised();
-            out.push(Action::Send { to: from, message: Message::Reject { ballot, promised } });
+            self.reject(from, ballot, out);
             return;
         }
         self.round_seen = self.round_seen.max(ballot.round());
@@ -99,7 +102,8 @@ impl<P: Payload> Replica<P> {
             mark(Mark::PrepareAgain);
         }
         assert!(!self.leads(), "a replica that promises another's ballot does not lead");
-        // The reported values may be in any WAL record appended so far, so the response waits for the last record.
+        // The promise and the reported values may be in any WAL record appended so far. The response waits for the last
+        // record, so a crash cannot undo anything that the candidate has counted.
         let seq = self.last_record();
         let chosen = self.log().chosen();
         let last = self.log().last();
@@ -121,11 +125,16 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
+    /// Tells the sender of `ballot` that a higher ballot is promised here.
+    pub(crate) fn reject(&self, to: MemberId, ballot: Ballot, out: Out<'_, P>) {
+        out.push(Action::Send { to, message: Message::Reject { ballot, promised: self.promised() } });
+    }
+
     /// Promises the followed leader's ballot, in case this voter missed the election. An idle leader sends no Accept
     /// that would raise the promise, and without it this voter can neither confirm a ReadIndex nor accept a leadership
     /// transfer.
     pub(crate) fn promise_followed(&mut self, ballot: Ballot, out: Out<'_, P>) {
-        if ballot > self.promised() && self.following.is_some_and(|following| following.ballot == ballot) {
+        if ballot > self.promised() && self.is_following(ballot) {
             mark(Mark::FollowedPromised);
             assert!(matches!(self.role, Role::Follower), "only a follower has a leader");
             self.acceptor.promised = ballot;
@@ -133,6 +142,8 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Phase 2b: accepts a value unless a higher ballot is promised. Slots are accepted strictly in order, so that one
+    /// cumulative acknowledgement covers them all.
     pub(crate) fn on_accept(
         &mut self,
         from: MemberId,
@@ -142,20 +153,17 @@ impl<P: Payload> Replica<P> {
         value: Value<P>,
         out: Out<'_, P>,
     ) {
-        if ballot.member() != from
-            || ballot.round() > self.promised().round() + Ballot::ROUND_JUMP_MAX
-            || value.origin > ballot
-            || slot < first
-            || first == Slot::ZERO
-            || self.lacks_payload(&value)
-        {
+        let is_valid_ballot = ballot.member() == from && !ballot.jumps_too_far_from(self.promised().round());
+        let is_valid_slot = first != Slot::ZERO && slot >= first;
+        // A full voter's vote vouches for the payload, so a full voter never accepts a stub.
+        if !is_valid_ballot || !is_valid_slot || value.origin > ballot || self.lacks_payload(&value) {
             return;
         }
         let value = self.stored_form(value);
         if ballot < self.promised() {
+            // The higher ballot relies on the reports of its phase 1, which would not include this value.
             mark(Mark::AcceptBelowPromise);
-            let promised = self.promised();
-            out.push(Action::Send { to: from, message: Message::Reject { ballot, promised } });
+            self.reject(from, ballot, out);
             return;
         }
         self.follow(from, ballot, first, out);
@@ -168,6 +176,7 @@ impl<P: Payload> Replica<P> {
         }
         let up_to = self.acceptor.run_up_to(ballot, first);
         if slot <= up_to {
+            // The record of the earlier vote may not be durable yet, so the repeated vote waits for the last record.
             mark(Mark::AcceptAgain);
             let seq = self.last_record();
             self.acknowledge(ballot, first, seq, out);
@@ -175,10 +184,13 @@ impl<P: Payload> Replica<P> {
             if slot <= self.log().last() {
                 mark(Mark::AcceptOverOlder);
             }
-            let (seq, record) = self.next_accept(ballot, first, slot);
-            self.acceptor.accept(ballot, slot, record.persist(seq, value, out));
+            let AcceptRecord { seq, header } = self.next_accept(ballot, first, slot);
+            let value = header.persist(seq, value, out);
+            self.acceptor.accept(ballot, slot, value);
             self.acknowledge(ballot, first, seq, out);
-        } else if let Some(run) = self.acceptor.run.as_mut().filter(|run| !run.is_gap_reported) {
+        } else if let Some(run) = &mut self.acceptor.run
+            && !run.is_gap_reported
+        {
             mark(Mark::AcceptLeavesGap);
             run.is_gap_reported = true;
             out.push(Action::Send { to: from, message: Message::Expected { ballot, next: up_to.next() } });
@@ -191,9 +203,9 @@ impl<P: Payload> Replica<P> {
             return;
         }
         let up_to = self.acceptor.run_up_to(ballot, first);
-        let unrecorded = first.max(self.chosen_recorded.next()).0..=self.log().chosen().0;
-        let at_ballot = |slot| self.log().get(slot).is_some_and(|entry| entry.accepted == ballot);
-        let seq = if unrecorded.into_iter().all(|slot| at_ballot(Slot(slot))) {
+        let mut chosen_unrecorded = (first.max(self.chosen_recorded.next()).0..=self.log().chosen().0).map(Slot);
+        let is_accepted_at_ballot = |slot| self.log().get(slot).is_some_and(|entry| entry.accepted == ballot);
+        let seq = if chosen_unrecorded.all(is_accepted_at_ballot) {
             seq
         } else {
             // Some acknowledged slots are only known to be chosen, and no WAL record says so yet. After a crash they
@@ -225,7 +237,7 @@ impl<P: Payload> Replica<P> {
             }
             Role::Follower => {}
         }
-        if self.following.is_some_and(|f| f.ballot < ballot) {
+        if self.following.is_some_and(|following| following.ballot < ballot) {
             self.following = None;
             self.learning = None;
         }

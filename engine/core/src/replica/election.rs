@@ -26,21 +26,52 @@ const _: () = assert!(VOTERS_MAX <= u32::BITS as usize, "the pre-vote bitmap has
 /// A received promise, with the reports of accepted values that have arrived so far.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Promise<P> {
+    /// The acceptor's chosen prefix. Its reports start in the next slot.
     chosen: Slot,
+    /// The number of reports that the acceptor has announced.
     expected: u32,
-    reports: Vec<(Slot, Ballot, Value<P>)>,
+    reports: Vec<Report<P>>,
+}
+
+impl<P> Promise<P> {
+    /// Whether all reports have arrived. Until then, a missing report may hide a chosen value.
+    fn is_complete(&self) -> bool {
+        self.reports.len() as u32 == self.expected
+    }
+}
+
+/// A received [`Vote::Report`]: an acceptor's value in one slot.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+struct Report<P> {
+    slot: Slot,
+    accepted: Ballot,
+    value: Value<P>,
+}
+
+/// Of the values found for a slot so far, the one accepted at the highest ballot.
+struct Highest<'a, P> {
+    accepted: Ballot,
+    value: &'a Value<P>,
+}
+
+/// The voters whose reports decide which values a new leader adopts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reporters {
+    All,
+    /// All but the witnesses.
+    FullVoters,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Stage<P> {
     /// `granted` is a bitmap, indexed by voter.
-    PreVote {
-        granted: u32,
-    },
+    PreVote { granted: u32 },
     Phase1 {
+        /// The WAL record of the candidate's own promise.
         own: RecordSeq,
         own_durable: bool,
         attempt: u32,
+        /// The other voters' promises, indexed by voter, so that no voter counts twice.
         promises: Vec<Option<Promise<P>>>,
     },
 }
@@ -55,8 +86,8 @@ pub(crate) struct Candidate<P> {
 }
 
 impl<P> Candidate<P> {
-    /// True when the candidate's own promise has just become durable.
-    pub(crate) fn own_promise_durable(&mut self, seq: RecordSeq) -> bool {
+    /// Records that the WAL is durable up to `seq`. Returns true if the candidate's promise has just become durable.
+    pub(crate) fn record_own_promise(&mut self, seq: RecordSeq) -> bool {
         match &mut self.stage {
             Stage::Phase1 { own, own_durable, .. } if !*own_durable && *own <= seq => {
                 *own_durable = true;
@@ -86,6 +117,7 @@ impl<P: Payload> Replica<P> {
         self.conclude_pre_vote(out);
     }
 
+    /// Retries phase 1 at the same ballot while attempts remain, and otherwise starts a new pre-vote.
     pub(crate) fn on_election_timeout(&mut self, out: Out<'_, P>) {
         if let Role::Candidate(candidate) = &mut self.role
             && let Stage::Phase1 { own, attempt, promises, .. } = &mut candidate.stage
@@ -93,9 +125,7 @@ impl<P: Payload> Replica<P> {
         {
             mark(Mark::Phase1TriedAgain);
             *attempt += 1;
-            for p in promises.iter_mut() {
-                *p = None;
-            }
+            promises.fill_with(|| None);
             let version = self.configuration.version;
             let ballot = candidate.ballot;
             let order = candidate.order;
@@ -112,6 +142,7 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
+    /// Repeats the current request to a voter, which may have missed it.
     pub(crate) fn on_candidate_connected(&mut self, member: MemberId, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &self.role else { return };
         let ballot = candidate.ballot;
@@ -129,6 +160,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Grants a pre-vote if this replica has no leader and would promise the ballot.
     pub(crate) fn on_pre_vote(&mut self, from: MemberId, ballot: Ballot, out: Out<'_, P>) {
         if let Role::Leader(leader) = &self.role {
             mark(Mark::PreVoteAtLeader);
@@ -141,9 +173,10 @@ impl<P: Payload> Replica<P> {
             // A leader that campaigns has stepped down, and its Resign was lost.
             self.leader_lost(out);
         }
-        let led = matches!(self.role, Role::Leader(_)) || self.following.is_some();
+        let has_leader = self.leads() || self.following.is_some();
         let promised = self.promised();
-        let granted = !led && ballot > promised && ballot.round() <= promised.round() + Ballot::ROUND_JUMP_MAX;
+        let would_promise = ballot > promised && !ballot.jumps_too_far_from(promised.round());
+        let granted = !has_leader && would_promise;
         out.push(Action::Send { to: from, message: Message::PreVoteReply { ballot, granted, promised } });
     }
 
@@ -164,13 +197,14 @@ impl<P: Payload> Replica<P> {
         if granted {
             *voters |= 1 << index;
             self.conclude_pre_vote(out);
-        } else if promised.round() <= self.round_seen.saturating_add(Ballot::ROUND_JUMP_MAX) {
+        } else if !promised.jumps_too_far_from(self.round_seen) {
             mark(Mark::PreVoteRefused);
             // The next campaign uses a ballot above the rejecting voter's promise.
             self.round_seen = self.round_seen.max(promised.round());
         }
     }
 
+    /// Begins phase 1 once enough voters have granted the pre-vote.
     fn conclude_pre_vote(&mut self, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &mut self.role else { return };
         let Stage::PreVote { granted } = &candidate.stage else { return };
@@ -197,6 +231,8 @@ impl<P: Payload> Replica<P> {
         self.following = None;
         self.acceptor.promised = ballot;
         self.round_seen = ballot.round();
+        // Every Prepare waits for this record. After a restart the replica therefore campaigns above this ballot, and
+        // cannot propose a second value in a slot at the same ballot.
         let own = self.persist(Record::Promise { ballot }, out);
         let promises = self.electorate.voters.iter().map(|_| None).collect();
         self.role = Role::Candidate(Candidate {
@@ -214,6 +250,7 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
+    /// Stores a promise for the current ballot and attempt. An older promise could omit values accepted since.
     pub(crate) fn on_promise(
         &mut self,
         from: MemberId,
@@ -234,6 +271,7 @@ impl<P: Payload> Replica<P> {
         self.conclude_phase_1(out);
     }
 
+    /// Adds a report of an accepted value to its sender's promise.
     #[allow(clippy::too_many_arguments)]
     pub(crate) fn on_report(
         &mut self,
@@ -249,23 +287,26 @@ impl<P: Payload> Replica<P> {
         let Role::Candidate(candidate) = &mut self.role else { return };
         let Stage::Phase1 { attempt: current, promises, .. } = &mut candidate.stage else { return };
         let stale = candidate.ballot != ballot || *current != attempt;
-        if stale || accepted >= ballot || value.origin > accepted {
+        // A valid report is of a vote before this ballot, for a value that was first proposed no later than that vote.
+        let is_valid = accepted < ballot && value.origin <= accepted;
+        if stale || !is_valid {
             mark(Mark::ReportStale);
             return;
         }
         let Some(promise) = &mut promises[index] else { return };
-        // Reports of accepted values follow their promise in slot order; drop any that is out of order.
-        if slot.0.checked_sub(promise.chosen.0) != Some(1 + promise.reports.len() as u64)
-            || promise.reports.len() as u32 == promise.expected
-        {
+        // Reports follow their promise in slot order. Dropping any other report ensures that a duplicate cannot stand
+        // in for a missing one.
+        let is_next = slot.0.checked_sub(promise.chosen.0) == Some(1 + promise.reports.len() as u64);
+        if !is_next || promise.is_complete() {
             return;
         }
-        promise.reports.push((slot, accepted, value));
+        promise.reports.push(Report { slot, accepted, value });
         debug_assert!(promise.reports.len() <= promise.expected as usize);
         self.conclude_phase_1(out);
     }
 
-    /// Becomes leader once a phase-1 quorum of complete promises has arrived.
+    /// Becomes leader once a phase-1 quorum of complete promises has arrived. That quorum shares a voter with every
+    /// phase-2 quorum, so its reports include every value that a lower ballot may have chosen after the chosen prefix.
     pub(crate) fn conclude_phase_1(&mut self, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &self.role else { return };
         let Stage::Phase1 { own_durable: true, promises, .. } = &candidate.stage else { return };
@@ -275,33 +316,41 @@ impl<P: Payload> Replica<P> {
         // The candidate's own promise, which is durable.
         let mut counted = 1;
         let mut witness_promises = 0;
-        let mut behind = None;
+        // A voter whose chosen prefix is ahead of the candidate's, and that prefix.
+        let mut ahead = None;
         for (index, promise) in promises.iter().enumerate() {
             let Some(promise) = promise else { continue };
-            if promise.reports.len() as u32 != promise.expected {
+            if !promise.is_complete() {
                 continue;
             }
+            let member = self.electorate.voters[index];
+            let is_witness = self.electorate.is_witness(member);
             if promise.chosen > prefix {
-                // Count the promise only after catching up to its commit index: never re-propose chosen slots.
-                let member = self.electorate.voters[index];
-                if behind.is_none() || !self.electorate.is_witness(member) {
-                    behind = Some((member, promise.chosen));
+                // The voter does not report its chosen slots, so they would look empty. Its promise counts only after
+                // the candidate has learned those slots, preferably from a voter that has the payloads.
+                if ahead.is_none() || !is_witness {
+                    ahead = Some((member, promise.chosen));
                 }
-            } else {
-                counted += 1;
-                witness_promises += usize::from(self.electorate.is_witness(self.electorate.voters[index]));
+                continue;
+            }
+            counted += 1;
+            if is_witness {
+                witness_promises += 1;
             }
         }
         let needed = self.electorate.quorums.phase_1;
-        let all = |_: usize| true;
-        let full = |index: usize| !self.electorate.is_witness(self.electorate.voters[index]);
-        let adopted = (counted >= needed).then(|| self.adopt(promises, prefix, all)).flatten();
-        // If the non-witnesses are a quorum by themselves, a value that none of them holds was never chosen.
-        let enough = counted - witness_promises >= needed && witness_promises > 0;
-        let adopted = adopted.or_else(|| enough.then(|| self.adopt(promises, prefix, full)).flatten());
-        // If only witnesses report a value, wait for its payload from another promise or from catch-up.
+        let mut adopted = None;
+        if counted >= needed {
+            adopted = self.adopt(promises, prefix, Reporters::All);
+        }
+        // If the full voters are a quorum by themselves, a value that none of them holds was never chosen.
+        let full_voters_suffice = counted - witness_promises >= needed;
+        if adopted.is_none() && witness_promises > 0 && full_voters_suffice {
+            adopted = self.adopt(promises, prefix, Reporters::FullVoters);
+        }
         let Some(adopted) = adopted else {
-            if let Some((member, target)) = behind {
+            // There is no quorum yet, or only witnesses report a value. Wait for another promise, or for catch-up.
+            if let Some((member, target)) = ahead {
                 mark(Mark::PromiseAhead);
                 self.learn(member, target, out);
             }
@@ -319,47 +368,71 @@ impl<P: Payload> Replica<P> {
         self.lead(Leader::new(ballot, prefix.next(), &self.electorate, &self.config), adopted, out);
     }
 
-    /// The values to re-propose after `prefix`: per slot, the one accepted at the highest ballot among the valid
-    /// promises of the voters that `counts` selects, or a no-op for a hole. `None` if one of these values is available
-    /// only as a stub: it may be chosen, so its payload must be found first.
-    fn adopt(
-        &self,
-        promises: &[Option<Promise<P>>],
+    /// The values to re-propose after `prefix`: per slot, the one accepted at the highest ballot, or else a no-op.
+    /// `None` if one of these values is available only as a stub: it may be chosen, so its payload must be found first.
+    fn adopt(&self, promises: &[Option<Promise<P>>], prefix: Slot, reporters: Reporters) -> Option<Vec<Value<P>>> {
+        let best = self.highest_accepted(promises, prefix, reporters);
+        let last = best.keys().next_back().copied().unwrap_or(prefix);
+        let noop = Value { origin: self.promised(), body: Body::Noop };
+        let mut adopted = Vec::new();
+        for slot in (prefix.0 + 1..=last.0).map(Slot) {
+            let value = best.get(&slot).map_or(&noop, |highest| highest.value);
+            adopted.push(self.find_payload(promises, slot, value)?.clone());
+            if matches!(value.body, Body::Configuration(_)) {
+                // Later slots need a phase 1 under the new configuration.
+                break;
+            }
+        }
+        Some(adopted)
+    }
+
+    /// For each slot after `prefix`, the value accepted at the highest ballot, in the candidate's own log or in a
+    /// promise that counts.
+    ///
+    /// This is the central rule of Paxos. If a value was chosen at some ballot, a voter of the quorum has accepted it,
+    /// and all higher ballots have proposed the same value. So the highest ballot's value is the only one that can have
+    /// been chosen.
+    fn highest_accepted<'a>(
+        &'a self,
+        promises: &'a [Option<Promise<P>>],
         prefix: Slot,
-        counts: impl Fn(usize) -> bool,
-    ) -> Option<Vec<Value<P>>> {
-        let mut best: BTreeMap<Slot, (Ballot, &Value<P>)> = BTreeMap::new();
+        reporters: Reporters,
+    ) -> BTreeMap<Slot, Highest<'a, P>> {
+        let mut best = BTreeMap::new();
+        // The candidate counts towards the quorum, so its own log is a report too.
         let own_last = self.log().last();
         for slot in (prefix.0 + 1..=own_last.0).map(Slot) {
             let entry = self.log().get(slot).expect("the log is contiguous");
-            best.insert(slot, (entry.accepted, &entry.value));
+            best.insert(slot, Highest { accepted: entry.accepted, value: &entry.value });
         }
-        let counted = promises.iter().enumerate().filter(|(index, _)| counts(*index)).filter_map(|(_, p)| p.as_ref());
-        let counted = counted.filter(|p| p.chosen <= prefix && p.reports.len() as u32 == p.expected);
-        for (slot, accepted, value) in counted.flat_map(|p| &p.reports) {
-            let better = best.get(slot).is_none_or(|(highest, _)| highest < accepted);
-            // A ballot proposes at most one value per slot, so equal ballots mean equal values.
-            if value.is_stub() && best.get(slot).is_some_and(|(highest, held)| highest == accepted && !held.is_stub()) {
-                mark(Mark::StubMadeWhole);
+        for (index, promise) in promises.iter().enumerate() {
+            let Some(promise) = promise else { continue };
+            if reporters == Reporters::FullVoters && self.electorate.is_witness(self.electorate.voters[index]) {
+                continue;
             }
-            if *slot > prefix && better {
-                if best.contains_key(slot) {
-                    mark(Mark::HigherBallotAdopted);
+            // These are the promises that `conclude_phase_1` has counted.
+            let counts = promise.chosen <= prefix && promise.is_complete();
+            if !counts {
+                continue;
+            }
+            for &Report { slot, accepted, ref value } in &promise.reports {
+                let so_far = best.get(&slot);
+                // A ballot proposes at most one value per slot, so equal ballots mean equal values.
+                let is_higher = so_far.is_none_or(|highest| highest.accepted < accepted);
+                let has_payload =
+                    so_far.is_some_and(|highest| highest.accepted == accepted && !highest.value.is_stub());
+                if value.is_stub() && has_payload {
+                    mark(Mark::StubMadeWhole);
                 }
-                best.insert(*slot, (*accepted, value));
+                if slot > prefix && is_higher {
+                    if so_far.is_some() {
+                        mark(Mark::HigherBallotAdopted);
+                    }
+                    best.insert(slot, Highest { accepted, value });
+                }
             }
         }
-        let last = best.keys().next_back().copied().unwrap_or(prefix);
-        let fill = Value { origin: self.promised(), body: Body::Noop };
-        let mut adopted: Vec<(Slot, &Value<P>)> = (prefix.0 + 1..=last.0)
-            .map(|slot| (Slot(slot), best.get(&Slot(slot)).map_or(&fill, |(_, value)| *value)))
-            .collect();
-        // Stop at a membership change: later slots need a phase 1 under the new configuration.
-        if let Some(at) = adopted.iter().position(|(_, value)| matches!(value.body, Body::Configuration(_))) {
-            adopted.truncate(at + 1);
-        }
-        let complete = adopted.into_iter().map(|(slot, value)| self.find_payload(promises, slot, value).cloned());
-        complete.collect()
+        best
     }
 
     /// Finds the payload of a slot's value. (slot, origin) identifies a value, so any copy will do, whatever its
@@ -374,7 +447,7 @@ impl<P: Payload> Replica<P> {
             return Some(value);
         }
         let reports = promises.iter().flatten().flat_map(|promise| &promise.reports);
-        let reported = reports.filter(|(reported, ..)| *reported == slot).map(|(.., value)| value);
+        let reported = reports.filter(|report| report.slot == slot).map(|report| &report.value);
         let held = self.log().get(slot).map(|entry| &entry.value);
         let complete = held.into_iter().chain(reported).find(|other| other.completes(value));
         mark(if complete.is_some() { Mark::StubMadeWhole } else { Mark::OnlyAStub });

@@ -23,12 +23,13 @@ use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message};
 use crate::queue::Queue;
 use crate::replica::{Config, Out, Replica, Role};
-use crate::steady::AcceptHeader;
+use crate::steady::{AcceptHeader, AcceptRecord};
 use crate::value::{Body, Payload, Value};
 
 /// A leader steps down after more than this many consecutive timeouts without progress.
 const STALLS_MAX: u32 = 4;
 
+/// Whether the leader sends Accepts to a voter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Flow {
     /// Accepts are sent as they are proposed.
@@ -39,10 +40,14 @@ enum Flow {
     CatchingUp,
 }
 
+/// One voter's progress. The leader has an entry for itself too.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Peer {
+    /// The voter has durably accepted at this ballot, or knows to be chosen, every slot from `first` up to here.
     acked: Slot,
+    /// The chosen prefix that the voter has persisted.
     stable: Slot,
+    /// The next slot to send.
     next: Slot,
     flow: Flow,
     witness: bool,
@@ -79,6 +84,24 @@ impl DerefMut for Peers {
     }
 }
 
+/// A vote of the leader itself, which counts once its WAL record is durable.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct PendingVote {
+    record: RecordSeq,
+    /// The last slot that the vote covers.
+    slot: Slot,
+    /// The chosen prefix that the record carries.
+    chosen: Slot,
+}
+
+/// The commit index and low watermark that [`Replica::heartbeat`] announces.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct Announcement {
+    chosen: Slot,
+    low: Slot,
+}
+
+/// A leader's state, for one ballot.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[repr(C)]
 pub(crate) struct Leader {
@@ -88,6 +111,7 @@ pub(crate) struct Leader {
     pub(crate) open: bool,
     /// This leader has proposed a configuration, so it may propose nothing more at its ballot.
     pub(crate) configuration_proposed: bool,
+    /// The number of consecutive timeouts without progress.
     stalls: u32,
     /// The configuration to propose when nothing is in flight.
     pub(crate) next_configuration: Option<Box<Configuration>>,
@@ -96,15 +120,18 @@ pub(crate) struct Leader {
     proposed: Slot,
     unchosen_bytes: u64,
     peers: Peers,
-    /// The leader's own votes that are not durable yet: record, slot, and the chosen prefix that the record carries.
-    pending_votes: Queue<(RecordSeq, Slot, Slot)>,
+    /// The leader's own votes that are not durable yet, oldest first.
+    pending_votes: Queue<PendingVote>,
+    /// The first slot proposed at this ballot. All earlier slots were chosen before the election.
     first: Slot,
     /// As in the [`Config`].
     window_slots: u64,
     window_bytes: u64,
 
+    /// The slot of the epoch start. Meaningless if this leader has adopted a configuration, and so proposes none.
     epoch_start: Slot,
-    announced: (Slot, Slot),
+    announced: Announcement,
+    /// The chosen prefix at the last timeout, or at the election.
     chosen_at_timeout: Slot,
 }
 
@@ -113,7 +140,7 @@ impl Leader {
     pub(crate) const HOT_BYTES: usize = core::mem::offset_of!(Self, epoch_start);
 
     pub(crate) fn new(ballot: Ballot, first: Slot, electorate: &Electorate, config: &Config) -> Self {
-        let peer = |member: &MemberId| Peer {
+        let new_peer = |member: &MemberId| Peer {
             // Everything below `first` is chosen, so every peer counts as having acknowledged it.
             acked: first.prev(),
             stable: Slot::ZERO,
@@ -121,6 +148,11 @@ impl Leader {
             flow: Flow::Streaming,
             witness: electorate.is_witness(*member),
             unavailable: false,
+        };
+        let peers: Vec<Peer> = electorate.voters.iter().map(new_peer).collect();
+        let peers = match peers.try_into() {
+            Ok(three) => Peers::Three(three),
+            Err(other) => Peers::Other(other),
         };
         Self {
             ballot,
@@ -130,14 +162,12 @@ impl Leader {
             next_configuration: None,
             configuration_proposed: false,
             proposed: first.prev(),
-            peers: Vec::from_iter(electorate.voters.iter().map(peer))
-                .try_into()
-                .map_or_else(Peers::Other, Peers::Three),
+            peers,
             window_slots: config.window_slots,
             window_bytes: config.window_bytes,
             pending_votes: Queue::default(),
             unchosen_bytes: 0,
-            announced: (Slot::ZERO, Slot::ZERO),
+            announced: Announcement { chosen: Slot::ZERO, low: Slot::ZERO },
             chosen_at_timeout: first.prev(),
             stalls: 0,
         }
@@ -164,9 +194,11 @@ impl Leader {
             return None;
         }
         let mut streams = 0;
-        for (index, peer) in self.peers.iter_mut().enumerate().filter(|(index, peer)| is_stream(*index, peer)) {
-            peer.next = slot.next();
-            streams |= 1 << index;
+        for (index, peer) in self.peers.iter_mut().enumerate() {
+            if is_stream(index, peer) {
+                peer.next = slot.next();
+                streams |= 1 << index;
+            }
         }
         Some(streams)
     }
@@ -176,7 +208,7 @@ impl Leader {
         self.peers[index].unavailable = true;
     }
 
-    /// The highest slot that a quorum has acknowledged.
+    /// The highest slot that a quorum has acknowledged, and whose payload enough full voters store.
     #[inline(always)]
     fn quorum_acked(&self, quorum: usize, has_witnesses: bool) -> Slot {
         let acked = self.acked_by(quorum, |_| true);
@@ -184,17 +216,20 @@ impl Leader {
         if has_witnesses { acked.min(self.payloads_stored_through(quorum)) } else { acked }
     }
 
-    /// The highest slot acknowledged by `voters` of the peers that `counts` selects.
+    /// The highest slot acknowledged by `voters` of the peers that `counts` selects. Each voter has one entry, so a
+    /// repeated acknowledgement cannot count twice.
     #[inline(always)]
     fn acked_by(&self, voters: usize, counts: impl Fn(&Peer) -> bool) -> Slot {
-        let acked_by = |peers: &[Peer]| {
-            let acked = || peers.iter().filter(|peer| counts(peer)).map(|peer| peer.acked);
-            acked().filter(|slot| acked().filter(|other| other >= slot).count() >= voters).fold(Slot::ZERO, Slot::max)
+        let highest_among = |peers: &[Peer]| {
+            let acks = || peers.iter().filter(|peer| counts(peer)).map(|peer| peer.acked);
+            // An acknowledgement is cumulative: it is also a vote for every earlier slot.
+            let has_enough_votes = |slot: &Slot| acks().filter(|acked| acked >= slot).count() >= voters;
+            acks().filter(has_enough_votes).fold(Slot::ZERO, Slot::max)
         };
         // With a known length, the loops become a few comparisons.
         match &self.peers {
-            Peers::Three(peers) => acked_by(peers),
-            Peers::Other(peers) => acked_by(peers),
+            Peers::Three(peers) => highest_among(peers),
+            Peers::Other(peers) => highest_among(peers),
         }
     }
 
@@ -206,7 +241,7 @@ impl Leader {
     }
 
     /// The last proposed slot that a peer may be sent.
-    fn to_send(&self, peer: &Peer, quorum: usize) -> Slot {
+    fn last_sendable(&self, peer: &Peer, quorum: usize) -> Slot {
         if peer.witness { self.proposed.min(self.payloads_stored_through(quorum)) } else { self.proposed }
     }
 }
@@ -282,38 +317,42 @@ impl<P: Payload> Replica<P> {
         debug_assert!(self.log().chosen() >= self.leader_mut().epoch_start, "batches follow a chosen epoch start");
         let slot = self.log().last().next();
         let Leader { ballot, first, .. } = *self.leader_mut();
-        let recipients = self.propose_next(|seq, record| record.persist_batch(seq, &payload, out));
+        let recipients = self.propose_next(|seq, header| header.persist_batch(seq, &payload, out));
         let value = Value { origin: ballot, body: Body::Batch(payload) };
         if let Some(recipients) = recipients {
             let message = Message::Accept { ballot, first, slot, chosen: self.log().chosen(), value };
-            out.extend(
-                recipients.map(|index| Action::Send { to: self.electorate.voters[index], message: message.clone() }),
-            );
+            for index in recipients {
+                out.push(Action::Send { to: self.electorate.voters[index], message: message.clone() });
+            }
         } else {
             self.propose_at(slot, value, out);
         }
         slot
     }
 
+    /// Phase 2a: accepts a value in the next slot of this ballot, and sends the Accepts that are due.
     pub(crate) fn propose_at(&mut self, slot: Slot, value: Value<P>, out: Out<'_, P>) {
-        self.accept_own(slot, |seq, record| record.persist(seq, value, out));
+        self.accept_own(slot, |seq, header| header.persist(seq, value, out));
         for index in 0..self.electorate.voters.len() {
             self.send_accepts(index, out);
         }
     }
 
+    /// The leader accepts its own proposal. `append` writes the WAL record, and returns the value to keep in the log.
     #[inline(always)]
     pub(crate) fn accept_own(&mut self, slot: Slot, append: impl FnOnce(RecordSeq, AcceptHeader) -> Value<P>) {
         let Leader { ballot, first, proposed, .. } = *self.leader_mut();
+        // Each slot is proposed once, so this ballot has at most one value per slot.
         assert!(slot == proposed.next(), "slots are proposed in order");
-        let (seq, record) = self.next_accept(ballot, first, slot);
-        let value = append(seq, record);
+        let AcceptRecord { seq, header } = self.next_accept(ballot, first, slot);
+        let value = append(seq, header);
         let chosen = self.log().chosen();
         debug_assert!(!value.is_stub(), "a value is proposed with its payload");
         let leader = self.leader_mut();
         leader.proposed = slot;
         leader.unchosen_bytes += value.bytes();
-        leader.pending_votes.push_back((seq, slot, chosen));
+        // A crash could still undo this vote, so it counts only in `record_own_votes`, once the record is durable.
+        leader.pending_votes.push_back(PendingVote { record: seq, slot, chosen });
         self.acceptor.accept(ballot, slot, value);
     }
 
@@ -330,7 +369,7 @@ impl<P: Payload> Replica<P> {
         let Role::Leader(leader) = &mut self.role else { return };
         let ballot = leader.ballot;
         let first = leader.first;
-        let to_send = leader.to_send(&leader.peers[index], quorum);
+        let last_sendable = leader.last_sendable(&leader.peers[index], quorum);
         let peer = &mut leader.peers[index];
         if peer.flow != Flow::Streaming {
             return;
@@ -343,7 +382,7 @@ impl<P: Payload> Replica<P> {
             out.push(Action::Send { to, message: leader.commit_message(chosen, low) });
             return;
         }
-        while peer.next <= to_send {
+        while peer.next <= last_sendable {
             let slot = peer.next;
             let Entry { accepted, value } = log.get(slot).expect("the log is contiguous");
             debug_assert!(*accepted == ballot, "only this ballot's proposals are sent");
@@ -363,6 +402,7 @@ impl<P: Payload> Replica<P> {
         self.send_accepts(index, out);
     }
 
+    /// Resends everything that the peer has not acknowledged.
     pub(crate) fn on_peer_connected(&mut self, member: MemberId, out: Out<'_, P>) {
         let index = self.electorate.index_of(member);
         // The peer may not know the leader.
@@ -374,6 +414,7 @@ impl<P: Payload> Replica<P> {
         self.rewind(index, next, out);
     }
 
+    /// Handles a follower's report of a gap: resends the Accepts from `next` on.
     pub(crate) fn on_expected(&mut self, from: MemberId, ballot: Ballot, next: Slot, out: Out<'_, P>) {
         let index = self.electorate.index_of(from);
         let Role::Leader(leader) = &mut self.role else { return };
@@ -384,24 +425,27 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Handles a voter's cumulative acknowledgement.
     pub(crate) fn on_accepted(&mut self, from: MemberId, ballot: Ballot, up_to: Slot, stable: Slot, out: Out<'_, P>) {
         if let Some(tally) = self.count_vote(from, ballot, up_to, stable) {
-            return out.extend(tally.action());
+            tally.emit(out);
+            return;
         }
         let index = self.electorate.index_of(from);
         if !self.record_vote(index, ballot, up_to, stable) {
             return;
         }
-        let resume = self.leader_mut().is_catching_up(index);
+        let was_catching_up = self.leader_mut().is_catching_up(index);
         let next = self.leader_mut().peers[index].acked.next();
         self.count_votes(out);
-        if resume && matches!(self.role, Role::Leader(_)) {
+        // Counting may have chosen a configuration, which ends this leadership.
+        if was_catching_up && self.leads() {
             mark(Mark::PeerResumes);
             self.rewind(index, next, out);
         }
     }
 
-    /// Returns whether the vote is for this leader's proposals.
+    /// Records a voter's acknowledgement. Ignores it and returns false unless it is for this leader's proposals.
     #[inline]
     pub(crate) fn record_vote(&mut self, index: usize, ballot: Ballot, up_to: Slot, stable: Slot) -> bool {
         let chosen = self.log().chosen();
@@ -414,24 +458,27 @@ impl<P: Payload> Replica<P> {
         let peer = &mut leader.peers[index];
         peer.acked = peer.acked.max(up_to);
         peer.stable = peer.stable.max(stable.min(chosen));
-        peer.unavailable &= peer.acked < chosen;
+        if peer.acked >= chosen {
+            // The voter has caught up, so the leader waits for it again.
+            peer.unavailable = false;
+        }
         self.update_low();
         true
     }
 
-    pub(crate) fn own_durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
+    pub(crate) fn on_own_votes_durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
         if self.record_own_votes(seq) {
             self.count_votes(out);
         }
     }
 
-    /// Returns whether any vote has become durable.
+    /// Records the leader's own votes whose WAL records are durable, up to `seq`. Returns whether there were any.
     #[inline(always)]
     pub(crate) fn record_own_votes(&mut self, seq: RecordSeq) -> bool {
         let index = self.electorate.own_index();
         let leader = self.leader_mut();
         let mut advanced = false;
-        while let Some((record, slot, chosen)) = leader.pending_votes.front().copied()
+        while let Some(PendingVote { record, slot, chosen }) = leader.pending_votes.front().copied()
             && record <= seq
         {
             leader.pending_votes.pop_front();
@@ -461,11 +508,16 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Chooses the slots that a quorum has acknowledged. That may open the epoch, or let a configuration be proposed.
     fn choose_acknowledged(&mut self, out: Out<'_, P>) {
         let Some(up_to) = self.take_acknowledged() else { return };
         self.choose(up_to, out);
         let Role::Leader(leader) = &mut self.role else { return };
-        leader.open |= up_to >= leader.epoch_start && !leader.configuration_proposed;
+        // The epoch start follows all adopted values, so they are chosen too. A leader that has adopted a
+        // configuration has proposed no epoch start, and never opens.
+        if up_to >= leader.epoch_start && !leader.configuration_proposed {
+            leader.open = true;
+        }
         self.propose_configuration(out);
     }
 
@@ -487,8 +539,8 @@ impl<P: Payload> Replica<P> {
         if quorum * 2 <= self.electorate.voters.len() {
             mark(Mark::ChosenByFew);
         }
-        let full = |peer: &&Peer| !peer.witness && peer.acked >= up_to;
-        if self.leader_mut().peers.iter().filter(full).count() < quorum {
+        let stores_payload = |peer: &&Peer| !peer.witness && peer.acked >= up_to;
+        if self.leader_mut().peers.iter().filter(stores_payload).count() < quorum {
             mark(Mark::ChosenWithWitness);
         }
         let Leader { proposed, unchosen_bytes, .. } = *self.leader_mut();
@@ -500,15 +552,23 @@ impl<P: Payload> Replica<P> {
         Some(up_to)
     }
 
+    /// Raises the low watermark to the lowest chosen prefix that any voter has persisted. The watermark never falls.
     #[inline]
     fn update_low(&mut self) {
         let low = self.low;
-        let mut stable = self.leader_mut().peers.iter().map(|peer| peer.stable);
-        self.low = stable.try_fold(Slot(u64::MAX), |min, slot| (slot > low).then(|| min.min(slot))).unwrap_or(low);
+        let mut lowest = Slot(u64::MAX);
+        for peer in self.leader_mut().peers.iter() {
+            if peer.stable <= low {
+                return;
+            }
+            lowest = lowest.min(peer.stable);
+        }
+        self.low = lowest;
     }
 
+    /// Gives up leading or campaigning at `ballot`, because a voter has promised a higher one.
     pub(crate) fn on_reject(&mut self, ballot: Ballot, promised: Ballot, out: Out<'_, P>) {
-        if promised <= ballot || promised.round() > self.round_seen.saturating_add(Ballot::ROUND_JUMP_MAX) {
+        if promised <= ballot || promised.jumps_too_far_from(self.round_seen) {
             return;
         }
         self.round_seen = self.round_seen.max(promised.round());
@@ -535,39 +595,50 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
+    /// If nothing was chosen since the last timeout, retries; after too many such timeouts, resigns.
     pub(crate) fn on_progress_timeout(&mut self, out: Out<'_, P>) {
         let chosen = self.log().chosen();
         let leader = self.leader_mut();
-        let progress = leader.chosen_at_timeout != chosen;
+        let has_progressed = leader.chosen_at_timeout != chosen;
         leader.chosen_at_timeout = chosen;
-        leader.stalls = if progress { 0 } else { leader.stalls + 1 };
+        leader.stalls = if has_progressed { 0 } else { leader.stalls + 1 };
         out.push(Action::RestartTimer);
         if leader.stalls > STALLS_MAX {
             mark(Mark::LeaderGivesUp);
             let ballot = leader.ballot;
             self.resign(ballot, out);
-        } else if !progress {
+        } else if !has_progressed {
             mark(Mark::ProgressStalled);
-            // Messages may have been lost: resend them, and stop waiting for unresponsive voters.
-            let own = self.electorate.me;
-            for (index, member) in self.electorate.voters.iter().enumerate() {
-                let Role::Leader(leader) = &mut self.role else { break };
-                let peer = &mut leader.peers[index];
-                peer.unavailable |= Some(*member) != own && peer.acked <= chosen && !peer.witness;
-            }
+            self.stop_waiting_for_silent_voters();
             self.count_votes(out);
-            let chosen = self.log().chosen();
-            let low = self.low;
-            let Role::Leader(leader) = &self.role else { return };
-            // The `stalled` flag lifts a lagging voter's catch-up rate limit.
-            let message = leader.commit_message(chosen, low);
-            self.broadcast(&message, out);
-            for index in 0..self.electorate.voters.len() {
-                let leader = self.leader_mut();
-                let peer = leader.peers[index];
-                if peer.flow != Flow::Paused && peer.acked < leader.proposed {
-                    self.rewind(index, peer.acked.next(), out);
-                }
+            self.resend_unacknowledged(out);
+        }
+    }
+
+    /// Lets witnesses substitute for the other full voters that have acknowledged no slot in flight.
+    fn stop_waiting_for_silent_voters(&mut self) {
+        let chosen = self.log().chosen();
+        let Role::Leader(leader) = &mut self.role else { return };
+        for (index, member) in self.electorate.voters.iter().enumerate() {
+            let peer = &mut leader.peers[index];
+            let is_other_full_voter = Some(*member) != self.electorate.me && !peer.witness;
+            if is_other_full_voter && peer.acked <= chosen {
+                peer.unavailable = true;
+            }
+        }
+    }
+
+    /// Resends the commit index and the unacknowledged Accepts, which may have been lost.
+    fn resend_unacknowledged(&mut self, out: Out<'_, P>) {
+        let Role::Leader(leader) = &self.role else { return };
+        // The `stalled` flag lifts a lagging voter's catch-up rate limit.
+        let message = leader.commit_message(self.log().chosen(), self.low);
+        self.broadcast(&message, out);
+        for index in 0..self.electorate.voters.len() {
+            let leader = self.leader_mut();
+            let peer = leader.peers[index];
+            if peer.flow != Flow::Paused && peer.acked < leader.proposed {
+                self.rewind(index, peer.acked.next(), out);
             }
         }
     }
@@ -597,8 +668,9 @@ impl<P: Payload> Replica<P> {
         if again {
             mark(Mark::AnnouncedAgain);
         }
-        if again || leader.announced != (chosen, low) {
-            leader.announced = (chosen, low);
+        let announcement = Announcement { chosen, low };
+        if again || leader.announced != announcement {
+            leader.announced = announcement;
             let message = leader.commit_message(chosen, low);
             self.broadcast(&message, out);
         }
@@ -606,7 +678,7 @@ impl<P: Payload> Replica<P> {
             let seq = self.persist(Record::Chosen, out);
             // Once this WAL record is durable, so are the leader's votes for all slots proposed so far.
             let leader = self.leader_mut();
-            leader.pending_votes.push_back((seq, leader.proposed, chosen));
+            leader.pending_votes.push_back(PendingVote { record: seq, slot: leader.proposed, chosen });
         }
         low == chosen && self.log().last() == chosen
     }

@@ -72,6 +72,7 @@ impl<P: Payload> Replica<P> {
 
     /// Proposes the next configuration once nothing is in flight.
     pub(crate) fn propose_configuration(&mut self, out: Out<'_, P>) {
+        // With all earlier slots chosen, no leader change can leave a hole before the configuration.
         let drained = self.log().last() == self.log().chosen();
         let Role::Leader(leader) = &mut self.role else { return };
         if drained && let Some(next) = leader.next_configuration.take() {
@@ -79,6 +80,7 @@ impl<P: Payload> Replica<P> {
                 leader.open && !leader.configuration_proposed,
                 "one configuration per ballot, after its epoch start"
             );
+            // This ballot proposes nothing more: its phase 1 says nothing about the new configuration's voters.
             leader.configuration_proposed = true;
             let origin = leader.ballot;
             let slot = self.log().last().next();
@@ -88,14 +90,13 @@ impl<P: Payload> Replica<P> {
 
     /// Activates the newest configuration in the newly chosen slots after `before`.
     pub(crate) fn adopt_configurations(&mut self, before: Slot, out: Out<'_, P>) {
-        let newest = (before.0 + 1..=self.log().chosen().0).rev().find_map(|slot| {
-            match &self.log().get(Slot(slot)).expect("newly chosen slots are in memory").value.body {
-                Body::Configuration(configuration) => Some(((**configuration).clone(), Slot(slot))),
-                _ => None,
+        for slot in (before.0 + 1..=self.log().chosen().0).rev().map(Slot) {
+            let entry = self.log().get(slot).expect("newly chosen slots are in memory");
+            if let Body::Configuration(configuration) = &entry.value.body {
+                let configuration = Configuration::clone(configuration);
+                self.activate_configuration(configuration, slot, out);
+                return;
             }
-        });
-        if let Some((configuration, slot)) = newest {
-            self.activate_configuration(configuration, slot, out);
         }
     }
 
@@ -115,33 +116,10 @@ impl<P: Payload> Replica<P> {
         self.electorate = Electorate::new(&configuration, self.config.replica);
         self.configured_at = slot;
         self.former = core::mem::replace(&mut self.configuration, configuration).voters;
-        let lost = |voter: &&Voter| !self.electorate.is_voter(voter.member) && voter.replica != self.config.replica;
-        for to in self.former.iter().filter(lost).map(|voter| voter.member) {
-            // Every replica notifies a removed voter, since some may not reach it. It would otherwise follow the old
-            // leader forever.
-            out.push(Action::Send { to, message: self.behind_message() });
-        }
-        if matches!(self.role, Role::Leader(_)) {
-            // A new voter does not know of its promotion yet, and the next election may need it: make it catch up.
-            let is_new = |voter: &&Voter| !self.former.iter().any(|former| former.member == voter.member);
-            for to in self.configuration.voters.iter().filter(is_new).map(|voter| voter.member) {
-                let message = Message::Behind { chosen: self.log().chosen(), ballot: Ballot::ZERO };
-                out.push(Action::Send { to, message });
-            }
-        }
+        self.notify_changed_voters(out);
         out.push(Action::Reconfigured);
-        self.known_leader = None;
-        if self.following.is_some_and(|f| !self.electorate.is_voter(f.ballot.member())) {
-            self.following = None;
-        }
-        let is_removed = |from: MemberId| from.learner_peer().is_none() && !self.electorate.is_voter(from);
-        if let Some(learning) = self.learning.take_if(|learning| is_removed(learning.from))
-            && self.votes()
-            && learning.target > self.log().chosen()
-        {
-            // The remaining slots may remove this voter too, and then no leader would tell it of them again.
-            self.learning = self.electorate.next_full_voter(learning.from).map(|from| Learning { from, ..learning });
-        }
+        self.forget_removed_voters();
+        // Promises and votes were counted among the old voters, so a ballot must not outlive its configuration.
         match &self.role {
             Role::Leader(leader) => {
                 out.push(Action::SteppedDown { ballot: leader.ballot });
@@ -157,8 +135,50 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
-    /// Whether a candidate has the same configuration version. If not, whichever side is behind starts catching up.
-    pub(crate) fn same_configuration(&mut self, from: MemberId, version: u64, out: Out<'_, P>) -> bool {
+    /// After a configuration change: tells the removed voters, and on the leader also the added ones, to catch up.
+    fn notify_changed_voters(&self, out: Out<'_, P>) {
+        // Every replica notifies a removed voter, since some may not reach it. That voter would otherwise follow the
+        // old leader forever.
+        for voter in &self.former {
+            let is_removed = !self.electorate.is_voter(voter.member);
+            if is_removed && voter.replica != self.config.replica {
+                out.push(Action::Send { to: voter.member, message: self.behind_message() });
+            }
+        }
+        if !self.leads() {
+            return;
+        }
+        // A new voter does not know of its promotion yet, and the next election may need its vote.
+        for voter in &self.configuration.voters {
+            let is_new = !self.former.iter().any(|former| former.member == voter.member);
+            if is_new {
+                let message = Message::Behind { chosen: self.log().chosen(), ballot: Ballot::ZERO };
+                out.push(Action::Send { to: voter.member, message });
+            }
+        }
+    }
+
+    /// After a configuration change: stops following, or catching up from, a replica that is no longer a voter.
+    fn forget_removed_voters(&mut self) {
+        self.known_leader = None;
+        if self.following.is_some_and(|following| !self.electorate.is_voter(following.ballot.member())) {
+            self.following = None;
+        }
+        let Some(learning) = self.learning else { return };
+        let source_is_removed = learning.from.learner_peer().is_none() && !self.electorate.is_voter(learning.from);
+        if !source_is_removed {
+            return;
+        }
+        self.learning = None;
+        if self.votes() && learning.target > self.log().chosen() {
+            // The remaining slots may remove this voter too, and then no leader would tell it of them again.
+            self.learning = self.electorate.next_full_voter(learning.from).map(|from| Learning { from, ..learning });
+        }
+    }
+
+    /// Returns whether a candidate has the same configuration version. If not, whichever side is behind starts catching
+    /// up, and the candidate gets no vote: quorums of different configurations need not intersect.
+    pub(crate) fn reconcile_version(&mut self, from: MemberId, version: u64, out: Out<'_, P>) -> bool {
         if version < self.configuration.version {
             out.push(Action::Send { to: from, message: self.behind_message() });
         } else if version > self.configuration.version {
@@ -172,15 +192,17 @@ impl<P: Payload> Replica<P> {
         Message::Behind { chosen: self.log().chosen(), ballot: self.epoch().unwrap_or(Ballot::ZERO) }
     }
 
+    /// Handles a [`Message::Behind`]: catches up to `chosen`. A learner also records the leader, if the sender leads.
     pub(crate) fn on_behind(&mut self, from: MemberId, chosen: Slot, ballot: Ballot, out: Out<'_, P>) {
         if !self.votes() && ballot.member() == from && self.known_leader.is_none_or(|known| known < ballot) {
             self.known_leader = Some(ballot);
             out.push(Action::Follows { ballot });
         }
-        if ballot != Ballot::ZERO {
+        let learns_from_witness = self.learning.is_some_and(|learning| self.electorate.is_witness(learning.from));
+        if ballot != Ballot::ZERO && learns_from_witness {
             // This replica may have been removed without knowing it. Witnesses serve only voters, and may be the only
-            // other voters that it knows.
-            self.learning.take_if(|learning| self.electorate.is_witness(learning.from));
+            // other voters that it knows. So catch up from the sender instead, which leads.
+            self.learning = None;
         }
         self.learn(from, chosen, out);
     }
@@ -188,21 +210,24 @@ impl<P: Payload> Replica<P> {
     /// Handles a message when the sender or this replica is not a voter: it affects no vote.
     pub(crate) fn receive_as_non_voter(&mut self, from: MemberId, message: &Message<P>, out: Out<'_, P>) {
         match message {
-            Message::PreVote { version, .. } => drop(self.same_configuration(from, *version, out)),
+            Message::PreVote { version, .. } => {
+                // The pre-vote gets no reply, but shows which side must catch up.
+                self.reconcile_version(from, *version, out);
+            }
             Message::Accept { chosen, .. } | Message::Commit { chosen, .. } => self.learn(from, *chosen, out),
             Message::Resign { ballot } if self.known_leader.is_some_and(|known| known <= *ballot) => {
-                self.known_leader = None
+                self.known_leader = None;
             }
             _ => {}
         }
     }
 
     /// On the leader: emits [`Action::CaughtUp`] if a learner's catch-up request shows that it has caught up.
-    pub(crate) fn report_caught_up(&mut self, from: MemberId, wants: Slot, out: Out<'_, P>) {
+    pub(crate) fn report_caught_up(&mut self, from: MemberId, requested: Slot, out: Out<'_, P>) {
         if let Role::Leader(leader) = &self.role
             && leader.takes_proposals()
             && from.learner_peer().is_some()
-            && wants.0.saturating_add(CAUGHT_UP_SLOTS) > self.log().chosen().0
+            && requested.0.saturating_add(CAUGHT_UP_SLOTS) > self.log().chosen().0
         {
             out.push(Action::CaughtUp { learner: from });
         }
@@ -248,8 +273,13 @@ impl<P: Payload> Replica<P> {
 
     /// Requests chosen values from the next peer, round-robin.
     pub(crate) fn learn_from_next(&mut self, out: Out<'_, P>) {
-        let source = self.sources.iter().filter(|peer| **peer >= self.next_source).min().or(self.sources.iter().min());
-        let peer = source.copied().unwrap_or(self.next_source % self.config.peers.max(1));
+        let next_source = self.sources.iter().filter(|peer| **peer >= self.next_source).min();
+        let first_source = self.sources.iter().min();
+        let peer = match next_source.or(first_source) {
+            Some(peer) => *peer,
+            // Without a list of sources, every peer is one.
+            None => self.next_source % self.config.peers.max(1),
+        };
         self.next_source = peer + 1;
         self.learn(MemberId::learner(peer), self.log().chosen().next(), out);
     }
@@ -280,8 +310,9 @@ impl<P: Payload> Replica<P> {
     /// it crosses a multiple of `SOURCE_SWITCH_SLOTS`.
     pub(crate) fn should_switch_source(&self, since: Slot) -> bool {
         let chosen = self.log().chosen();
-        let left = self.sender_chosen.0.saturating_sub(chosen.0);
-        if chosen.0.saturating_sub(since.0) >= SMALL_RESPONSE_SLOTS || left > CAUGHT_UP_SLOTS {
+        let received = chosen.0.saturating_sub(since.0);
+        let remaining = self.sender_chosen.0.saturating_sub(chosen.0);
+        if received >= SMALL_RESPONSE_SLOTS || remaining > CAUGHT_UP_SLOTS {
             return false;
         }
         if chosen.0 / SOURCE_SWITCH_SLOTS != since.0 / SOURCE_SWITCH_SLOTS {
@@ -289,16 +320,14 @@ impl<P: Payload> Replica<P> {
         }
         // Values that have already left memory may have been large.
         let bytes = |slot| self.log().get(Slot(slot)).map_or(SMALL_RESPONSE_BYTES, |entry| entry.value.bytes());
-        left == 0 && (since.0 + 1..=chosen.0).map(bytes).sum::<u64>() < SMALL_RESPONSE_BYTES
+        remaining == 0 && (since.0 + 1..=chosen.0).map(bytes).sum::<u64>() < SMALL_RESPONSE_BYTES
     }
 
     /// The peer to which a catch-up request is in flight, if any.
     pub fn learning_source(&self) -> Option<MemberId> {
         self.learning.map(|learning| learning.from)
     }
-}
 
-impl<P: Payload> Replica<P> {
     /// Starts phase 1 without a pre-vote: after a configuration change, or in a leadership transfer.
     pub(crate) fn campaign(&mut self, order: Ballot, out: Out<'_, P>) {
         let round = self.round_seen.max(self.promised().round()) + 1;

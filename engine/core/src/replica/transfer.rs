@@ -14,15 +14,17 @@ impl<P: Payload> Replica<P> {
     /// For an established leader: how many slots are unacknowledged by this voter, or not yet chosen.
     pub fn lag_of(&self, member: MemberId) -> Option<u64> {
         self.epoch()?;
-        let at = self.members().iter().position(|voter| *voter == member)?;
-        let acknowledged = self.progress()[at].0.min(self.log().chosen());
+        let index = self.members().iter().position(|voter| *voter == member)?;
+        let (acked, _stable) = self.progress()[index];
+        let acknowledged = acked.min(self.log().chosen());
         Some(self.log().last().0.saturating_sub(acknowledged.0))
     }
 
     /// Tells a voter to campaign. The caller must have stopped proposing, and must stop serving lease reads. `stays` is
     /// passed through to the voter.
     pub fn transfer_leadership(&self, to: MemberId, stays: bool, out: Out<'_, P>) {
-        if let (Some(ballot), Role::Leader(leader)) = (self.epoch(), &self.role)
+        if let Some(ballot) = self.epoch()
+            && let Role::Leader(leader) = &self.role
             && !self.electorate.is_witness(to)
         {
             // A target that lacks the commit index would have to fetch slots from this node, which may be slow or stop.
@@ -33,8 +35,9 @@ impl<P: Payload> Replica<P> {
 
     pub(crate) fn on_campaign(&mut self, from: MemberId, ballot: Ballot, out: Out<'_, P>) {
         // A newer ballot makes the leadership transfer stale.
-        let follows = ballot.member() == from && ballot == self.promised() && matches!(self.role, Role::Follower);
-        if follows && !self.is_witness() {
+        let is_current = ballot.member() == from && ballot == self.promised();
+        let may_campaign = matches!(self.role, Role::Follower) && !self.is_witness();
+        if is_current && may_campaign {
             mark(Mark::CampaignOrdered);
             self.learning = None;
             self.campaign(ballot, out);
