@@ -27,9 +27,10 @@ use crate::state::apply::ApplyState;
 use crate::state::backup::BackupCommand;
 use crate::state::catalog::{self, CatalogState, placing};
 use crate::state::control::LogCommand;
-use crate::state::kind::BatchKind;
+use crate::state::kind::{BatchKind, KindFields};
 use crate::state::payload::BatchHeader;
 use crate::state::placements::Command;
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 use crate::state::varint;
 
 #[test]
@@ -116,7 +117,10 @@ fn placement_has_the_bytes_of_its_first_version() {
     let group = GroupLayout { group: 7, version: 6, policy: None, nodes: vec![3], leaving: vec![1], moving: true };
     let text = [
         lines(&commands),
-        pieces.map(|piece| format!("{:x?}\n", piece.header())).collect(),
+        pieces
+            .map(|piece| piece.kind_fields())
+            .map(|fields| format!("{:x?}\n", (fields.client, fields.sequence)))
+            .collect(),
         format!("{:x?}\n", state.encode_words().collect::<Vec<_>>()),
         lines(&[
             PlacementMessage::Profile(Profile { zone, capacity: 50, groups_max: 99, groups_everywhere: true }),
@@ -167,10 +171,9 @@ fn the_steps_of_admin_commands_keep_their_bytes() {
 /// The words of the apply state after these batches.
 fn state_after(kinds: &[BatchKind]) -> Vec<u64> {
     let (mut state, mut bytes) = (ApplyState::default(), Vec::new());
-    let batches = kinds
-        .iter()
-        .map(|kind| kind.header())
-        .map(|(client, sequence)| Body::Batch(BatchHeader { entries: 1, client, sequence, ..BatchHeader::default() }));
+    let batches = kinds.iter().map(|kind| kind.kind_fields()).map(|KindFields { client, sequence }| {
+        Body::Batch(BatchHeader { entries: 1, client, sequence, ..BatchHeader::default() })
+    });
     for body in [Body::EpochStart].into_iter().chain(batches) {
         state.apply_header(state.slot.next(), &Value { origin: Ballot::new(1, MemberId(1)), body });
     }
@@ -182,18 +185,25 @@ fn state_after(kinds: &[BatchKind]) -> Vec<u64> {
 
 #[test]
 fn writers_have_the_bytes_of_their_first_version() {
-    let commands =
-        [LogCommand::Fence { epoch: 1, token: 300 }, LogCommand::Truncate { epoch: 1, before: 2 }, LogCommand::Seal];
+    let commands = [
+        LogCommand::Fence { writer_epoch: 1, token: 300 },
+        LogCommand::Truncate { writer_epoch: 1, before: 2 },
+        LogCommand::Seal,
+    ];
     let stamps = [
-        Stamp::Session { session: 4, sequence: 5 },
-        Stamp::Conditional { session: 4, index: 5 },
-        Stamp::Exclusive { epoch: 1, index: 1 },
+        Stamp::Session { session: SessionId(4), sequence: SequenceNumber(5) },
+        Stamp::Conditional { session: SessionId(4), index: 5 },
+        Stamp::Exclusive { writer_epoch: 1, index: 1 },
     ];
     let [fence, truncate, seal] = commands.map(BatchKind::Log);
     let words = state_after(&[fence, stamps[2].into(), truncate, seal]);
 
-    let operations =
-        [Operation::Bounds, Operation::Read { from_index: 3 }, Operation::OpenSession, Operation::CloseSession(4)];
+    let operations = [
+        Operation::Bounds,
+        Operation::Read { from_index: 3 },
+        Operation::OpenSession,
+        Operation::CloseSession(SessionId(4)),
+    ];
     let operations =
         operations.into_iter().chain(commands.map(Operation::Command)).chain(stamps.map(Operation::Append));
     let text = [
@@ -236,7 +246,7 @@ fn backups_have_the_bytes_of_their_first_version() {
         BackupCommand::Claim(Claim { archive: 8, next_index: 0, blocks_writes: true }),
     ];
     let (kinds, headers) =
-        (commands.map(BatchKind::Backup), commands.map(|command| BatchKind::Backup(command).header()));
+        (commands.map(BatchKind::Backup), commands.map(|command| BatchKind::Backup(command).kind_fields()));
     assert_eq!(headers.map(BatchKind::of), kinds);
     let calls = [
         BackupCall::State { since: 2 },

@@ -21,7 +21,7 @@ use crate::api::submit::RequestId;
 use crate::checkpoint::format::{Decoder, Encoder, Extension, Head};
 use crate::checkpoint::packs;
 use crate::codec::persist::{Summary, record_header};
-use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers};
+use crate::codec::wire::forwarding::{Attempt, CommitPosition, ForwardMessage, Obstacle, Verdict, pack_answers};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::{
     Ack, Heartbeat, Incoming, append_applied, append_message, append_replica_id, append_state, append_vote,
@@ -35,6 +35,7 @@ use crate::protocol::bundles::Bundle;
 use crate::protocol::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
+use crate::state::kind::KindFields;
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 
@@ -102,7 +103,7 @@ pub fn recode_submission(body: &[u8]) -> Option<Vec<u8>> {
 }
 
 const APPEND: LogCall =
-    LogCall { uid: Some(7), wait_ms: 5, operation: Operation::Append(Stamp::Exclusive { epoch: 2, index: 3 }) };
+    LogCall { uid: Some(7), wait_ms: 5, operation: Operation::Append(Stamp::Exclusive { writer_epoch: 2, index: 3 }) };
 
 /// Valid submissions, and responses to them.
 pub fn submission_specimens() -> Vec<Vec<u8>> {
@@ -138,8 +139,11 @@ pub fn forwarding_specimens() -> Vec<Vec<u8>> {
         out
     };
     let verdict = Verdict::Rejected(Obstacle::Refused(vec![0, 7]));
-    let attempt = Attempt { number: 1, epoch: 2, session: 3, sequence: 4 };
-    let applied = ForwardMessage::Applied { session: 3, sequence: 4, position: (5, 6) };
+    let attempt = Attempt { number: 1, epoch: 2, kind_fields: KindFields { client: 3, sequence: 4 } };
+    let applied = ForwardMessage::Applied {
+        kind_fields: KindFields { client: 3, sequence: 4 },
+        position: CommitPosition { slot: 5, first_index: 6 },
+    };
     [
         (ForwardMessage::Propose(attempt), Entries::one(b"entry").expect("it is small")),
         (ForwardMessage::Outcome { attempt: 1, verdict }, Entries::new()),

@@ -64,7 +64,9 @@ use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::KindFields;
 use crate::state::payload::CONFIGURATION;
+use crate::state::sessions::ids::SessionId;
 
 mod admin;
 mod datagrams;
@@ -409,7 +411,14 @@ impl SimShard {
         let reply = ProposalReply::Callback(Box::new(reply));
         self.shard.on_request(
             group,
-            ShardRequest::Write(WriteRequest::Propose { entries, session, handle, submitted_ns, permit: None, reply }),
+            ShardRequest::Write(WriteRequest::Propose {
+                entries,
+                kind_fields: KindFields::from_client(session),
+                handle,
+                submitted_ns,
+                permit: None,
+                reply,
+            }),
         );
     }
 
@@ -426,7 +435,7 @@ impl SimShard {
             group,
             ShardRequest::Write(WriteRequest::Propose {
                 entries,
-                session: None,
+                kind_fields: None,
                 handle: None,
                 submitted_ns,
                 permit: None,
@@ -472,7 +481,11 @@ impl SimShard {
         let reply = ProposalReply::Callback(Box::new(reply));
         self.shard.on_request(
             group,
-            ShardRequest::Write(WriteRequest::Session { request: SessionRequest::Close(id), submitted_ns, reply }),
+            ShardRequest::Write(WriteRequest::Session {
+                request: SessionRequest::Close(SessionId(id)),
+                submitted_ns,
+                reply,
+            }),
         );
     }
 

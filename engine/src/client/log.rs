@@ -136,10 +136,10 @@ impl Log {
     }
 
     async fn take_over(&self, seen: Bounds, deadline: Deadline) -> Result<Writer, LogError> {
-        let epoch = seen.writer_epoch.saturating_add(1);
-        let fence = LogCommand::Fence { epoch, token: random_u128() as u64 };
+        let writer_epoch = seen.writer_epoch.saturating_add(1);
+        let fence = LogCommand::Fence { writer_epoch, token: random_u128() as u64 };
         let next_index = self.commit(Operation::Command(fence), deadline).await?;
-        let bounds = Bounds { next_index, writer_epoch: epoch, ..seen };
+        let bounds = Bounds { next_index, writer_epoch, ..seen };
         Ok(Writer::start(self.clone(), bounds, Pipeline::new(bounds, 0, self.timeout)))
     }
 
@@ -173,7 +173,7 @@ impl Log {
         } else if before > next_index {
             return Err(LogError::BeyondEnd { next_index });
         }
-        self.commit(Operation::Command(LogCommand::Truncate { epoch: epoch.unwrap_or(0), before }), deadline)
+        self.commit(Operation::Command(LogCommand::Truncate { writer_epoch: epoch.unwrap_or(0), before }), deadline)
             .await
             .map(drop)
     }

@@ -556,7 +556,7 @@ pub(crate) struct Heartbeat {
     pub(crate) condition: Option<Condition>,
     /// The sender's disk is full, so it rejects proposals.
     pub(crate) full: bool,
-    /// In a response: the epoch of the lease grant. In a heartbeat: [`ACCEPTS_DATAGRAMS`], or 0.
+    /// In a response: the id of the lease grant. In a heartbeat: [`ACCEPTS_DATAGRAMS`], or 0.
     pub(crate) support: u64,
 }
 
@@ -590,6 +590,7 @@ mod tests {
     use super::*;
     use crate::api::batch::Entries;
     use crate::state::apply::Effect;
+    use crate::state::kind::KindFields;
     use crate::state::sessions::command::Command;
 
     fn ballot(round: u64) -> Ballot {
@@ -735,16 +736,17 @@ mod tests {
     #[test]
     fn sessions_survive_a_state_message() {
         let value = |body| Value { origin: ballot(1), body };
-        let batch = |(client, sequence)| BatchHeader { entries: 1, client, sequence, ..BatchHeader::default() };
+        let batch =
+            |KindFields { client, sequence }| BatchHeader { entries: 1, client, sequence, ..BatchHeader::default() };
         let mut state = ApplyState::default();
         state.apply_header(Slot(1), &value(Body::EpochStart));
-        state.apply_header(Slot(2), &value(Body::Batch(batch(Command::Open { sessions_max: 8 }.header()))));
-        state.apply_header(Slot(3), &value(Body::Batch(batch((2, 1)))));
+        state.apply_header(Slot(2), &value(Body::Batch(batch(Command::Open { sessions_max: 8 }.kind_fields()))));
+        state.apply_header(Slot(3), &value(Body::Batch(batch(KindFields { client: 2, sequence: 1 }))));
         let mut bytes = Vec::new();
         append_state(&mut bytes, 77, &state);
         let Incoming::State(mut taken) = decode(&bytes) else { panic!("a state") };
         assert_eq!(taken, state);
-        let again = taken.apply_header(Slot(4), &value(Body::Batch(batch((2, 1)))));
+        let again = taken.apply_header(Slot(4), &value(Body::Batch(batch(KindFields { client: 2, sequence: 1 }))));
         assert_eq!(again, Effect::Duplicate(Some((Slot(3), 1))));
     }
 

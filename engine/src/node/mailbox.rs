@@ -31,6 +31,7 @@ use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
 use crate::protocol::message::Response;
 use crate::shard::catalog::migration::MigrationMessage;
+use crate::shard::clients::replies::RequestAddress;
 use crate::shard::clients::sending::SendCharge;
 use crate::shard::driver::{JobDone, ProposalsWake};
 use crate::shard::writes::batches::WriteRequest;
@@ -83,8 +84,7 @@ pub(crate) enum Mail {
     Spawn(futures_util::future::BoxFuture<'static, ()>),
     /// The response to a request that this shard forwarded for one of its clients.
     Reply {
-        connection: u64,
-        request: u64,
+        address: RequestAddress,
         response: Response,
     },
     /// A long [`Mail::Reply`], which counts against the budget for responses until it is delivered.

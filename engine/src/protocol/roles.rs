@@ -63,7 +63,9 @@ impl SubmitRequest {
                 // The state follows from the entries, which this role may read.
                 Operation::Query(_) => Access::Read,
                 // A checkpoint has data that the log no longer shows, and costs the leader work.
-                Operation::Backup(_) | Operation::Append(Stamp::Exclusive { epoch: RESTORER, .. }) => Access::Admin,
+                Operation::Backup(_) | Operation::Append(Stamp::Exclusive { writer_epoch: RESTORER, .. }) => {
+                    Access::Admin
+                }
                 Operation::OpenSession | Operation::CloseSession(_) | Operation::Append(_) => Access::Write,
                 // None of them can be undone.
                 Operation::Command(_) | Operation::GroupCommand => Access::Admin,

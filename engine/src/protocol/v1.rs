@@ -942,6 +942,7 @@ mod tests {
     use synod_core::Slot;
 
     use super::*;
+    use crate::state::kind::KindFields;
     use crate::state::sessions::command::Command;
 
     #[test]
@@ -986,7 +987,7 @@ mod tests {
 
     #[test]
     fn no_client_has_the_session_of_a_command() {
-        let (client, sequence) = Command::Expire { unused_since: Slot(9) }.header();
+        let KindFields { client, sequence } = Command::Expire { unused_since: Slot(9) }.kind_fields();
         let append =
             Request::Append { group: 1, session: Some((client, sequence)), entries: Entries::one(b"").unwrap() };
         assert!(Request::decode(&append.encode()).is_err());

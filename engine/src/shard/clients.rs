@@ -35,10 +35,11 @@ use crate::protocol::streams::StreamRead;
 use crate::protocol::submissions::SubmitResponse;
 use crate::protocol::v1::{ArchivedReplyV1, ReplyV1};
 use crate::shard::context::due::Part;
+use crate::state::kind::KindFields;
 use crate::state::large::LargePermit;
 use ready_responses::{BundleReply, ReadyResponse, ReadyResponses};
 use receiving::ReceiveBudget;
-use replies::{Callback, ReplyTo};
+use replies::{Callback, ReplyTo, RequestAddress};
 use sending::{Backlog, SendBudget, SendCharge};
 use streams::{StreamPosition, Streams};
 use submissions::BULK_BYTES_MAX;
@@ -91,8 +92,8 @@ impl Connection {
     }
 }
 
-/// Identifies a large entry's upload: group, session and total size in bytes.
-pub(crate) type UploadKey = (GroupId, Option<(u64, u64)>, u32);
+/// Identifies a large entry's upload: group, session with sequence number, and total size in bytes.
+pub(crate) type UploadKey = (GroupId, Option<KindFields>, u32);
 
 /// A large entry that a client has partly sent.
 #[derive(Debug)]
@@ -183,25 +184,20 @@ impl Clients {
     }
 
     /// If the client lacks the required role, sends an error and returns true.
-    pub(crate) fn reject_unauthorized(
-        &mut self,
-        connection: u64,
-        request: u64,
-        needs: Access,
-        cx: &mut Context,
-    ) -> bool {
-        let has = self.connections.get(&connection).and_then(|client| client.access);
+    pub(crate) fn reject_unauthorized(&mut self, address: RequestAddress, needs: Access, cx: &mut Context) -> bool {
+        let has = self.connections.get(&address.connection).and_then(|client| client.access);
         let Some(text) = denial(has, needs) else { return false };
-        self.reply(connection, request, &ReplyV1::Failed { text }, cx);
+        self.reply(address, &ReplyV1::Failed { text }, cx);
         true
     }
 
-    pub(crate) fn queue_stream_read(&mut self, connection: u64, request: u64, read: StreamRead, cx: &mut Context) {
-        if self.connections.get_mut(&connection).is_some_and(|client| client.streams.queue(request, read)) {
-            self.streaming.insert(connection);
+    pub(crate) fn queue_stream_read(&mut self, address: RequestAddress, read: StreamRead, cx: &mut Context) {
+        let client = self.connections.get_mut(&address.connection);
+        if client.is_some_and(|client| client.streams.queue(address.request, read)) {
+            self.streaming.insert(address.connection);
             cx.due.mark(Part::Reads);
         } else {
-            self.reply(connection, request, &ReplyV1::Failed { text: ReadError::Overloaded.to_string() }, cx);
+            self.reply(address, &ReplyV1::Failed { text: ReadError::Overloaded.to_string() }, cx);
         }
     }
 
@@ -213,13 +209,14 @@ impl Clients {
         self.streaming.iter().any(|connection| self.connections[connection].has_stream_read())
     }
 
-    /// Takes the next read of each connection that has room: the connection, the request, and the start if it is known.
-    pub(crate) fn take_stream_reads(&mut self) -> Vec<(u64, u64, Option<StreamPosition>)> {
+    /// Takes the next read of each connection that has room: its address, and its start if it is known.
+    pub(crate) fn take_stream_reads(&mut self) -> Vec<(RequestAddress, Option<StreamPosition>)> {
         let mut reads = Vec::new();
         self.streaming.retain(|connection| {
             let client = self.connections.get_mut(connection).expect("a closed connection is not listed");
             if client.has_stream_read() {
-                reads.extend(client.streams.start().map(|(request, position)| (*connection, request, position)));
+                let address = |request| RequestAddress { connection: *connection, request };
+                reads.extend(client.streams.start().map(|(request, position)| (address(request), position)));
             }
             client.streams.has_queued()
         });
@@ -253,32 +250,32 @@ impl Clients {
         }
     }
 
-    pub(crate) fn reply_append(&mut self, connection: u64, request: u64, outcome: Outcome, cx: &mut Context) {
-        self.reply(connection, request, &outcome.into(), cx);
+    pub(crate) fn reply_append(&mut self, address: RequestAddress, outcome: Outcome, cx: &mut Context) {
+        self.reply(address, &outcome.into(), cx);
     }
 
     /// Queues a response that arrived through the shard's mailbox (its queue of messages from other threads).
-    pub(crate) fn respond(&mut self, connection: u64, request: u64, response: Response, cx: &mut Context) {
+    pub(crate) fn respond(&mut self, address: RequestAddress, response: Response, cx: &mut Context) {
         match response {
-            Response::V1(reply) => self.reply(connection, request, &reply, cx),
-            Response::Log(reply) => self.send_reply(connection, request, &reply.encode(), cx),
-            Response::Submit(SubmitResponse::Log(outcome)) => self.reply_to_call(connection, request, outcome, cx),
+            Response::V1(reply) => self.reply(address, &reply, cx),
+            Response::Log(reply) => self.send_reply(address, &reply.encode(), cx),
+            Response::Submit(SubmitResponse::Log(outcome)) => self.reply_to_call(address, outcome, cx),
             Response::Submit(response) => {
-                if let Some(short) = self.queue_responses(connection, request, response) {
-                    self.send_reply(connection, request, &short.encode(), cx);
+                if let Some(short) = self.queue_responses(address, response) {
+                    self.send_reply(address, &short.encode(), cx);
                 }
             }
         }
     }
 
     /// A callback that responds to a request of one of this shard's connections.
-    pub(crate) fn response_callback(&self, connection: u64, request: u64) -> Callback<Response> {
-        self.ready_responses.callback(connection, request)
+    pub(crate) fn response_callback(&self, address: RequestAddress) -> Callback<Response> {
+        self.ready_responses.callback(address)
     }
 
     /// Likewise, for each submission of a bundle in turn.
-    pub(crate) fn bundle_replies(&self, connection: u64, request: u64) -> impl Iterator<Item = BundleReply> + use<> {
-        self.ready_responses.bundle_replies(connection, request)
+    pub(crate) fn bundle_replies(&self, address: RequestAddress) -> impl Iterator<Item = BundleReply> + use<> {
+        self.ready_responses.bundle_replies(address)
     }
 
     #[inline]
@@ -290,45 +287,50 @@ impl Clients {
     #[inline]
     pub(crate) fn send_ready_responses(&mut self, cx: &mut Context) {
         if self.has_ready_responses() {
-            for ReadyResponse { connection, request, response } in self.ready_responses.take() {
-                self.respond(connection, request, response, cx);
+            for ReadyResponse { address, response } in self.ready_responses.take() {
+                self.respond(address, response, cx);
             }
         }
     }
 
     /// Queues a reply. Closes the connection if its outbox is full.
-    pub(crate) fn reply(&mut self, connection: u64, request: u64, reply: &ReplyV1, cx: &mut Context) {
-        self.encode_reply(connection, request, reply, cx);
-        if let Some(client) = self.connections.get_mut(&connection) {
-            client.streams.on_reply(request, reply);
+    pub(crate) fn reply(&mut self, address: RequestAddress, reply: &ReplyV1, cx: &mut Context) {
+        self.encode_reply(address, reply, cx);
+        if let Some(client) = self.connections.get_mut(&address.connection) {
+            client.streams.on_reply(address.request, reply);
         }
     }
 
-    fn encode_reply(&mut self, connection: u64, request: u64, reply: &ReplyV1, cx: &mut Context) {
+    fn encode_reply(&mut self, address: RequestAddress, reply: &ReplyV1, cx: &mut Context) {
         if let ReplyV1::Entries { ends, bytes, .. } = reply
             && let body_bytes = size_of::<ArchivedReplyV1>() + size_of_val(&ends[..]) + bytes.len() + FRAME_ALIGN
             && body_bytes <= FRAME_BODY_BYTES_MAX as usize
         {
             // Entries can be long, so they are encoded in place. The header's size keeps the archive aligned.
             let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + padded_len(body_bytes));
-            append_frame_with(&mut frame, CLIENT_REPLY, request, |frame| {
+            append_frame_with(&mut frame, CLIENT_REPLY, address.request, |frame| {
                 to_bytes_in::<_, Failure>(reply, frame).expect("a reply of plain types always has an archive");
             });
-            return self.send_frame(connection, frame, cx);
+            return self.send_frame(address.connection, frame, cx);
         }
         let mut body = reply.encode();
         if body.len() > FRAME_BODY_BYTES_MAX as usize {
             // Unbounded replies are paged, so this is a bug, but not worth stopping the node for.
-            tracing::error!(connection, request, bytes = body.len(), "client reply exceeds the wire frame limit");
+            tracing::error!(
+                connection = address.connection,
+                request = address.request,
+                bytes = body.len(),
+                "client reply exceeds the wire frame limit"
+            );
             let text = format!("the response is longer than the limit of {FRAME_BODY_BYTES_MAX} bytes: request less");
             body = ReplyV1::Failed { text }.encode();
         }
-        self.send_reply(connection, request, &body, cx);
+        self.send_reply(address, &body, cx);
     }
 
     /// Queues an encoded reply, which must fit in a wire frame.
-    pub(crate) fn send_reply(&mut self, connection: u64, request: u64, body: &[u8], cx: &mut Context) {
-        self.send_frame(connection, encode_frame(CLIENT_REPLY, request, body), cx);
+    pub(crate) fn send_reply(&mut self, address: RequestAddress, body: &[u8], cx: &mut Context) {
+        self.send_frame(address.connection, encode_frame(CLIENT_REPLY, address.request, body), cx);
     }
 
     fn send_frame(&mut self, connection: u64, frame: Vec<u8>, cx: &mut Context) {
@@ -350,7 +352,7 @@ impl Clients {
         ReplyV1: From<T>,
     {
         match to {
-            ReplyTo::Client(connection, request) => self.reply(connection, request, &response.into(), cx),
+            ReplyTo::Client(address) => self.reply(address, &response.into(), cx),
             ReplyTo::Callback(reply) => reply(response),
         }
     }
@@ -383,25 +385,26 @@ impl Clients {
     /// Appends a part to the large entry being uploaded. Returns the entry after its last part; responds to the others.
     pub(crate) fn extend_upload(
         &mut self,
-        (connection, request): (u64, u64),
+        address: RequestAddress,
         key: UploadKey,
         offset: usize,
         bytes: &[u8],
         cx: &mut Context,
     ) -> Option<(Vec<u8>, LargePermit)> {
-        let upload = self.uploads.get_mut(&connection);
+        let upload = self.uploads.get_mut(&address.connection);
         let Some(upload) = upload.filter(|upload| upload.key == key && upload.bytes.len() == offset) else {
             let text = "upload part is out of order or timed out: restart the upload".into();
-            self.reply(connection, request, &ReplyV1::Failed { text }, cx);
+            self.reply(address, &ReplyV1::Failed { text }, cx);
             return None;
         };
         upload.bytes.extend_from_slice(bytes);
         upload.last_part_ns = cx.now_ns;
         if upload.bytes.len() < key.2 as usize {
-            self.reply(connection, request, &ReplyV1::Done, cx);
+            self.reply(address, &ReplyV1::Done, cx);
             return None;
         }
-        let Upload { bytes, permit, .. } = self.uploads.remove(&connection).expect("the upload was found above");
+        let Upload { bytes, permit, .. } =
+            self.uploads.remove(&address.connection).expect("the upload was found above");
         debug_assert_eq!(bytes.len(), key.2 as usize, "the decoder rejects parts that end beyond the total");
         Some((bytes, permit))
     }

@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::config::introductions::NodeRegistration;
 use crate::metrics::Phases;
 use crate::protocol::message::ClientRequest;
+use crate::shard::clients::replies::RequestAddress;
 use crate::state::cursors::SharedCursors;
 use crate::state::large::LargePermit;
 use counters::ShardCounters;
@@ -32,9 +33,9 @@ pub(crate) enum Notice {
     Registrations(Vec<NodeRegistration>),
     /// Close this connection: the other end sent invalid data or is not reading.
     Close(u64),
-    /// Route a client request through the mailbox, possibly to another shard: connection, request id, request.
+    /// Route a client request through the mailbox, possibly to another shard.
     /// An upload's permit keeps the room for a large entry until the request takes its own permit.
-    Forward(u64, u64, ClientRequest, Option<LargePermit>),
+    Forward(RequestAddress, ClientRequest, Option<LargePermit>),
     /// A client connection now has the receive buffer that it has waited for.
     Receive(u64),
     /// Forget the readers' cursors in a group that has left the node: id and uid.

@@ -37,6 +37,7 @@ use crate::config::Config;
 use crate::data_dir::superblock::Superblock;
 use crate::protocol::log_requests::ShardStatistics;
 use crate::protocol::message::Response;
+use crate::shard::clients::replies::RequestAddress;
 use crate::state::large::LargeBudget;
 
 /// The tick interval while work is in progress. It drives timeouts.
@@ -303,8 +304,8 @@ impl Shard {
     }
 
     /// The response to a client's request that [`Notice::Forward`] has routed.
-    pub(crate) fn on_response(&mut self, connection: u64, request: u64, response: Response) {
-        self.clients.respond(connection, request, response, &mut self.cx);
+    pub(crate) fn on_response(&mut self, address: RequestAddress, response: Response) {
+        self.clients.respond(address, response, &mut self.cx);
     }
 
     /// The last [`Output::Superblock`] is durable, or the file is deleted.

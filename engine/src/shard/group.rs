@@ -24,7 +24,7 @@ use crate::state::apply::ApplyState;
 use crate::state::backup::{Phase, RESTORER};
 use crate::state::group_idx::GroupIdx;
 use crate::state::indexes::Indexes;
-use crate::state::kind::{BatchKind, is_session};
+use crate::state::kind::{BatchKind, KindFields, is_session};
 use crate::state::payload::Payload;
 use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::{Assignment, Stage};
@@ -243,16 +243,16 @@ impl Group {
 
     /// Fails if a proposal could not take effect: the log is sealed, has an exclusive writer, or is being restored.
     #[inline]
-    pub(crate) fn check_writer(&self, session: Option<(u64, u64)>, entries: usize) -> Result<(), Rejection> {
+    pub(crate) fn check_writer(&self, kind_fields: Option<KindFields>, entries: usize) -> Result<(), Rejection> {
         if !self.apply.has_control() {
             Ok(())
         } else if self
             .apply
-            .refusal(BatchKind::of(self.convert_session_id(session).unwrap_or_default()), entries)
+            .refusal(BatchKind::of(self.convert_session_id(kind_fields).unwrap_or(KindFields::PLAIN)), entries)
             .is_some()
         {
             Err(Rejection::Refused)
-        } else if self.apply.backup().is_restoring() && !is_restored(session) {
+        } else if self.apply.backup().is_restoring() && !is_restored(kind_fields) {
             Err(Overload::Machine.rejection())
         } else {
             Ok(())
@@ -271,10 +271,10 @@ impl Group {
 
     /// Converts a session id between the client's form and the log's. An id from an earlier group with the same number
     /// maps to no existing session.
-    pub(crate) fn convert_session_id(&self, session: Option<(u64, u64)>) -> Option<(u64, u64)> {
-        session.map(|(id, sequence)| {
-            let prefix = if is_session(id) { self.kind.session_id_prefix() } else { 0 };
-            (id ^ prefix, sequence)
+    pub(crate) fn convert_session_id(&self, kind_fields: Option<KindFields>) -> Option<KindFields> {
+        kind_fields.map(|KindFields { client, sequence }| {
+            let prefix = if is_session(client) { self.kind.session_id_prefix() } else { 0 };
+            KindFields { client: client ^ prefix, sequence }
         })
     }
 
@@ -305,7 +305,7 @@ impl Group {
     }
 }
 
-/// Whether a batch with this header comes from a backup.
-pub(crate) fn is_restored(header: Option<(u64, u64)>) -> bool {
-    matches!(header.map(BatchKind::of), Some(BatchKind::Exclusive { epoch: RESTORER, .. }))
+/// Whether a batch of this kind comes from a backup.
+pub(crate) fn is_restored(kind_fields: Option<KindFields>) -> bool {
+    matches!(kind_fields.map(BatchKind::of), Some(BatchKind::Exclusive { writer_epoch: RESTORER, .. }))
 }

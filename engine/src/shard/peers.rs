@@ -52,6 +52,13 @@ pub(crate) const PEER_SILENT_NS: u64 = 3_000_000_000;
 /// A peer is considered down this long after its connection breaks.
 const PEER_BROKEN_NS: u64 = 100_000_000;
 
+/// A peer, and the connection to it over which a message was sent or will be.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct PeerConnection {
+    pub(crate) peer: PeerIdx,
+    pub(crate) connection: u64,
+}
+
 /// The peers of a shard.
 pub(crate) struct Peers {
     all: Vec<Peer>,

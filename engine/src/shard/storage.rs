@@ -224,7 +224,7 @@ impl Storage {
         self.schedule_summaries(groups);
         self.rolled = true;
         self.superblock.schedule();
-        self.fence_segment(groups);
+        self.repeat_downgrade_blocker(groups);
     }
 
     /// Whether storage work is in progress that needs timer ticks.

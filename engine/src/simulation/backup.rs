@@ -11,6 +11,7 @@ use crate::api::submit::RequestId;
 use crate::checkpoint::format::{Chunker, Decoder};
 use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation};
 use crate::state::backup::{BackupCommand, RESTORER};
+use crate::state::kind::KindFields;
 use crate::state::requests::RequestKey;
 use crate::state::varint;
 
@@ -75,7 +76,7 @@ impl SimBackup {
 
     pub fn remember(self, requests: impl Iterator<Item = (u64, RequestId, Entries)>) -> SimCall {
         let requests = requests.map(|(index, id, entries)| {
-            let (client, fingerprint) = RequestKey::new(id, &entries).header();
+            let KindFields { client, sequence: fingerprint } = RequestKey::new(id, &entries).kind_fields();
             LastRequest { index, client, fingerprint }
         });
         self.call(BackupCall::Remember, &varint::encode(&Vec::from_iter(requests)))

@@ -17,6 +17,7 @@ use crate::config::Config;
 use crate::config::introductions::NodeRegistration;
 use crate::data_dir::meta::{groups_on, named_on};
 use crate::data_dir::seen::PeerWatermarks;
+use crate::shard::clients::replies::RequestAddress;
 use crate::shard::context::Notice;
 use crate::shard::driver::Output;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
@@ -267,7 +268,7 @@ impl SimShard {
             Output::Notice(Notice::Close(connection)) => outputs.closed.push(connection),
             Output::Migration(to, message) => outputs.passes.push((to, SimPass(message))),
             Output::Notice(Notice::Registrations(list)) => outputs.registrations.extend(list),
-            Output::Notice(Notice::Forward(connection, ..) | Notice::Receive(connection)) => {
+            Output::Notice(Notice::Forward(RequestAddress { connection, .. }, ..) | Notice::Receive(connection)) => {
                 panic!("connection {connection} is no client's")
             }
             // Simulators persist no cursors, and poll `needs`.

@@ -48,7 +48,7 @@ impl SimCall {
 
     /// Begins the next epoch.
     pub fn fence(seen: Bounds, token: u64) -> Self {
-        Self::new(Some(seen.uid), Operation::Command(LogCommand::Fence { epoch: seen.writer_epoch + 1, token }))
+        Self::new(Some(seen.uid), Operation::Command(LogCommand::Fence { writer_epoch: seen.writer_epoch + 1, token }))
     }
 
     /// Seals the log.
@@ -58,7 +58,7 @@ impl SimCall {
 
     /// Truncates the log.
     pub fn truncate(seen: Bounds, before: u64) -> Self {
-        Self::new(Some(seen.uid), Operation::Command(LogCommand::Truncate { epoch: 0, before }))
+        Self::new(Some(seen.uid), Operation::Command(LogCommand::Truncate { writer_epoch: 0, before }))
     }
 }
 

@@ -16,12 +16,13 @@ use crate::state::backup::{BackupCommand, BackupState, Change, Phase, RESTORER};
 use crate::state::catalog::CatalogState;
 use crate::state::configuration;
 use crate::state::control::LogControl;
-use crate::state::kind::{BatchKind, is_session};
+use crate::state::kind::{BatchKind, KindFields, is_session};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::requests::lone::LoneRequests;
 use crate::state::requests::{Remembered, RequestKey, RequestStatus};
 use crate::state::sessions::command::Command;
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 use crate::state::sessions::{NUMBER_MAX, SequenceCheck, Sessions};
 
 /// Flags in the encoded state: the leader's epoch has no gap; the lone requests follow at the end;
@@ -175,7 +176,8 @@ impl ApplyState {
                     (Effect::Entries { first_index: self.next_index }, batch.crc)
                 }
                 None if !self.has_control() && is_session(batch.client) => {
-                    (self.append_in(batch.client, batch.sequence, slot, batch), batch.crc)
+                    let fields = batch.kind_fields();
+                    (self.append_in(fields.session(), fields.first_sequence(), slot, batch), batch.crc)
                 }
                 None => (self.sequence(slot, batch), batch.crc),
             },
@@ -266,7 +268,7 @@ impl ApplyState {
 
     /// The group's retention policy, given the config's.
     pub(crate) fn retention(&self, configured: Retention) -> Retention {
-        let has_writer = self.control().epoch() > 0;
+        let has_writer = self.control().writer_epoch() > 0;
         self.keep.unwrap_or(if has_writer { Retention::UntilTrimmed } else { configured })
     }
 
@@ -294,7 +296,7 @@ impl ApplyState {
         let sessions = &self.sessions;
         match kind {
             BatchKind::Plain | BatchKind::SharedRequests => control.refusal(0),
-            BatchKind::Exclusive { epoch, .. } => control.refusal(epoch),
+            BatchKind::Exclusive { writer_epoch, .. } => control.refusal(writer_epoch),
             BatchKind::Session { session, sequence } => (control.refusal(0))
                 .filter(|_| sessions.contains(session) && !sessions.has_committed(session, sequence, entries)),
             BatchKind::Request(key) => (control.refusal(0))
@@ -323,7 +325,7 @@ impl ApplyState {
         let backup = self.backup();
         match kind {
             BatchKind::Backup(command) => self.apply_backup(slot, command),
-            BatchKind::Exclusive { epoch: RESTORER, index }
+            BatchKind::Exclusive { writer_epoch: RESTORER, index }
                 if (backup.phase(), index) == (Phase::Filling, first_index) =>
             {
                 Effect::Entries { first_index }
@@ -346,7 +348,9 @@ impl ApplyState {
                     Err(_) => Effect::OutOfSession,
                 }
             }
-            BatchKind::Exclusive { epoch, .. } if epoch != self.control().epoch() => Effect::OutOfSession,
+            BatchKind::Exclusive { writer_epoch, .. } if writer_epoch != self.control().writer_epoch() => {
+                Effect::OutOfSession
+            }
             BatchKind::Exclusive { index, .. } if index < first_index => Effect::Duplicate(None),
             BatchKind::Exclusive { index, .. } if index > first_index => Effect::OutOfSession,
             BatchKind::Exclusive { .. } => Effect::Entries { first_index },
@@ -384,7 +388,7 @@ impl ApplyState {
         let control = self.control.get_or_insert_default();
         match self.backup.get_or_insert_default().apply(command, self.next_index, control) {
             Some(Change::SkipTo(index)) => self.next_index = index,
-            Some(Change::Remember { index, header: (client, fingerprint) }) => {
+            Some(Change::Remember { index, kind_fields: KindFields { client, sequence: fingerprint } }) => {
                 if let Some(key) = RequestKey::of(client, fingerprint) {
                     // The client has checked that its requests fit the table.
                     let _ = self.lone_requests.get_or_insert_default().append(key, slot, index);
@@ -398,7 +402,7 @@ impl ApplyState {
     }
 
     /// Exactly-once: within a session only the next sequence number takes effect.
-    fn append_in(&mut self, session: u64, sequence: u64, slot: Slot, batch: &BatchHeader) -> Effect {
+    fn append_in(&mut self, session: SessionId, sequence: SequenceNumber, slot: Slot, batch: &BatchHeader) -> Effect {
         let first_index = self.next_index;
         match self.sessions.append(session, sequence, batch.entries, (slot, first_index)) {
             SequenceCheck::Next => Effect::Entries { first_index },
@@ -408,7 +412,7 @@ impl ApplyState {
         }
     }
 
-    fn append_at(&mut self, session: u64, index: u64, slot: Slot, batch: &BatchHeader) -> Effect {
+    fn append_at(&mut self, session: SessionId, index: u64, slot: Slot, batch: &BatchHeader) -> Effect {
         self.control.get_or_insert_default();
         match self.sessions.next_sequence_at(session, index) {
             None if self.sessions.contains(session) => Effect::Duplicate(Some((slot, index))),
@@ -561,7 +565,7 @@ mod tests {
 
     /// A command that opens a session.
     fn open() -> Value<BatchHeader> {
-        let (client, sequence) = Command::Open { sessions_max: 8 }.header();
+        let KindFields { client, sequence } = Command::Open { sessions_max: 8 }.kind_fields();
         batch(client, sequence, 1)
     }
 
@@ -702,7 +706,7 @@ mod tests {
 
     #[test]
     fn the_span_of_requests_follows_batches_and_expiry_and_keeps_its_words() {
-        let of = |kind: BatchKind, entries| batch(kind.header().0, kind.header().1, entries);
+        let of = |kind: BatchKind, entries| batch(kind.kind_fields().client, kind.kind_fields().sequence, entries);
         let forget = |index| of(BatchKind::Command(Command::ForgetRequestsBefore { index }), 1);
         let shared = of(BatchKind::SharedRequests, 2);
         let values = [

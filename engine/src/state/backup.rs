@@ -6,14 +6,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::control::LogControl;
-use super::kind::TAGGED_MAX;
+use super::kind::{KindFields, TAGGED_MAX};
 use super::sessions::NUMBER_MAX;
 use crate::api::backup::{Beginning, Claim, Opening};
 use crate::api::log::LogError;
 
 /// The writer epoch in the headers of restored entries. No fence reaches it.
 pub(crate) const RESTORER: u64 = TAGGED_MAX;
-/// The largest index or epoch that a group can begin with. It leaves room to grow within a header.
+/// The largest index or writer epoch that a group can begin with. It leaves room to grow within a header.
 const START_MAX: u64 = TAGGED_MAX / 4;
 const _: () = assert!(START_MAX < NUMBER_MAX);
 
@@ -117,7 +117,7 @@ pub(crate) struct BackupState {
 /// A command's effect on the rest of the apply state.
 pub(super) enum Change {
     SkipTo(u64),
-    Remember { index: u64, header: (u64, u64) },
+    Remember { index: u64, kind_fields: KindFields },
     RememberBefore(u64),
     Open(Opening),
 }
@@ -220,7 +220,8 @@ impl BackupState {
                 if index == self.half_request.0 =>
             {
                 self.remembered = index;
-                return Some(Change::Remember { index, header: (self.half_request.1, fingerprint) });
+                let kind_fields = KindFields { client: self.half_request.1, sequence: fingerprint };
+                return Some(Change::Remember { index, kind_fields });
             }
             (BackupCommand::Requests { last_index }, Phase::Filling) if last_index < next_index => {
                 self.remembered = last_index;

@@ -20,6 +20,7 @@ use synod_core::{Configuration, ReplicaId, Slot};
 
 use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX};
 use crate::api::outcome::GroupId;
+use crate::state::kind::KindFields;
 use crate::state::placements::{Piece, Placements};
 
 /// Catalog commands are encoded as reserved session ids, like the commands in [`crate::state::sessions`].
@@ -121,16 +122,16 @@ impl TargetShard {
 }
 
 impl CatalogCommand {
-    /// The session and sequence fields of the batch that encodes this command.
-    pub(crate) fn header(self) -> (u64, u64) {
+    /// The header fields of the batch that encodes this command.
+    pub(crate) fn kind_fields(self) -> KindFields {
         match self {
-            Self::Create { id, phase_2: 0 } => (CREATE, id),
-            Self::Create { id, phase_2 } => (CREATE_QUORUM + u64::from(phase_2), id),
-            Self::BeginDrop { made } => (BEGIN_DROP, made.0),
-            Self::FinishDrop { made } => (FINISH_DROP, made.0),
-            Self::MigrateStatic { id, on } => (MIGRATE_STATIC | on.pack(), id),
-            Self::MigrateDynamic { made, on } => (MIGRATE_DYNAMIC | on.pack(), made.0),
-            Self::Piece(piece) => piece.header(),
+            Self::Create { id, phase_2: 0 } => KindFields { client: CREATE, sequence: id },
+            Self::Create { id, phase_2 } => KindFields { client: CREATE_QUORUM + u64::from(phase_2), sequence: id },
+            Self::BeginDrop { made } => KindFields { client: BEGIN_DROP, sequence: made.0 },
+            Self::FinishDrop { made } => KindFields { client: FINISH_DROP, sequence: made.0 },
+            Self::MigrateStatic { id, on } => KindFields { client: MIGRATE_STATIC | on.pack(), sequence: id },
+            Self::MigrateDynamic { made, on } => KindFields { client: MIGRATE_DYNAMIC | on.pack(), sequence: made.0 },
+            Self::Piece(piece) => piece.kind_fields(),
         }
     }
 
@@ -476,7 +477,7 @@ mod tests {
         let genesis = catalog.get(Slot(1)).unwrap().initial.genesis().unwrap();
         assert_eq!(genesis.quorums(), synod_core::Quorums { phase_1: 2, phase_2: 1 });
         let most = CatalogCommand::Create { id: 7, phase_2: synod_core::replica::VOTERS_MAX as u16 };
-        let (client, sequence) = most.header();
+        let KindFields { client, sequence } = most.kind_fields();
         assert_eq!(CatalogCommand::of(client, sequence), Some(most));
         assert_eq!((CatalogCommand::of(CREATE_QUORUM, 7), CatalogCommand::of(CREATE_QUORUM_LAST + 1, 7)), (None, None));
     }
@@ -495,7 +496,7 @@ mod tests {
             CatalogCommand::MigrateDynamic { made: Slot(3), on: TargetShard { shard: 2, shards: 3 } },
         ];
         for command in commands {
-            let (client, sequence) = command.header();
+            let KindFields { client, sequence } = command.kind_fields();
             assert_eq!(CatalogCommand::of(client, sequence), Some(command));
             assert_eq!(crate::state::sessions::command::Command::of(client, sequence), None);
             assert!(!crate::state::kind::is_session(client), "no client can have it");
@@ -511,10 +512,10 @@ mod tests {
         assert_eq!(CatalogState::decode_words(Slot(1), &mut numbers.iter().copied()), None, "made later than that");
         assert_eq!(CatalogState::decode_words(Slot(8), &mut numbers[..numbers.len() - 1].iter().copied()), None);
         let last = TargetShard { shard: u16::MAX - 1, shards: u16::MAX };
-        let (client, sequence) = CatalogCommand::MigrateStatic { id: 1, on: last }.header();
+        let KindFields { client, sequence } = CatalogCommand::MigrateStatic { id: 1, on: last }.kind_fields();
         assert_eq!(CatalogCommand::of(client, sequence), Some(CatalogCommand::MigrateStatic { id: 1, on: last }));
         let made = CatalogCommand::MigrateDynamic { made: Slot(9), on: last };
-        let (client, sequence) = made.header();
+        let KindFields { client, sequence } = made.kind_fields();
         assert_eq!(CatalogCommand::of(client, sequence), Some(made));
         assert_eq!(CatalogCommand::of(MIGRATE_STATIC | 3 << 16 | 3, 1), None, "there are only three");
     }

@@ -1,7 +1,7 @@
 //! A log's exclusive writer, seal and truncation: `docs/internals/writers.md`. Part of the apply state.
 //!
-//! Invariant: the epoch, the seal and the first index only advance. So a refusal is final, and a command that arrives
-//! twice or late does no harm.
+//! Invariant: the writer epoch, the seal and the first index only advance. So a refusal is final, and a command that
+//! arrives twice or late does no harm.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,13 +16,13 @@ const EPOCHS_KEPT: u64 = 8;
 pub(crate) enum LogCommand {
     /// Begins this epoch, if it is the next. The token tells its writer from a rival.
     Fence {
-        epoch: u64,
+        writer_epoch: u64,
         token: u64,
     },
     Seal,
-    /// Removes the entries before an index, unless the writer of `epoch` is fenced. Epoch 0 is never fenced.
+    /// Removes the entries before an index, unless the writer of `writer_epoch` is fenced. Epoch 0 is never fenced.
     Truncate {
-        epoch: u64,
+        writer_epoch: u64,
         before: u64,
     },
 }
@@ -48,7 +48,7 @@ impl LogControl {
     pub(crate) const UNUSED: Self =
         Self { epoch: 0, token: 0, first_index: 1, is_sealed: false, starts: [0; EPOCHS_KEPT as usize] };
 
-    pub(crate) fn epoch(&self) -> u64 {
+    pub(crate) fn writer_epoch(&self) -> u64 {
         self.epoch
     }
 
@@ -80,13 +80,13 @@ impl LogControl {
     /// A command's final result, once it has one: the epoch's first index, the log's end, or the log's first index.
     pub(crate) fn result(&self, command: LogCommand, next_index: u64) -> Option<Result<u64, LogError>> {
         match command {
-            LogCommand::Fence { epoch, token } if (epoch, token) == (self.epoch, self.token) => {
+            LogCommand::Fence { writer_epoch: epoch, token } if (epoch, token) == (self.epoch, self.token) => {
                 self.start_of(epoch).map(Ok)
             }
-            LogCommand::Fence { epoch, .. } => self.refusal(epoch.saturating_sub(1)).map(Err),
+            LogCommand::Fence { writer_epoch: epoch, .. } => self.refusal(epoch.saturating_sub(1)).map(Err),
             LogCommand::Seal => self.is_sealed.then_some(Ok(next_index)),
             LogCommand::Truncate { before, .. } if before <= self.first_index => Some(Ok(self.first_index)),
-            LogCommand::Truncate { epoch, .. } => {
+            LogCommand::Truncate { writer_epoch: epoch, .. } => {
                 (1..self.epoch).contains(&epoch).then_some(Err(LogError::Fenced { epoch: self.epoch }))
             }
         }
@@ -95,7 +95,7 @@ impl LogControl {
     pub(crate) fn apply(&mut self, command: LogCommand, next_index: u64) {
         match command {
             _ if self.result(command, next_index).is_some() => {}
-            LogCommand::Fence { epoch, token } if epoch == self.epoch + 1 => {
+            LogCommand::Fence { writer_epoch: epoch, token } if epoch == self.epoch + 1 => {
                 self.epoch = epoch;
                 self.token = token;
                 self.starts[(epoch % EPOCHS_KEPT) as usize] = next_index;
@@ -138,22 +138,23 @@ mod tests {
     #[test]
     fn a_fence_that_arrives_again_deposes_nobody() {
         let mut control = LogControl::UNUSED;
-        let [first, rival, second] = [(1, 7), (1, 8), (2, 9)].map(|(epoch, token)| LogCommand::Fence { epoch, token });
+        let [first, rival, second] =
+            [(1, 7), (1, 8), (2, 9)].map(|(epoch, token)| LogCommand::Fence { writer_epoch: epoch, token });
         [second, first, rival].into_iter().for_each(|command| control.apply(command, 5));
         assert_eq!(control.result(first, 6), Some(Ok(5)));
         assert_eq!(control.result(rival, 6), Some(Err(LogError::Fenced { epoch: 1 })));
         [second, first].into_iter().for_each(|command| control.apply(command, 8));
         assert_eq!([1, 2, 3].map(|epoch| control.end_of(epoch, 9)), [Some(8), Some(9), None]);
-        (3..=10).for_each(|epoch| control.apply(LogCommand::Fence { epoch, token: 0 }, 10 * epoch));
+        (3..=10).for_each(|epoch| control.apply(LogCommand::Fence { writer_epoch: epoch, token: 0 }, 10 * epoch));
         assert_eq!([1, 2].map(|epoch| control.end_of(epoch, 100)), [None, Some(30)]);
     }
 
     #[test]
     fn a_truncation_only_advances_within_the_log() {
         let mut control = LogControl::UNUSED;
-        (1..=2).for_each(|epoch| control.apply(LogCommand::Fence { epoch, token: 0 }, 1));
+        (1..=2).for_each(|epoch| control.apply(LogCommand::Fence { writer_epoch: epoch, token: 0 }, 1));
         for (epoch, before, first_index) in [(0, 4, 4), (0, 3, 4), (0, 10, 4), (1, 6, 4), (2, 9, 9)] {
-            control.apply(LogCommand::Truncate { epoch, before }, 9);
+            control.apply(LogCommand::Truncate { writer_epoch: epoch, before }, 9);
             assert_eq!(control.first_index(), first_index, "{epoch} {before}");
         }
     }

@@ -10,7 +10,7 @@ use synod_wal::frame::SharedFrame;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use crate::api::batch::Entries;
-use crate::state::kind::BatchKind;
+use crate::state::kind::{BatchKind, KindFields};
 use crate::state::large::PartOf;
 
 /// The kinds of Paxos value in a slot, as encoded in records and messages.
@@ -79,7 +79,12 @@ impl BatchHeader {
 
     #[inline]
     pub(crate) fn kind(&self) -> BatchKind {
-        BatchKind::of((self.client, self.sequence))
+        BatchKind::of(self.kind_fields())
+    }
+
+    #[inline]
+    pub(crate) fn kind_fields(&self) -> KindFields {
+        KindFields { client: self.client, sequence: self.sequence }
     }
 
     /// The number of slots occupied by the entries that end in this batch.

@@ -14,6 +14,7 @@ use synod_core::replica::VOTERS_MAX;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Policy;
 use crate::api::roster::RosterEntry;
+use crate::state::kind::KindFields;
 use crate::state::varint;
 
 /// Marks a batch header as a fragment of a placement command, in the highest byte of its session field.
@@ -44,7 +45,7 @@ pub(crate) enum Command {
     Set { id: GroupId, version: u64, policy: Policy, nodes: Vec<NodeId> },
     /// Completes a replica move: the nodes of this assignment version are the group's voters, and have its log.
     Settle { id: GroupId, version: u64 },
-    /// Fences the group's own log: from here on, its voters change only towards this assignment version.
+    /// A command in the group's own log: from here on, its voters change only towards this assignment version.
     Follow { version: u64 },
     /// After a disaster repair: replicates every existing group on all nodes again.
     Reset,
@@ -72,7 +73,7 @@ impl Command {
     }
 }
 
-/// A fragment of a [`Command`] that fits in the session and sequence fields of a batch header.
+/// A fragment of a [`Command`] that fits in the [`KindFields`] of a batch header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Piece([u8; 16]);
 
@@ -82,9 +83,9 @@ impl Piece {
         (bytes[0] == PIECE_TAG).then_some(Self(bytes))
     }
 
-    pub(crate) fn header(self) -> (u64, u64) {
+    pub(crate) fn kind_fields(self) -> KindFields {
         let number = u128::from_be_bytes(self.0);
-        ((number >> 64) as u64, number as u64)
+        KindFields { client: (number >> 64) as u64, sequence: number as u64 }
     }
 }
 

@@ -22,8 +22,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::api::backup::LastRequest;
 use crate::api::batch::Entries;
 use crate::api::submit::RequestId;
+use crate::state::kind::KindFields;
 
-/// Marks a header's session field as a request's client id, in its top two bits. Sessions are lower, commands higher.
+/// Marks a header's `client` field as a request's client id, in its top two bits. Sessions are lower, commands higher.
 const REQUEST_TAG: u64 = 0b10;
 const CLIENT_BITS: u32 = 62;
 
@@ -75,9 +76,9 @@ impl RequestKey {
         self.client
     }
 
-    /// The session and sequence fields of the batch header.
-    pub(crate) fn header(self) -> (u64, u64) {
-        (self.client, u64::from(self.sequence) << 32 | u64::from(self.checksum))
+    /// The header fields of a batch that holds only this request.
+    pub(crate) fn kind_fields(self) -> KindFields {
+        KindFields { client: self.client, sequence: u64::from(self.sequence) << 32 | u64::from(self.checksum) }
     }
 }
 
@@ -110,7 +111,7 @@ impl Remembered {
 
 impl From<Remembered> for LastRequest {
     fn from(request: Remembered) -> Self {
-        let (client, fingerprint) = request.key.header();
+        let KindFields { client, sequence: fingerprint } = request.key.kind_fields();
         Self { index: request.first_index, client, fingerprint }
     }
 }
@@ -154,7 +155,7 @@ mod tests {
     fn the_digest_keeps_its_value_and_covers_the_boundaries_between_entries() {
         let key = |all: &[&[u8]]| RequestKey::new(RequestId { client: 7, sequence: 1 }, &entries(all));
         // The low half of XXH3 of no bytes.
-        assert_eq!(key(&[b""]).header(), (0x8000_0000_0000_0007, 0x1_38d3_94c2));
+        assert_eq!(key(&[b""]).kind_fields(), KindFields { client: 0x8000_0000_0000_0007, sequence: 0x1_38d3_94c2 });
         assert_ne!(key(&[b"a", b"b"]), key(&[b"ab", b""]));
         assert_ne!(key(&[b"a", b"b"]), key(&[b"b", b"a"]));
     }

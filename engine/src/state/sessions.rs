@@ -10,6 +10,7 @@
 
 mod codec;
 pub(crate) mod command;
+pub(crate) mod ids;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ptr::from_ref;
@@ -20,6 +21,7 @@ use synod_core::Slot;
 use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_MAX};
 use crate::marks::{Mark, mark};
 use command::Command;
+use ids::{SequenceNumber, SessionId};
 
 /// The upper bound of sequence numbers, slots and indexes, so that increments never overflow.
 pub(crate) const NUMBER_MAX: u64 = i64::MAX as u64;
@@ -35,9 +37,9 @@ pub(crate) struct Position {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Session {
-    id: u64,
+    id: SessionId,
     /// The last sequence number that took effect; 0 before the first.
-    last: u64,
+    last: SequenceNumber,
     /// The slot of the session's last use: open, append or retry. A slot uses at most one session.
     used: u64,
     /// The log positions of the session's latest batches, oldest first; the newest ends at sequence `last`.
@@ -64,7 +66,7 @@ pub(crate) struct Sessions {
     by_id: SmallVec<[Session; 1]>,
     /// Session ids by slot, for all cached batch positions except each session's last. Empty unless there are
     /// enough sessions to exceed the limit on those positions.
-    earlier: BTreeMap<u64, u64>,
+    earlier: BTreeMap<u64, SessionId>,
 }
 
 impl Sessions {
@@ -72,16 +74,16 @@ impl Sessions {
         self.by_id.len()
     }
 
-    pub(crate) fn contains(&self, id: u64) -> bool {
+    pub(crate) fn contains(&self, id: SessionId) -> bool {
         self.find(id).is_ok()
     }
 
     /// The position of a session in `by_id`, or where it belongs.
-    fn find(&self, id: u64) -> Result<usize, usize> {
+    fn find(&self, id: SessionId) -> Result<usize, usize> {
         self.by_id.binary_search_by_key(&id, |session| session.id)
     }
 
-    fn get_mut(&mut self, id: u64) -> Option<&mut Session> {
+    fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
         self.find(id).ok().map(|position| &mut self.by_id[position])
     }
 
@@ -104,20 +106,20 @@ impl Sessions {
     }
 
     /// The slot of a session's last use.
-    pub(crate) fn last_use(&self, id: u64) -> Option<Slot> {
+    pub(crate) fn last_use(&self, id: SessionId) -> Option<Slot> {
         self.find(id).ok().map(|position| Slot(self.by_id[position].used))
     }
 
     /// Whether a session has committed `entries` entries from `sequence` on.
-    pub(crate) fn has_committed(&self, id: u64, sequence: u64, entries: usize) -> bool {
-        let end = sequence.saturating_add(entries as u64 - 1);
+    pub(crate) fn has_committed(&self, id: SessionId, sequence: SequenceNumber, entries: usize) -> bool {
+        let end = SequenceNumber(sequence.0.saturating_add(entries as u64 - 1));
         self.find(id).is_ok_and(|position| end <= self.by_id[position].last)
     }
 
     /// A session's next sequence number, unless the session is unknown or has a batch at `index` or later.
-    pub(crate) fn next_sequence_at(&self, id: u64, index: u64) -> Option<u64> {
+    pub(crate) fn next_sequence_at(&self, id: SessionId, index: u64) -> Option<SequenceNumber> {
         let session = &self.by_id[self.find(id).ok()?];
-        session.positions.back().is_none_or(|last| last.first_index < index).then_some(session.last + 1)
+        session.positions.back().is_none_or(|last| last.first_index < index).then_some(session.last.next())
     }
 
     /// Applies the session command chosen in `slot`.
@@ -131,7 +133,12 @@ impl Sessions {
                     mark(Mark::SessionDisplaced);
                     self.end(oldest.id);
                 }
-                self.insert(Session { id: slot.0, last: 0, used: slot.0, positions: VecDeque::new() });
+                self.insert(Session {
+                    id: SessionId(slot.0),
+                    last: SequenceNumber::ZERO,
+                    used: slot.0,
+                    positions: VecDeque::new(),
+                });
             }
             Command::Close { session } => self.end(session),
             Command::Expire { unused_since } => {
@@ -172,16 +179,16 @@ impl Sessions {
     /// first entry gets `first_index`.
     pub(crate) fn append(
         &mut self,
-        id: u64,
-        sequence: u64,
+        id: SessionId,
+        sequence: SequenceNumber,
         entries: u32,
         (slot, first_index): (Slot, u64),
     ) -> SequenceCheck {
         let Some(session) = self.get_mut(id) else { return SequenceCheck::Unknown };
         session.used = slot.0;
-        let end = sequence.checked_add(u64::from(entries) - 1).filter(|end| sequence > 0 && *end <= NUMBER_MAX);
-        let Some(end) = end else { return SequenceCheck::Gap };
-        if sequence == session.last + 1 {
+        let end = sequence.0.checked_add(u64::from(entries) - 1).filter(|end| sequence.0 > 0 && *end <= NUMBER_MAX);
+        let Some(end) = end.map(SequenceNumber) else { return SequenceCheck::Gap };
+        if sequence == session.last.next() {
             session.last = end;
             self.remember(id, Position { entries: u64::from(entries), slot: slot.0, first_index });
             SequenceCheck::Next
@@ -193,7 +200,7 @@ impl Sessions {
     }
 
     /// Caches the position of a session's newest batch, and evicts old positions beyond the limits.
-    fn remember(&mut self, id: u64, position: Position) {
+    fn remember(&mut self, id: SessionId, position: Position) {
         let are_many = self.are_many();
         let found = self.find(id).expect("the caller has it");
         let session = &mut self.by_id[found];
@@ -215,7 +222,7 @@ impl Sessions {
         }
     }
 
-    fn end(&mut self, id: u64) {
+    fn end(&mut self, id: SessionId) {
         let Ok(found) = self.find(id) else { return };
         for position in self.by_id.remove(found).positions {
             self.earlier.remove(&position.slot);
@@ -225,12 +232,12 @@ impl Sessions {
 
 impl Session {
     /// The slot and first index of the sequence numbers `first..=last`, if a single cached batch contains them all.
-    fn position_of(&self, first: u64, last: u64) -> Option<(Slot, u64)> {
-        let mut end = self.last;
+    fn position_of(&self, first: SequenceNumber, last: SequenceNumber) -> Option<(Slot, u64)> {
+        let mut end = self.last.0;
         for position in self.positions.iter().rev() {
             let start = end.checked_sub(position.entries)? + 1;
-            if start <= first && last <= end {
-                return Some((Slot(position.slot), position.first_index + (first - start)));
+            if start <= first.0 && last.0 <= end {
+                return Some((Slot(position.slot), position.first_index + (first.0 - start)));
             }
             end = start - 1;
         }

@@ -1,4 +1,4 @@
-//! Permanently removes a node: checks that nothing depends on it, fences it, checks again, and stores a tombstone.
+//! Permanently removes a node: checks that nothing depends on it, bans it, checks again, and stores a tombstone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +23,8 @@ struct Forgetting {
     node: NodeId,
     token: u64,
     deadline: Deadline,
-    /// The nodes that were asked to fence the node being removed, with their shard counts.
-    fenced: BTreeMap<NodeId, u64>,
+    /// The nodes that were asked to ban the node being removed, with their shard counts.
+    asked: BTreeMap<NodeId, u64>,
 }
 
 impl Client {
@@ -50,15 +50,15 @@ impl Client {
         if layout.node(node).is_none() {
             return Err(ClientError::Unknown(format!("node {node}")));
         }
-        // Check before fencing too, so that the common error needs no fence.
+        // Check before banning too, so that the common error needs no ban.
         self.check_unused(node, deadline)?;
-        let mut forgetting = Forgetting { node, token: random_u128() as u64, deadline, fenced: BTreeMap::new() };
-        let outcome = self.fence_and_forget(&mut forgetting, &layout);
+        let mut forgetting = Forgetting { node, token: random_u128() as u64, deadline, asked: BTreeMap::new() };
+        let outcome = self.ban_and_forget(&mut forgetting, &layout);
         if outcome.as_ref().is_err_and(|error| !error.is_outcome_unknown()) {
-            // The fences are lifted even if the call has timed out.
+            // The bans are lifted even if the call has timed out.
             drop(call);
             let _call = self.begin_call(deadline.left());
-            self.lift_fences(&forgetting);
+            self.lift_bans(&forgetting);
         }
         let stored = outcome?;
         Ok(others.into_iter().filter(|other| !stored.contains(other)).collect())
@@ -83,16 +83,16 @@ impl Client {
     }
 
     /// Returns the nodes that have stored the removed node's tombstone.
-    fn fence_and_forget(&mut self, forgetting: &mut Forgetting, layout: &Layout) -> Result<Vec<NodeId>, ClientError> {
+    fn ban_and_forget(&mut self, forgetting: &mut Forgetting, layout: &Layout) -> Result<Vec<NodeId>, ClientError> {
         let Forgetting { node, token, deadline, .. } = *forgetting;
         for NodeLayout { node: other, .. } in layout.nodes.iter().filter(|of| of.node != node) {
-            self.fence_at(*other, forgetting)?;
+            self.ban_at(*other, forgetting)?;
         }
         self.check_unused(node, deadline)?;
         let mut stored = Vec::new();
         let mut is_sent = false;
         let mut refusal = None;
-        for other in forgetting.fenced.keys().copied() {
+        for other in forgetting.asked.keys().copied() {
             let outcome = Deadline::after(RESPONSE_TIMEOUT).retry(|_| {
                 match self.admin(other, SHARDS, AdminRequest::Forget { node, token }, RESPONSE_TIMEOUT)? {
                     AdminReply::Done => Ok(()),
@@ -104,7 +104,7 @@ impl Client {
             });
             match outcome {
                 Ok(()) => stored.push(other),
-                // The first node's fence expires first; after that, the other fences guarantee nothing.
+                // The first node's ban expires first; after that, the other bans guarantee nothing.
                 Err(error @ ClientError::Failed(_)) if !is_sent && stored.is_empty() => return Err(error),
                 Err(_) => {
                     is_sent = true;
@@ -122,12 +122,12 @@ impl Client {
     }
 
     /// Tells all shards of `other`, unless it is down, to give the node being removed no vote or replica.
-    fn fence_at(&mut self, other: NodeId, forgetting: &mut Forgetting) -> Result<(), ClientError> {
+    fn ban_at(&mut self, other: NodeId, forgetting: &mut Forgetting) -> Result<(), ClientError> {
         let Forgetting { node, token, deadline, .. } = *forgetting;
         let hold_ms = milliseconds(self.timeout.saturating_add(RESPONSE_TIMEOUT));
         deadline.retry(|_| {
             let obstacle = self.shards(other, self.probe_timeout()).and_then(|shards| {
-                forgetting.fenced.insert(other, shards);
+                forgetting.asked.insert(other, shards);
                 for shard in 0..shards {
                     let request = AdminRequest::Fence { node, token, hold_ms };
                     if let AdminReply::Retry { reason } =
@@ -156,9 +156,9 @@ impl Client {
         Ok(self.nodes_known_to(leader, 0)?.node(node).is_some_and(|of| of.up))
     }
 
-    /// Best effort: a fence that is not lifted expires.
-    fn lift_fences(&mut self, Forgetting { node, token, fenced, .. }: &Forgetting) {
-        for (other, shards) in fenced {
+    /// Best effort: a ban that is not lifted expires.
+    fn lift_bans(&mut self, Forgetting { node, token, asked, .. }: &Forgetting) {
+        for (other, shards) in asked {
             let lift = || AdminRequest::Fence { node: *node, token: *token, hold_ms: 0 };
             let _ = (0..*shards)
                 .try_for_each(|shard| self.admin(*other, SHARDS + shard, lift(), CONNECT_TIMEOUT).map(drop));

@@ -14,6 +14,7 @@ use crate::client::tests::{client_of, serve};
 use crate::codec::wire::CLIENT_REPLY;
 use crate::protocol::v1::RejectionV1;
 use crate::state::sessions::command::Command;
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 use crate::state::sessions::{SequenceCheck, Sessions};
 
 const SESSION: u64 = 1;
@@ -51,7 +52,8 @@ impl Log {
     fn apply(&mut self, sequence: u64, entries: &Entries) -> ReplyV1 {
         self.slot += 1;
         let (count, first_index) = (entries.len() as u32, self.entries.len() as u64 + 1);
-        match self.sessions.append(SESSION, sequence, count, (Slot(self.slot), first_index)) {
+        match self.sessions.append(SessionId(SESSION), SequenceNumber(sequence), count, (Slot(self.slot), first_index))
+        {
             SequenceCheck::Next => {
                 self.batches += 1;
                 self.entries.extend(entries.iter().map(<[u8]>::to_vec));
@@ -272,7 +274,7 @@ fn an_ended_session_gives_back_what_is_not_committed() {
             speak(stream, |sequence, entries| {
                 let mut log = for_node.lock().unwrap();
                 if sequence == 2 && log.sessions.len() > 0 {
-                    log.sessions.command(Slot(0), Command::Close { session: SESSION });
+                    log.sessions.command(Slot(0), Command::Close { session: SessionId(SESSION) });
                     if lost {
                         return Some(ReplyV1::Unknown);
                     }

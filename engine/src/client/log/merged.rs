@@ -6,11 +6,12 @@ use std::task::Waker;
 
 use super::commit::Receipt;
 use crate::codec::wire::log_calls::Stamp;
+use crate::state::sessions::ids::SequenceNumber;
 
 pub(super) struct MergedCalls {
     stamp: Stamp,
     /// The first entry's number among the writer's entries, from 1.
-    sequence: u64,
+    sequence: SequenceNumber,
     /// The position after the last entry that names its index.
     conditional_end: usize,
     /// The positions of the calls that have several entries, in order.
@@ -19,7 +20,7 @@ pub(super) struct MergedCalls {
 }
 
 impl MergedCalls {
-    pub(super) fn new(stamp: Stamp, sequence: u64) -> Self {
+    pub(super) fn new(stamp: Stamp, sequence: SequenceNumber) -> Self {
         Self { stamp, sequence, conditional_end: 0, atomic: Vec::new(), receipt: Arc::default() }
     }
 
@@ -66,9 +67,9 @@ impl MergedCalls {
     /// Removes and returns the calls from `position` on. Adds the tasks that must be woken to `wakers`.
     pub(super) fn split_off(&mut self, position: usize, wakers: &mut Vec<Waker>) -> Self {
         let offset = position as u64;
-        let sequence = self.sequence + offset;
+        let sequence = self.sequence.plus(offset);
         let stamp = match self.stamp {
-            Stamp::Exclusive { epoch, index } => Stamp::Exclusive { epoch, index: index + offset },
+            Stamp::Exclusive { writer_epoch, index } => Stamp::Exclusive { writer_epoch, index: index + offset },
             Stamp::Conditional { session, index } if position < self.conditional_end => {
                 Stamp::Conditional { session, index: index + offset }
             }

@@ -19,6 +19,7 @@ use crate::client::flow::ordered::{Ordered, Sent};
 use crate::client::flow::{ATTEMPT_TIMEOUT, BATCHES_MAX, backoff};
 use crate::client::milliseconds;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 
 /// The memory of a batch besides its entries, roughly.
 const BATCH_OVERHEAD_BYTES: usize = 256;
@@ -59,8 +60,8 @@ impl Appendage<'_> {
 
 pub(crate) struct Pipeline {
     opened_at: Bounds,
-    /// 0 for an exclusive writer.
-    session: u64,
+    /// [`SessionId::NONE`] for an exclusive writer.
+    session: SessionId,
     timeout_ns: u64,
     pub(super) expires_attempts: bool,
     flow: Ordered<MergedCalls>,
@@ -87,7 +88,7 @@ impl Pipeline {
         let batches_max = if session == 0 { BATCHES_MAX } else { POSITIONS_MAX };
         Self {
             opened_at,
-            session,
+            session: SessionId(session),
             timeout_ns: u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX),
             expires_attempts: true,
             flow: Ordered::new(batches_max),
@@ -147,7 +148,7 @@ impl Pipeline {
 
     /// The call that frees a shared writer's session.
     pub(super) fn closing_call(&self) -> Option<LogCall> {
-        (self.session != 0).then(|| self.call(Operation::CloseSession(self.session), ATTEMPT_TIMEOUT))
+        (self.session != SessionId::NONE).then(|| self.call(Operation::CloseSession(self.session), ATTEMPT_TIMEOUT))
     }
 
     fn call(&self, operation: Operation, wait: Duration) -> LogCall {
@@ -159,17 +160,19 @@ impl Pipeline {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
-        let epoch = self.opened_at.writer_epoch;
+        let writer_epoch = self.opened_at.writer_epoch;
         let index = self.opened_at.next_index + self.appended;
         let stamp = match (self.session, expected) {
-            (0, Some(expected)) if expected != index => return Err(LogError::UnexpectedIndex { expected }),
-            (0, _) => Stamp::Exclusive { epoch, index },
-            (session, None) => Stamp::Session { session, sequence: 1 + self.appended },
+            (SessionId::NONE, Some(expected)) if expected != index => {
+                return Err(LogError::UnexpectedIndex { expected });
+            }
+            (SessionId::NONE, _) => Stamp::Exclusive { writer_epoch, index },
+            (session, None) => Stamp::Session { session, sequence: SequenceNumber::FIRST.plus(self.appended) },
             (session, Some(index)) => Stamp::Conditional { session, index },
         };
         let joins = self.flow.open_batch(new.bytes()).is_some_and(|(open, calls)| calls.admits(stamp, open.len()));
         if !joins {
-            let calls = MergedCalls::new(stamp, 1 + self.appended);
+            let calls = MergedCalls::new(stamp, SequenceNumber::FIRST.plus(self.appended));
             self.flow.queued.push_back((self.spare.take().unwrap_or_default(), calls));
             self.bytes += EMPTY_BATCH_BYTES;
         }
@@ -363,8 +366,8 @@ mod tests {
         let one = Appendage::One(b"entry");
         let calls = [(Some(5), one), (Some(6), one), (None, Appendage::Batch(&three)), (None, one)];
         let commits = calls.map(|(expected, new)| pipeline.append(expected, new).unwrap().0);
-        let at = |index| Stamp::Conditional { session: 9, index };
-        let numbered = |sequence| Stamp::Session { session: 9, sequence };
+        let at = |index| Stamp::Conditional { session: SessionId(9), index };
+        let numbered = |sequence| Stamp::Session { session: SessionId(9), sequence: SequenceNumber(sequence) };
         for (outcome, expected) in [
             (TOO_LARGE, (at(5), 6)),
             (TOO_LARGE, (at(5), 2)),

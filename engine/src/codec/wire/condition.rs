@@ -11,7 +11,7 @@ const COMPRESSION: u64 = 1 << 60;
 const SUSPECT: u64 = 1 << 32;
 const SLOW: u64 = 1 << 33;
 const LEAVING: u64 = 1 << 34;
-const RELEASES: u64 = 1 << 35;
+const CONSENTS_TO_SHUTDOWN: u64 = 1 << 35;
 const FORWARDING: u64 = 1 << 36;
 const ALL_HAVE_WRITERS: u64 = 1 << 37;
 const SHARED_REQUESTS: u64 = 1 << 38;
@@ -99,7 +99,7 @@ pub(crate) struct Condition {
     /// The sender is about to stop.
     pub(crate) leaving: bool,
     /// The sender knows that the receiver is about to stop, and has nothing in flight that needs the receiver.
-    pub(crate) releases: bool,
+    pub(crate) consents_to_shutdown: bool,
     /// The kinds of groups that the sender leads and is out of space for.
     pub(crate) refusals: u8,
     /// The nodes that the sender needs and cannot reach.
@@ -145,7 +145,7 @@ impl Condition {
             | u64::from(self.unreachable.0) << UNREACHABLE_SHIFT
             | disk
             | flag(self.leaving, LEAVING)
-            | flag(self.releases, RELEASES)
+            | flag(self.consents_to_shutdown, CONSENTS_TO_SHUTDOWN)
             | flag(self.forwarding, FORWARDING)
             | flag(self.apply_delays, APPLY_DELAYS)
             | flag(self.wal_full, WAL_FULL)
@@ -170,7 +170,7 @@ impl Condition {
             sync_us: number as u32,
             disk,
             leaving: has(LEAVING),
-            releases: has(RELEASES),
+            consents_to_shutdown: has(CONSENTS_TO_SHUTDOWN),
             refusals,
             unreachable: NodeFilter((number >> UNREACHABLE_SHIFT) as u16),
             forwarding: has(FORWARDING),
@@ -202,7 +202,7 @@ mod tests {
                     sync_us: 7,
                     disk: DiskSpeed::Suspect,
                     leaving: true,
-                    releases: false,
+                    consents_to_shutdown: false,
                     refusals: 1,
                     unreachable: NodeFilter::default(),
                     forwarding: false,
@@ -222,7 +222,7 @@ mod tests {
                     sync_us: u32::MAX,
                     disk: DiskSpeed::Slow,
                     leaving: false,
-                    releases: true,
+                    consents_to_shutdown: true,
                     refusals: 2,
                     unreachable: NodeFilter::default(),
                     forwarding: true,

@@ -14,8 +14,9 @@ use crate::api::batch::{Batch, Entries};
 use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
-use crate::state::kind::is_session;
+use crate::state::kind::{KindFields, is_session};
 use crate::state::requests::RequestKey;
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 use crate::state::varint;
 
 /// Wire frame kind: a [`ForwardMessage`].
@@ -33,14 +34,14 @@ pub(crate) enum ForwardMessage {
     Locate,
     /// The leader's response to `Locate`. Followers do not respond.
     Leads { epoch: u64 },
-    /// To the leader of an epoch: propose the entries that follow. With session 0: open a session.
+    /// To the leader of an epoch: propose the entries that follow. With no session: open one.
     Propose(Attempt),
     /// The response to an attempt.
     Outcome { attempt: u64, verdict: Verdict },
     /// To all replicas: send the state machine's responses for this session, instead of the previously watched one.
-    Watch { session: u64 },
+    Watch { session: SessionId },
     /// A batch of a watched session, or with a request id, is applied. Its responses follow, unless too large or lost.
-    Applied { session: u64, sequence: u64, position: Position },
+    Applied { kind_fields: KindFields, position: CommitPosition },
     /// To the leader: a log call, with an append's entries. This message and the following ones are not in release 0.1.0.
     Call { number: u64, call: LogCall },
     /// The response to a log call, with a read's entries.
@@ -55,7 +56,7 @@ pub(crate) enum ForwardMessage {
     /// Requests that have taken effect. Their responses follow.
     RequestsApplied { requests: Vec<AppliedRequest> },
     /// Like `Applied`, for the responses from this offset in a session's batch.
-    Responses { session: u64, sequence: u64, position: Position, offset: u32 },
+    Responses { session: SessionId, sequence: SequenceNumber, position: CommitPosition, offset: u32 },
     /// To a replica: send the first page of the remembered requests in these indexes.
     WantPage { indexes: Range<u64> },
     /// The page of these indexes follows, as one entry.
@@ -74,7 +75,7 @@ pub(crate) struct ForwardedRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct AppliedRequest {
     pub(crate) key: RequestKey,
-    pub(crate) position: Position,
+    pub(crate) position: CommitPosition,
     /// How many of the message's responses are this request's: one for each entry, or none if they are lost.
     pub(crate) responses: u32,
 }
@@ -86,29 +87,47 @@ pub(crate) struct Attempt {
     pub(crate) number: u64,
     /// Only the leader of this epoch may propose the batch.
     pub(crate) epoch: u64,
-    pub(crate) session: u64,
-    pub(crate) sequence: u64,
+    /// A session's batch in the client's form, a lone request, or [`KindFields::PLAIN`] to open a session.
+    pub(crate) kind_fields: KindFields,
 }
 
 impl Attempt {
-    /// The request id, if the session and sequence fields hold one.
+    /// Whether the attempt asks for a new session, and so has no entries.
+    #[inline]
+    pub(crate) fn opens_session(self) -> bool {
+        self.kind_fields.session() == SessionId::NONE
+    }
+
+    /// The request id, if the attempt has one instead of a session.
     pub(crate) fn request(self) -> Option<RequestKey> {
-        RequestKey::of(self.session, self.sequence)
+        RequestKey::of(self.kind_fields.client, self.kind_fields.sequence)
     }
 }
 
-/// A slot, and the index of its first entry.
-pub(crate) type Position = (u64, u64);
+/// Where a batch or a request took effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct CommitPosition {
+    pub(crate) slot: u64,
+    pub(crate) first_index: u64,
+}
 
-pub(crate) fn position(committed: Committed) -> Position {
-    (committed.slot, committed.first_index)
+impl CommitPosition {
+    pub(crate) fn of(committed: Committed) -> Self {
+        Self { slot: committed.slot, first_index: committed.first_index }
+    }
+
+    /// The `count` entries that begin here.
+    #[inline]
+    pub(crate) fn with_count(self, count: u32) -> Committed {
+        Committed { slot: self.slot, first_index: self.first_index, count }
+    }
 }
 
 /// The leader's response to an attempt.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Verdict {
     /// Committed by this attempt or an earlier one. For a new session, the slot is the session id.
-    Committed(Option<Position>),
+    Committed(Option<CommitPosition>),
     /// This attempt failed, or its outcome is unknown.
     Retry,
     /// The receiver does not lead at that epoch.
@@ -201,9 +220,10 @@ impl ForwardMessage {
 
     fn may_have(&self, tail: &Entries) -> bool {
         match *self {
-            Self::Propose(Attempt { session: 0, .. }) => tail.is_empty(),
+            Self::Propose(attempt) if attempt.opens_session() => tail.is_empty(),
             Self::Propose(attempt) => {
-                let is_named = is_session(attempt.session) && attempt.sequence > 0 || attempt.request().is_some();
+                let KindFields { client, sequence } = attempt.kind_fields;
+                let is_named = is_session(client) && sequence > 0 || attempt.request().is_some();
                 is_named && tail.is_proposable()
             }
             Self::Call { call, .. } => call.is_valid_with(tail),
@@ -258,15 +278,18 @@ mod tests {
 
     #[test]
     fn messages_keep_their_bytes() {
-        let attempt = Attempt { number: 1, epoch: 2, session: 3, sequence: 4 };
+        let attempt = Attempt { number: 1, epoch: 2, kind_fields: KindFields { client: 3, sequence: 4 } };
         let outcome = |verdict| ForwardMessage::Outcome { attempt: 1, verdict };
         let rejected = |obstacle| outcome(Verdict::Rejected(obstacle));
         for (message, head) in [
             (ForwardMessage::Interest, &[0][..]),
             (ForwardMessage::Locate, &[1]),
             (ForwardMessage::Leads { epoch: 2 }, &[2, 2]),
-            (ForwardMessage::Propose(Attempt { session: 0, ..attempt }), &[3, 1, 2, 0, 4]),
-            (outcome(Verdict::Committed(Some((5, 6)))), &[4, 1, 0, 1, 5, 6]),
+            (
+                ForwardMessage::Propose(Attempt { kind_fields: KindFields { client: 0, sequence: 4 }, ..attempt }),
+                &[3, 1, 2, 0, 4],
+            ),
+            (outcome(Verdict::Committed(Some(CommitPosition { slot: 5, first_index: 6 }))), &[4, 1, 0, 1, 5, 6]),
             (outcome(Verdict::Retry), &[4, 1, 1]),
             (outcome(Verdict::NotLeader), &[4, 1, 2]),
             (outcome(Verdict::SessionExpired), &[4, 1, 3]),
@@ -278,8 +301,14 @@ mod tests {
             (rejected(Obstacle::UnseenReplica(7)), &[4, 1, 4, 5, 7]),
             (outcome(Verdict::IdReused), &[4, 1, 5]),
             (outcome(Verdict::IdOutdated), &[4, 1, 6]),
-            (ForwardMessage::Watch { session: 3 }, &[5, 3]),
-            (ForwardMessage::Applied { session: 3, sequence: 4, position: (5, 6) }, &[6, 3, 4, 5, 6]),
+            (ForwardMessage::Watch { session: SessionId(3) }, &[5, 3]),
+            (
+                ForwardMessage::Applied {
+                    kind_fields: KindFields { client: 3, sequence: 4 },
+                    position: CommitPosition { slot: 5, first_index: 6 },
+                },
+                &[6, 3, 4, 5, 6],
+            ),
         ] {
             let body = encoded(&message, &Entries::new());
             assert_eq!(body, [&[head.len() as u8 + 1, 0, 0, 0, 9], head].concat());
@@ -295,7 +324,7 @@ mod tests {
         let key = RequestKey::of(1 << 63, 2 << 32 | 3).unwrap();
         let key_bytes = [&[0x80; 9][..], &[1, 2, 3]].concat();
         let forwarded = ForwardedRequest { key, entries: 1, is_clients_own: true };
-        let applied = AppliedRequest { key, position: (5, 6), responses: 1 };
+        let applied = AppliedRequest { key, position: CommitPosition { slot: 5, first_index: 6 }, responses: 1 };
         let (none, one) = (Entries::new(), Entries::one(b"x").unwrap());
         let busy = Verdict::Busy(Obstacle::TooLarge);
         for (message, tail, head) in [
@@ -311,7 +340,12 @@ mod tests {
                 [&[12, 1], &key_bytes[..], &[5, 6, 1]].concat(),
             ),
             (
-                ForwardMessage::Responses { session: 3, sequence: 4, position: (5, 6), offset: 7 },
+                ForwardMessage::Responses {
+                    session: SessionId(3),
+                    sequence: SequenceNumber(4),
+                    position: CommitPosition { slot: 5, first_index: 6 },
+                    offset: 7,
+                },
                 &one,
                 vec![13, 3, 4, 5, 6, 7],
             ),
@@ -332,14 +366,14 @@ mod tests {
     #[test]
     fn a_uid_follows_the_message() {
         let mut body = Vec::new();
-        ForwardMessage::Watch { session: 3 }.append((9, Some(300)), &Entries::new(), &mut body);
+        ForwardMessage::Watch { session: SessionId(3) }.append((9, Some(300)), &Entries::new(), &mut body);
         assert_eq!(body, [5, 0, 0, 0, 9, 5, 3, 0xac, 2]);
         assert_eq!(ForwardMessage::decode(&body).unwrap().0, (9, Some(300)));
     }
 
     #[test]
     fn a_peer_cannot_forward_a_command() {
-        let attempt = Attempt { number: 1, epoch: 2, session: u64::MAX, sequence: 4 };
+        let attempt = Attempt { number: 1, epoch: 2, kind_fields: KindFields { client: u64::MAX, sequence: 4 } };
         assert!(
             ForwardMessage::decode(&encoded(&ForwardMessage::Propose(attempt), &Entries::one(b"").unwrap())).is_err()
         );

@@ -18,6 +18,7 @@ use crate::api::reads::Consistency;
 use crate::state::backup::BackupCommand;
 use crate::state::control::LogCommand;
 use crate::state::kind::{BatchKind, TAGGED_MAX};
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LogCall {
@@ -36,7 +37,7 @@ pub(crate) enum Operation {
         from_index: u64,
     },
     OpenSession,
-    CloseSession(u64),
+    CloseSession(SessionId),
     Command(LogCommand),
     Append(Stamp),
     Backup(BackupCall),
@@ -159,9 +160,9 @@ impl Operation {
 /// Identifies a writer's batch, so that it takes effect once and in order. A session's id has the log's form.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Stamp {
-    Session { session: u64, sequence: u64 },
-    Conditional { session: u64, index: u64 },
-    Exclusive { epoch: u64, index: u64 },
+    Session { session: SessionId, sequence: SequenceNumber },
+    Conditional { session: SessionId, index: u64 },
+    Exclusive { writer_epoch: u64, index: u64 },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -208,13 +209,13 @@ impl LogCall {
     pub(crate) fn is_valid_with(&self, entries: &Entries) -> bool {
         match self.operation {
             Operation::Append(
-                Stamp::Session { session: writer, .. }
-                | Stamp::Conditional { session: writer, .. }
-                | Stamp::Exclusive { epoch: writer, .. },
+                Stamp::Session { session: SessionId(writer), .. }
+                | Stamp::Conditional { session: SessionId(writer), .. }
+                | Stamp::Exclusive { writer_epoch: writer, .. },
             ) => (1..=TAGGED_MAX).contains(&writer) && entries.is_proposable(),
-            Operation::Command(LogCommand::Fence { epoch: 0, .. }) => false,
-            Operation::Command(LogCommand::Fence { epoch, .. } | LogCommand::Truncate { epoch, .. }) => {
-                epoch <= TAGGED_MAX && entries.is_empty()
+            Operation::Command(LogCommand::Fence { writer_epoch: 0, .. }) => false,
+            Operation::Command(LogCommand::Fence { writer_epoch, .. } | LogCommand::Truncate { writer_epoch, .. }) => {
+                writer_epoch <= TAGGED_MAX && entries.is_empty()
             }
             Operation::Backup(BackupCall::Command(command)) => command.is_valid() && entries.is_empty(),
             operation @ Operation::Backup(_) if !operation.only_reads() => entries.len() == 1,
@@ -234,7 +235,7 @@ impl From<Stamp> for BatchKind {
         match stamp {
             Stamp::Session { session, sequence } => Self::Session { session, sequence },
             Stamp::Conditional { session, index } => Self::Conditional { session, index },
-            Stamp::Exclusive { epoch, index } => Self::Exclusive { epoch, index },
+            Stamp::Exclusive { writer_epoch, index } => Self::Exclusive { writer_epoch, index },
         }
     }
 }

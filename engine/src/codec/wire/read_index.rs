@@ -28,8 +28,8 @@ pub(crate) struct ListHeader {
     pub(crate) number: u64,
     /// The requester's clock, echoed in the response.
     pub(crate) sent_ns: u64,
-    /// In a voter's response: the epoch of its lease grant, or 0.
-    pub(crate) epoch: u64,
+    /// In a voter's response: the id of its lease grant, or 0.
+    pub(crate) grant_id: u64,
 }
 
 /// One group's entry in a list.
@@ -45,7 +45,7 @@ pub(crate) struct ListEntry {
 /// Encodes a frame's body.
 pub(crate) fn encode(header: &ListHeader, entries: &[ListEntry]) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES + entries.len() * ENTRY_BYTES);
-    for number in [header.number, header.sent_ns, header.epoch] {
+    for number in [header.number, header.sent_ns, header.grant_id] {
         out.extend_from_slice(&number.to_le_bytes());
     }
     for entry in entries {
@@ -64,7 +64,7 @@ pub(crate) fn decode(body: &[u8]) -> Result<(ListHeader, impl Iterator<Item = Li
         return Err(Malformed("the length of a list"));
     }
     let number = |bytes: &[u8], at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-    let header = ListHeader { number: number(head, 0), sent_ns: number(head, 8), epoch: number(head, 16) };
+    let header = ListHeader { number: number(head, 0), sent_ns: number(head, 8), grant_id: number(head, 16) };
     let entries = entries.iter().map(move |entry| ListEntry {
         uid: u128::from_le_bytes(entry[..16].try_into().expect("sixteen bytes")),
         ballot: Ballot::unpack(number(entry, 16)),
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn lists_come_back_and_their_bytes_stay() {
-        let header = ListHeader { number: 1, sent_ns: 2, epoch: 3 };
+        let header = ListHeader { number: 1, sent_ns: 2, grant_id: 3 };
         let entry = ListEntry { uid: 4, ballot: Ballot::new(5, MemberId(6)), number: 7 };
         let bytes = encode(&header, &[entry, entry]);
         let (decoded, entries) = decode(&bytes).unwrap();

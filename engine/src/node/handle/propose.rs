@@ -13,6 +13,8 @@ use crate::clock::now_ns;
 use crate::node::mailbox::ShortCall;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::{ProposalReply, WriteRequest};
+use crate::state::kind::KindFields;
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 
 static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
 
@@ -48,15 +50,15 @@ impl Handle {
         if let Err(error) = session::check_numbers(session, sequence) {
             return answered(Err(error));
         }
-        self.propose_with(group, entries, Some((session, sequence)), None, ProposalReply::Awaited)
-            .unwrap_or_else(refused)
+        let kind_fields = KindFields::in_session(SessionId(session), SequenceNumber(sequence));
+        self.propose_with(group, entries, Some(kind_fields), None, ProposalReply::Awaited).unwrap_or_else(refused)
     }
 
     fn propose_with<T: Send + 'static>(
         &self,
         group: GroupId,
         entries: Entries,
-        session: Option<(u64, u64)>,
+        kind_fields: Option<KindFields>,
         handle: Option<(u64, Epoch)>,
         reply_by: impl FnOnce(Completer<Result<T, ProposeError>>) -> ProposalReply,
     ) -> Result<Pending<Result<T, ProposeError>>, Rejection> {
@@ -68,7 +70,7 @@ impl Handle {
         self.request_direct(Target::Group(group), Err(ProposeError::Unknown), |reply| {
             ShardRequest::Write(WriteRequest::Propose {
                 entries,
-                session,
+                kind_fields,
                 handle,
                 submitted_ns,
                 permit,

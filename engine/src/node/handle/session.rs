@@ -15,8 +15,9 @@ use crate::clock::now_ns;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
-use crate::state::kind::is_session;
+use crate::state::kind::{KindFields, is_session};
 use crate::state::sessions::NUMBER_MAX;
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 
 /// A client session with a group, in which each batch takes effect once, however often it is proposed; see
 /// [`Handle::open_session`].
@@ -180,7 +181,7 @@ impl Session {
 
     /// Ends the session. Batches still in flight may be committed before that, or never.
     pub fn close(self) -> Pending<Result<(), ProposeError>> {
-        self.handle.session_request(self.group, SessionRequest::Close(self.id), |_| ())
+        self.handle.session_request(self.group, SessionRequest::Close(SessionId(self.id)), |_| ())
     }
 
     /// Proposes a batch. The caller has already counted this attempt as in flight.
@@ -194,7 +195,7 @@ impl Session {
     fn try_send(&self, sequence: u64, entries: Entries) -> Result<Pending<Outcome>, Rejection> {
         let permit = self.handle.large.admit(&entries)?;
         let unacked = Arc::clone(&self.unacked);
-        let session = Some((self.id, sequence));
+        let kind_fields = Some(KindFields::in_session(SessionId(self.id), SequenceNumber(sequence)));
         self.handle.request(Target::Group(self.group), Err(ProposeError::Unknown), |reply| {
             let reply = ProposalReply::Callback(Box::new(move |outcome: Outcome| {
                 lock(&unacked).on_outcome(sequence, &outcome);
@@ -202,7 +203,7 @@ impl Session {
             }));
             ShardRequest::Write(WriteRequest::Propose {
                 entries,
-                session,
+                kind_fields,
                 handle: None,
                 submitted_ns: now_ns(),
                 permit,

@@ -83,7 +83,7 @@ fn deliver(shard: &mut Shard, mail: Mail) {
         Mail::Wake => shard.on_producers_woken(),
         Mail::Run(run) => run(&mut LocalShard { shard, producer: None }),
         Mail::Charged { reply, _charge } => deliver(shard, *reply),
-        Mail::Reply { connection, request, response } => shard.on_response(connection, request, response),
+        Mail::Reply { address, response } => shard.on_response(address, response),
         Mail::Request(..)
         | Mail::Peer { .. }
         | Mail::Client { .. }

@@ -15,7 +15,7 @@ use crate::protocol::log_requests::{LogReply, LogRequest, ShardStatistics};
 use crate::protocol::message::{ClientRequest, Response};
 use crate::protocol::v1::rejected;
 use crate::shard::Shard;
-use crate::shard::clients::replies::Callback;
+use crate::shard::clients::replies::{Callback, RequestAddress};
 use crate::shard::request::ShardRequest;
 use crate::shard::requests::translation::ClientCaller;
 
@@ -23,7 +23,7 @@ type LogCallback = Callback<Result<LogReply, ReadError>>;
 
 impl Driver {
     /// Posts a client's request to its target shard. The response comes back through this shard's mailbox.
-    pub(super) fn forward(&self, connection: u64, request: u64, asked: ClientRequest) {
+    pub(super) fn forward(&self, address: RequestAddress, asked: ClientRequest) {
         let shard = self.shard.borrow();
         let target = shard.target_of(&asked);
         let back = self.senders[shard.number()].clone();
@@ -31,20 +31,24 @@ impl Driver {
         let budget = asked.is_read().then(|| shard.send_budget());
         let back = move |response: Response| {
             let charge = budget.and_then(|budget| budget.charge(response.entry_bytes()));
-            let mut reply = Mail::Reply { connection, request, response };
+            let mut reply = Mail::Reply { address, response };
             if let Some(charge) = charge {
                 reply = Mail::Charged { reply: reply.into(), _charge: charge };
             }
             if back.send(reply).is_err() && !back.is_closed() {
-                tracing::warn!(connection, request, "a shard's mailbox is full: dropping the response to a client");
+                tracing::warn!(
+                    connection = address.connection,
+                    request = address.request,
+                    "a shard's mailbox is full: dropping the response to a client"
+                );
             }
         };
-        let caller = ClientCaller { connection, request, callback: Some(Box::new(back)) };
+        let caller = ClientCaller { address, callback: Some(Box::new(back)) };
         let sent = shard.translate_request(asked, caller).and_then(|asked| to.deliver(Mail::Request(target, asked)));
         drop(shard);
         // A rejected request is dropped with its callback, so respond to the client here.
         if let Err(rejection) = sent {
-            self.event(|shard| shard.on_response(connection, request, Response::V1(rejected(rejection))));
+            self.event(|shard| shard.on_response(address, Response::V1(rejected(rejection))));
         }
     }
 

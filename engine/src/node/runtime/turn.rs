@@ -131,9 +131,9 @@ impl Driver {
     fn on_notice(&self, notice: Notice) {
         match notice {
             Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
-            Notice::Forward(connection, request, decoded, upload) => {
+            Notice::Forward(address, decoded, upload) => {
                 drop(upload);
-                self.forward(connection, request, decoded);
+                self.forward(address, decoded);
             }
             Notice::Receive(connection) => self.resume_reading(connection),
             Notice::ForgetCursors(group, uid) => self.pins.forget_cursors(group, uid),

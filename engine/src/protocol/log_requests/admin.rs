@@ -37,12 +37,12 @@ pub enum AdminRequest {
     Fence {
         /// The node.
         node: NodeId,
-        /// A random number that distinguishes this fence from those of other commands.
+        /// A random number that distinguishes this ban from those of other commands.
         token: u64,
-        /// How long the node stays fenced off from votes and replicas; 0 lifts the fence.
+        /// How long the node stays banned from votes and replicas; 0 lifts the ban.
         hold_ms: u32,
     },
-    /// Permanently remove a node that is fenced with this token. Send it to shard 0.
+    /// Permanently remove a node that is banned with this token. Send it to shard 0.
     Forget {
         /// The node.
         node: NodeId,

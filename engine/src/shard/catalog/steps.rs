@@ -327,7 +327,7 @@ impl Shard {
     ) -> Result<(), Rejection> {
         let reply = ProposalReply::Callback(Box::new(reply));
         let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
-        let proposed = self.propose(idx, token_entries(token), Some(command.header()), run);
+        let proposed = self.propose(idx, token_entries(token), Some(command.kind_fields()), run);
         proposed.map_err(|(_, rejection)| rejection)
     }
 

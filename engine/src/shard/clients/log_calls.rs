@@ -10,26 +10,27 @@ use crate::api::outcome::Overload;
 use crate::codec::wire::CLIENT_REPLY;
 use crate::codec::wire::log_calls::LogOutcome;
 use crate::protocol::submissions::SubmitResponse;
+use crate::shard::clients::replies::RequestAddress;
 use crate::shard::context::Context;
 
 impl Clients {
     /// A client cannot know the size of a query's response, and reserves no room for it. So that response stays out of
     /// the queue whose overflow closes the connection, and without room the client repeats the query.
-    pub(crate) fn reply_to_call(&mut self, connection: u64, request: u64, outcome: LogOutcome, cx: &mut Context) {
+    pub(crate) fn reply_to_call(&mut self, address: RequestAddress, outcome: LogOutcome, cx: &mut Context) {
         let is_query = matches!(outcome, LogOutcome::Queried(_));
         let body = SubmitResponse::Log(outcome).encode();
         if !is_query {
-            return self.send_reply(connection, request, &body, cx);
+            return self.send_reply(address, &body, cx);
         }
-        let Some(client) = self.connections.get_mut(&connection) else { return };
+        let Some(client) = self.connections.get_mut(&address.connection) else { return };
         let has_room = client.outbox.queued_bytes() < CLIENT_OUTBOX_BYTES_MAX
             && (body.len() <= UNCOUNTED_BYTES || self.sending.has_room());
         if !has_room {
-            return self.reply_to_call(connection, request, Overload::Memory.rejection().into(), cx);
+            return self.reply_to_call(address, Overload::Memory.rejection().into(), cx);
         }
-        let frame = encode_frame(CLIENT_REPLY, request, &body);
+        let frame = encode_frame(CLIENT_REPLY, address.request, &body);
         client.backlog.on_queued(frame.len(), &self.sending);
         client.outbox.push_bulk([Chunk::Owned(frame)]).expect("the bulk queue is larger than an outbox and a response");
-        self.ready.push(connection);
+        self.ready.push(address.connection);
     }
 }

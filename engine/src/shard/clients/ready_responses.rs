@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::replies::Callback;
+use super::replies::{Callback, RequestAddress};
 use super::submissions::submit_response;
 use crate::api::outcome::{Committed, ExecutedBatch};
 use crate::api::submit::SubmitError;
@@ -19,8 +19,7 @@ const SHARED_ANSWER_BYTES_MAX: usize = 1 << 10;
 
 #[derive(Debug)]
 pub(super) struct ReadyResponse {
-    pub(super) connection: u64,
-    pub(super) request: u64,
+    pub(super) address: RequestAddress,
     pub(super) response: Response,
 }
 
@@ -32,22 +31,17 @@ pub(super) struct ReadyResponses {
 }
 
 impl ReadyResponses {
-    pub(super) fn callback(self: &Arc<Self>, connection: u64, request: u64) -> Callback<Response> {
+    pub(super) fn callback(self: &Arc<Self>, address: RequestAddress) -> Callback<Response> {
         let ready = Arc::clone(self);
-        Box::new(move |response| ready.push(ReadyResponse { connection, request, response }))
+        Box::new(move |response| ready.push(ReadyResponse { address, response }))
     }
 
     pub(super) fn bundle_replies(
         self: &Arc<Self>,
-        connection: u64,
-        bundle: u64,
+        bundle: RequestAddress,
     ) -> impl Iterator<Item = BundleReply> + use<> {
         let ready = Arc::clone(self);
-        (0..).map(move |position| BundleReply {
-            ready: Arc::clone(&ready),
-            connection,
-            request: join_tag(bundle, position),
-        })
+        (0..).map(move |position| BundleReply { ready: Arc::clone(&ready), address: bundle.in_bundle(position) })
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<ReadyResponse>> {
@@ -75,8 +69,7 @@ impl ReadyResponses {
 /// The way back for the outcome of one submission of a [bundle](crate::protocol::bundles).
 pub(crate) struct BundleReply {
     ready: Arc<ReadyResponses>,
-    connection: u64,
-    request: u64,
+    address: RequestAddress,
 }
 
 impl BundleReply {
@@ -89,8 +82,8 @@ impl BundleReply {
         if answer.as_ref().is_none_or(|answer| answer.len() <= SHARED_ANSWER_BYTES_MAX)
             && let Some(last) = self.ready.lock().last_mut()
             && let Response::Submit(SubmitResponse::Executed(earlier, answers)) = &mut last.response
-            && last.connection == self.connection
-            && join_tag(last.request, answers.len()) == self.request
+            && last.address.connection == self.address.connection
+            && join_tag(last.address.request, answers.len()) == self.address.request
             && earlier.slot == committed.slot
             && earlier.first_index + u64::from(earlier.count) == committed.first_index
         {
@@ -102,8 +95,8 @@ impl BundleReply {
     }
 
     fn respond_alone(self, outcome: Result<ExecutedBatch, SubmitError>) {
-        let Self { ready, connection, request } = self;
-        ready.push(ReadyResponse { connection, request, response: submit_response(outcome) });
+        let Self { ready, address } = self;
+        ready.push(ReadyResponse { address, response: submit_response(outcome) });
     }
 }
 
@@ -116,7 +109,7 @@ mod tests {
     fn only_neighbours_in_the_bundle_and_in_the_slot_share_a_response() {
         let ready = Arc::new(ReadyResponses::default());
         let at = |slot, first_index| Committed { slot, first_index, count: 1 };
-        let mut replies = ready.bundle_replies(1, 7);
+        let mut replies = ready.bundle_replies(RequestAddress { connection: 1, request: 7 });
         let mut next = || replies.next().unwrap();
         next().succeed(at(1, 10), None);
         next().succeed(at(1, 11), Some(vec![1]));
@@ -125,12 +118,14 @@ mod tests {
         next().succeed(at(1, 14), None);
         next().succeed(at(2, 15), None);
         next().succeed(at(2, 16), Some(vec![0; SHARED_ANSWER_BYTES_MAX + 1]));
-        ready.bundle_replies(2, 7).nth(7).unwrap().succeed(at(2, 17), None);
+        ready.bundle_replies(RequestAddress { connection: 2, request: 7 }).nth(7).unwrap().succeed(at(2, 17), None);
         passed_over.fail(SubmitError::IdReused);
 
         let covered = Vec::from_iter(ready.take().iter().map(|ready| match &ready.response {
-            Response::Submit(SubmitResponse::Executed(committed, _)) => (split_tag(ready.request).1, committed.count),
-            _ => (split_tag(ready.request).1, 0),
+            Response::Submit(SubmitResponse::Executed(committed, _)) => {
+                (split_tag(ready.address.request).1, committed.count)
+            }
+            _ => (split_tag(ready.address.request).1, 0),
         }));
         assert_eq!(covered, [(0, 2), (3, 1), (4, 1), (5, 1), (6, 1), (7, 1), (2, 0)]);
     }

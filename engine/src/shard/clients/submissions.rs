@@ -14,6 +14,7 @@ use crate::protocol::submissions::{
     ANSWERS_BYTES_MAX, Answer, FENCED, MERGED_ANSWERS_BYTES_MAX, RESPONSE_BYTES_MAX, SEALED, SubmitResponse,
 };
 use crate::protocol::v1::{ReplyV1, rejected};
+use crate::shard::clients::replies::RequestAddress;
 
 /// State machine responses may exceed one outbox's limit while the shard's outboxes total less than this.
 const OUTBOXES_BYTES_MAX: usize = 64 << 20;
@@ -58,11 +59,10 @@ impl Clients {
     /// for the caller to send, so that the client still learns the outcome.
     pub(super) fn queue_responses(
         &mut self,
-        connection: u64,
-        request: u64,
+        address: RequestAddress,
         mut response: SubmitResponse,
     ) -> Option<SubmitResponse> {
-        let own_room = CLIENT_OUTBOX_BYTES_MAX.saturating_sub(self.outbox(connection)?.queued_bytes());
+        let own_room = CLIENT_OUTBOX_BYTES_MAX.saturating_sub(self.outbox(address.connection)?.queued_bytes());
         if response.answers_bytes() > own_room {
             let queued_bytes = self.connections.values().map(|client| client.outbox.queued_bytes()).sum();
             response.limit_answers(OUTBOXES_BYTES_MAX.saturating_sub(queued_bytes).max(own_room));
@@ -70,13 +70,13 @@ impl Clients {
         if response.answers_bytes() == 0 {
             return Some(response);
         }
-        let client = self.connections.get_mut(&connection)?;
+        let client = self.connections.get_mut(&address.connection)?;
         for body in response.encode_in_parts() {
-            let frame = Chunk::Owned(encode_frame(CLIENT_REPLY, request, &body));
+            let frame = Chunk::Owned(encode_frame(CLIENT_REPLY, address.request, &body));
             client.backlog.on_queued(body.len(), &self.sending);
             client.outbox.push_bulk([frame]).expect("the bulk queue has room for this response");
         }
-        self.ready.push(connection);
+        self.ready.push(address.connection);
         None
     }
 }

@@ -1,7 +1,7 @@
 //! Leader leases: how long a voter refuses to elect anyone else, and when the leader may therefore read locally.
 //!
 //! *Support* is a lease grant between two shards: each heartbeat gives its sender [`LEASE_GRANT_NS`]. A grant has
-//! an epoch, which changes when the grant expires on the voter's clock or either end restarts. Within an epoch, a voter
+//! an id, which changes when the grant expires on the voter's clock or either end restarts. Under one id, a voter
 //! makes a per-group *lease promise* if the leader requests one for exactly the voter's promised ballot. While the
 //! lease promise and the grant both hold, the voter neither campaigns nor responds to other candidates.
 //!
@@ -11,7 +11,7 @@
 //!
 //! Invariants:
 //! - Grants and lease promises expire at the leader before they expire at the voter, whatever times the clocks show.
-//! - A lease promise ends with its ballot, with its grant epoch, or after [`LEASE_PROMISE_NS`], whichever is first.
+//! - A lease promise ends with its ballot, when the grant id changes, or after [`LEASE_PROMISE_NS`], whichever is first.
 //! - A restarted voter promises no ballot until any lease promise from before the restart has expired.
 //! - A leader that gives up its lease has none for the rest of its ballot. A former leader has none.
 
@@ -62,7 +62,7 @@ impl ClockDrift {
 pub(crate) struct LeasePromise {
     peer: PeerIdx,
     ballot: Ballot,
-    epoch: u64,
+    grant_id: u64,
     until_ns: u64,
 }
 
@@ -71,8 +71,8 @@ pub(crate) struct LeasePromise {
 struct PeerConfirmation {
     /// The last ReadIndex round in which the peer confirmed the ballot.
     round: u64,
-    /// The epoch of the lease grant under which the peer made its lease promise; 0 if it has made none.
-    epoch: u64,
+    /// The id of the lease grant under which the peer made its lease promise; 0 if it has made none.
+    grant_id: u64,
     /// When the peer's lease promise was requested.
     requested_ns: u64,
 }
@@ -131,8 +131,8 @@ impl Leadership {
         }
         self.quorum_value(group, needed, peers, |peer, confirmed| {
             let grant = &peers[peer].received_grant;
-            // A lease promise counts only within the epoch of the peer's latest grant.
-            if confirmed.epoch == 0 || confirmed.epoch != grant.epoch {
+            // A lease promise counts only under the id of the peer's latest grant.
+            if confirmed.grant_id == 0 || confirmed.grant_id != grant.id {
                 return 0;
             }
             let grant_end_ns = grant.sent_ns + self.drift.shortened(LEASE_GRANT_NS);
@@ -314,23 +314,22 @@ impl Leadership {
         }
         // A restarted voter waits out its lease promises only if its WAL is not empty.
         let granted = peers[peer].issued_grant;
-        let promises =
-            wants_promise && granted.holds(granted.epoch, cx.now_ns) && storage.writer().durable_through() > 0;
+        let promises = wants_promise && granted.holds(granted.id, cx.now_ns) && storage.writer().durable_through() > 0;
         if promises {
             let until_ns = cx.now_ns + LEASE_PROMISE_NS;
-            self.leases[group.idx].promise = Some(LeasePromise { peer, ballot, epoch: granted.epoch, until_ns });
+            self.leases[group.idx].promise = Some(LeasePromise { peer, ballot, grant_id: granted.id, until_ns });
         }
         Some(promises)
     }
 
-    /// Records a voter's confirmation of `ballot` in a ReadIndex round. `promise_epoch` is the grant epoch of its lease
+    /// Records a voter's confirmation of `ballot` in a ReadIndex round. `promised_under` is the grant id of its lease
     /// promise, if it made one.
     pub(crate) fn on_leader_confirmed(
         &mut self,
         group: &Group,
         (peer, ballot): (PeerIdx, Ballot),
         (round, sent_ns): (u64, u64),
-        promise_epoch: Option<u64>,
+        promised_under: Option<u64>,
         cx: &Context,
         peers: &Peers,
     ) {
@@ -340,9 +339,9 @@ impl Leadership {
         }
         let confirmed = &mut state.peers[peer.position()];
         confirmed.round = confirmed.round.max(round);
-        if let Some(epoch) = promise_epoch {
+        if let Some(grant_id) = promised_under {
             mark(Mark::VoterBound);
-            confirmed.epoch = epoch;
+            confirmed.grant_id = grant_id;
             confirmed.requested_ns = sent_ns;
         }
     }
@@ -352,7 +351,7 @@ impl Leadership {
         let promise = self.leases[group.idx].promise.as_ref()?;
         let lasts = promise.ballot == group.replica.promised()
             && cx.now_ns < promise.until_ns
-            && peers[promise.peer].issued_grant.holds(promise.epoch, cx.now_ns);
+            && peers[promise.peer].issued_grant.holds(promise.grant_id, cx.now_ns);
         lasts.then_some((promise.peer, promise.ballot))
     }
 }

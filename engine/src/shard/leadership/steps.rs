@@ -375,8 +375,8 @@ impl Shard {
             (MembershipChange::Quorum(phase_2), _) => configuration.resize(phase_2),
             _ => None,
         };
-        let is_fenced = caught_up.is_some_and(|peer| self.peers.is_fenced(self.peers[peer].node, &self.cx));
-        let Some(next) = next.filter(|next| self.peers.has_quorums(group, next, &self.cx) && !is_fenced) else {
+        let is_banned = caught_up.is_some_and(|peer| self.peers.is_banned(self.peers[peer].node, &self.cx));
+        let Some(next) = next.filter(|next| self.peers.has_quorums(group, next, &self.cx) && !is_banned) else {
             return;
         };
         let Some(epoch) = group.replica.epoch() else { return };
@@ -523,7 +523,7 @@ impl Shard {
                 }
             }
         }
-        self.release_peers();
+        self.consent_to_shutdowns();
         self.reject_late_proposals();
         self.leadership.step_leaving(is_evacuated, &self.cx, &self.peers);
     }
@@ -592,13 +592,13 @@ impl Shard {
     }
 
     /// Tells peers that are shutting down to proceed once no in-flight proposal or leadership transfer needs them.
-    fn release_peers(&mut self) {
+    fn consent_to_shutdowns(&mut self) {
         if self.cx.now_ns >= self.leadership.transfers.peers_leave_until_ns {
             return;
         }
         for peer in self.peers.indexes() {
             let fitness = &self.peers[peer].fitness;
-            if !fitness.is_leaving() || fitness.is_released() || !self.peers[peer].is_up() {
+            if !fitness.is_leaving() || fitness.has_our_consent() || !self.peers[peer].is_up() {
                 continue;
             }
             let is_successor = |transfer: &LeaderTransfer| transfer.peer == peer;
@@ -607,7 +607,7 @@ impl Shard {
                     && self.leadership.quorum_is_leaving(&self.groups[idx], &self.cx, &self.peers)
             };
             if !self.leadership.transfers.groups.values().any(is_successor) && !self.groups.indexes().any(needs_vote) {
-                self.peers[peer].fitness.release();
+                self.peers[peer].fitness.give_consent();
                 self.send_heartbeat(peer);
             }
         }

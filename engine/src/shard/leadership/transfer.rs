@@ -205,14 +205,14 @@ impl Leadership {
         writes: &Writes,
     ) -> Condition {
         let disk = &self.transfers.disk;
-        let releases = peers[peer].fitness.is_released();
+        let consents_to_shutdown = peers[peer].fitness.has_our_consent();
         let leaving = self.is_leaving();
         let refusals = self.refusal_flags(cx, groups, storage, writes);
         Condition {
             sync_us: disk.typical_us(),
             disk: disk.speed(),
             leaving,
-            releases,
+            consents_to_shutdown,
             refusals,
             unreachable: peers.unreachable(cx),
             forwarding: true,

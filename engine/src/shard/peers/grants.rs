@@ -11,52 +11,52 @@ pub(crate) const LEASE_GRANT_NS: u64 = 500_000_000;
 /// The lease grant that this shard has issued to a peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IssuedGrant {
-    pub(crate) epoch: u64,
+    pub(crate) id: u64,
     until_ns: u64,
 }
 
 impl IssuedGrant {
-    /// Lease grant epochs must differ across restarts, so they start at a random number.
+    /// Grant ids must differ across restarts, so they start at a random number.
     pub(super) fn starting_at(random: u64) -> Self {
-        Self { epoch: random >> 1, until_ns: 0 }
+        Self { id: random >> 1, until_ns: 0 }
     }
 
-    /// Extends the lease grant on a heartbeat. Returns its epoch, which is never 0.
+    /// Extends the lease grant on a heartbeat. Returns its id, which is never 0.
     fn renew(&mut self, now_ns: u64) -> u64 {
         if now_ns >= self.until_ns {
             self.revoke();
         }
         self.until_ns = now_ns + LEASE_GRANT_NS;
-        self.epoch
+        self.id
     }
 
-    /// Starts a new epoch, which ends all lease promises made under this grant.
+    /// Changes the id, which ends all lease promises made under this grant.
     fn revoke(&mut self) {
-        self.epoch += 1;
+        self.id += 1;
         self.until_ns = 0;
     }
 
-    pub(crate) fn holds(&self, epoch: u64, now_ns: u64) -> bool {
-        self.epoch == epoch && now_ns < self.until_ns
+    pub(crate) fn holds(&self, id: u64, now_ns: u64) -> bool {
+        self.id == id && now_ns < self.until_ns
     }
 }
 
 /// The lease grant in a peer's latest heartbeat response.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReceivedGrant {
-    pub(crate) epoch: u64,
+    pub(crate) id: u64,
     /// When the heartbeat was sent.
     pub(crate) sent_ns: u64,
 }
 
 impl ReceivedGrant {
-    pub(crate) fn on_response(&mut self, epoch: u64, sent_ns: u64, now_ns: u64) {
+    pub(crate) fn on_response(&mut self, id: u64, sent_ns: u64, now_ns: u64) {
         if sent_ns > now_ns {
             return; // Not a heartbeat that this process sent.
         }
         // Ignore reordered responses: heartbeats travel over both UDP and TCP.
         if sent_ns > self.sent_ns {
-            *self = Self { epoch, sent_ns };
+            *self = Self { id, sent_ns };
         }
     }
 }
@@ -66,24 +66,24 @@ impl Peers {
     /// have expired unnoticed.
     pub(crate) fn discard_lease_grants(&mut self, cx: &Context) {
         for peer in &mut self.all {
-            peer.received_grant = ReceivedGrant { epoch: 0, sent_ns: cx.now_ns };
+            peer.received_grant = ReceivedGrant { id: 0, sent_ns: cx.now_ns };
         }
     }
 
-    /// Renews a peer's lease grant on its heartbeat. Returns the grant epoch.
+    /// Renews a peer's lease grant on its heartbeat. Returns the grant's id.
     pub(crate) fn renew_lease_grant(&mut self, peer: PeerIdx, cx: &Context) -> u64 {
         self[peer].issued_grant.renew(cx.now_ns)
     }
 
     /// Handles a heartbeat response.
-    pub(crate) fn on_heartbeat_response(&mut self, peer: PeerIdx, epoch: u64, sent_ns: u64, cx: &Context) {
+    pub(crate) fn on_heartbeat_response(&mut self, peer: PeerIdx, grant_id: u64, sent_ns: u64, cx: &Context) {
         let peer = &mut self[peer];
         peer.acked_ns = cx.now_ns;
         peer.round_trip_ns = cx.now_ns.checked_sub(sent_ns);
         if let Some(took_ns) = peer.round_trip_ns {
             peer.link.on_heartbeat_response(took_ns);
         }
-        peer.received_grant.on_response(epoch, sent_ns, cx.now_ns);
+        peer.received_grant.on_response(grant_id, sent_ns, cx.now_ns);
     }
 
     /// Revokes the lease grants to and from a restarted peer, which no longer leads any group.
@@ -92,9 +92,9 @@ impl Peers {
         self[peer].received_grant = ReceivedGrant::default();
     }
 
-    /// The epoch of this shard's lease grant to a peer; 0 if there is no valid grant.
-    pub(crate) fn issued_grant_epoch(&self, peer: PeerIdx, cx: &Context) -> u64 {
+    /// The id of this shard's lease grant to a peer; 0 if there is no valid grant.
+    pub(crate) fn issued_grant_id(&self, peer: PeerIdx, cx: &Context) -> u64 {
         let grant = &self[peer].issued_grant;
-        if grant.holds(grant.epoch, cx.now_ns) { grant.epoch } else { 0 }
+        if grant.holds(grant.id, cx.now_ns) { grant.id } else { 0 }
     }
 }

@@ -18,14 +18,14 @@ pub(crate) struct Fitness {
     slow_ns: Option<u64>,
     relapses: u64,
     /// The peer is shutting down, and has been told that this shard no longer needs it.
-    released: bool,
+    has_our_consent: bool,
 }
 
 impl Fitness {
     pub(crate) fn update(&mut self, condition: Option<Condition>, now_ns: u64) {
         let was_slow = self.disk() == DiskSpeed::Slow;
         self.condition = condition;
-        self.released &= self.is_leaving();
+        self.has_our_consent &= self.is_leaving();
         if self.disk() == DiskSpeed::Slow {
             if !was_slow {
                 let is_relapse = self.slow_ns.is_some_and(|slow_ns| now_ns < slow_ns + FORGET_NS);
@@ -90,16 +90,16 @@ impl Fitness {
     }
 
     /// Whether the peer has yet to consent to this shard's shutdown. False for earlier versions, which never do.
-    pub(crate) fn is_release_pending(&self) -> bool {
-        self.condition.is_some_and(|condition| !condition.releases)
+    pub(crate) fn is_consent_pending(&self) -> bool {
+        self.condition.is_some_and(|condition| !condition.consents_to_shutdown)
     }
 
-    pub(crate) fn is_released(&self) -> bool {
-        self.released
+    pub(crate) fn has_our_consent(&self) -> bool {
+        self.has_our_consent
     }
 
-    pub(crate) fn release(&mut self) {
-        self.released = true;
+    pub(crate) fn give_consent(&mut self) {
+        self.has_our_consent = true;
     }
 }
 

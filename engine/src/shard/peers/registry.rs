@@ -4,7 +4,7 @@
 //! - Peer indexes are stable for the life of the process.
 //! - Registration grants no vote: only a group's configuration does.
 
-pub(crate) mod fences;
+pub(crate) mod bans;
 pub(crate) mod forgetting;
 
 use super::Peers;
@@ -16,7 +16,7 @@ use crate::config::Member;
 use crate::config::introductions::NodeRegistration;
 use crate::shard::context::{Context, Notice};
 use crate::state::peer_idx::PeerIdx;
-use fences::Fences;
+use bans::Bans;
 
 /// The nodes registered at run time.
 #[derive(Debug)]
@@ -25,12 +25,12 @@ pub(crate) struct NodeRegistry {
     pub(super) configured: Vec<NodeId>,
     /// All node registrations that this node has persisted, including tombstones for removed nodes.
     pub(super) list: Vec<NodeRegistration>,
-    pub(super) fences: Fences,
+    pub(super) bans: Bans,
 }
 
 impl NodeRegistry {
     pub(super) fn new(node: NodeId, peers: &[NodeId]) -> Self {
-        Self { configured: peers.iter().copied().chain([node]).collect(), list: Vec::new(), fences: Fences::default() }
+        Self { configured: peers.iter().copied().chain([node]).collect(), list: Vec::new(), bans: Bans::default() }
     }
 }
 
@@ -53,7 +53,7 @@ impl Peers {
             return;
         }
         config.members.push(Member { node, address });
-        // Lease epochs must differ between processes.
+        // The ids of lease grants must differ between processes.
         let issued_grant = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
         self.add_node(node, issued_grant);
     }

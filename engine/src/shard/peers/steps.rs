@@ -111,8 +111,8 @@ impl Shard {
     }
 
     /// Bars a node from new votes and replicas. Responds with a retry until earlier proposals for it have an outcome.
-    pub(crate) fn fence(&mut self, node: NodeId, token: u64, until_ns: u64) -> AdminReply {
-        self.peers.registry.fences.set(node, token, until_ns, self.cx.now_ns);
+    pub(crate) fn ban(&mut self, node: NodeId, token: u64, until_ns: u64) -> AdminReply {
+        self.peers.registry.bans.set(node, token, until_ns, self.cx.now_ns);
         if self.cx.now_ns < until_ns
             && (self.leadership.has_proposed_vote_for(node) || self.catalog.has_command_naming(node))
         {

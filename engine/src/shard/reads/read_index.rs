@@ -21,6 +21,7 @@ use crate::codec::wire::read_index;
 use crate::codec::wire::read_index::{LIST_ENTRIES_MAX, ListEntry, ListHeader};
 use crate::marks::{Mark, mark};
 use crate::shard::clients::ClientLiveness;
+use crate::shard::clients::replies::RequestAddress;
 use crate::shard::context::Context;
 use crate::shard::context::due::Part;
 use crate::shard::group::apply_job::AtReadIndex;
@@ -38,10 +39,10 @@ const FOLLOWER_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// The return address of a read.
 pub(crate) enum IndexReadReply {
-    /// A client's request: connection and request id.
-    Client(u64, u64),
-    /// A follower: its connection, and its request number.
-    Peer(u64, u64),
+    /// A client's request.
+    Client(RequestAddress),
+    /// A follower's request.
+    Peer(RequestAddress),
     /// A caller that needs only the read index.
     Callback(Box<dyn FnOnce(Result<ReadPoint, ReadError>) + Send>),
     /// A closure that reads the state machine.
@@ -227,7 +228,7 @@ impl Reads {
         if self.read_index.round.is_empty() && self.read_index.forward.is_empty() {
             return;
         }
-        let header = ListHeader { number: self.read_index.next, sent_ns: cx.now_ns, epoch: 0 };
+        let header = ListHeader { number: self.read_index.next, sent_ns: cx.now_ns, grant_id: 0 };
         self.read_index.next += 1;
         let round = std::mem::take(&mut self.read_index.round);
         let entry = |(idx, wants_promise): &(GroupIdx, bool)| {
@@ -273,7 +274,7 @@ impl Reads {
                 continue;
             }
             let consistency = if entry.number == 1 { Consistency::Quorum } else { Consistency::Linearizable };
-            let reply = IndexReadReply::Peer(connection, header.number);
+            let reply = IndexReadReply::Peer(RequestAddress { connection, request: header.number });
             let read = IndexRead::new(consistency, cx.now_ns + FOLLOWER_TIMEOUT_NS, ClientLiveness::default(), reply);
             self.queue_index_read(idx, read, cx, groups, peers);
         }

@@ -22,7 +22,7 @@ use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
 use crate::shard::apply::delivery::ahead_of_history;
 use crate::shard::clients::ClientLiveness;
-use crate::shard::clients::replies::{ReadRequest, ReplyTo};
+use crate::shard::clients::replies::{ReadRequest, ReplyTo, RequestAddress};
 use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
@@ -215,7 +215,7 @@ impl Shard {
             let Some(idx) = groups.find_uid(entry.uid) else { continue };
             if header.number < reads.read_index.next && peers.member_id_of(&groups[idx], peer).learner_peer().is_none()
             {
-                let promised = (entry.number == 1 && header.epoch > 0).then_some(header.epoch);
+                let promised = (entry.number == 1 && header.grant_id > 0).then_some(header.grant_id);
                 let round = (header.number, header.sent_ns);
                 leadership.on_leader_confirmed(&groups[idx], (peer, entry.ballot), round, promised, cx, peers);
             }
@@ -237,7 +237,7 @@ impl Shard {
                 confirmed.push(ListEntry { number: u64::from(promised), ..entry });
             }
         }
-        let header = ListHeader { epoch: peers.issued_grant_epoch(peer, cx), ..header };
+        let header = ListHeader { grant_id: peers.issued_grant_id(peer, cx), ..header };
         push_list(peer, read_index::ROUND_RESPONSE, &header, &confirmed, peers);
     }
 
@@ -291,10 +291,10 @@ impl Shard {
                     }
                 }
             }
-            IndexReadReply::Client(connection, request) => {
-                self.clients.reply(connection, request, &result.into(), &mut self.cx);
+            IndexReadReply::Client(address) => {
+                self.clients.reply(address, &result.into(), &mut self.cx);
             }
-            IndexReadReply::Peer(connection, number) => {
+            IndexReadReply::Peer(RequestAddress { connection, request: number }) => {
                 let peer = self.peers.peer_by_connection(connection);
                 if let (Some(peer), Some(idx), Ok(ReadPoint { index, epoch: Some(Epoch(ballot)) })) =
                     (peer, idx, result)

@@ -35,7 +35,7 @@ impl Shard {
             }
             AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
             AdminRequest::Claim(claim) => respond(Ok(self.claim_catalog(target, claim))),
-            AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.fence(node, token, deadline(hold_ms)))),
+            AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.ban(node, token, deadline(hold_ms)))),
             AdminRequest::Forget { node, token } => respond(self.peers.request_forgetting(node, token, &mut self.cx)),
             AdminRequest::Forgotten => respond(Ok(AdminReply::Nodes(self.peers.forgotten_nodes().collect()))),
         }

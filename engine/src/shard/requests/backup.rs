@@ -98,7 +98,7 @@ impl Shard {
         let proposed = match earlier {
             Ok(()) => {
                 let entries = Entries::one(&entry).expect("the entry is small");
-                self.propose(idx, entries, Some(BatchKind::Backup(last).header()), run(reply))
+                self.propose(idx, entries, Some(BatchKind::Backup(last).kind_fields()), run(reply))
             }
             Err((_, rejection)) => Err((run(reply), rejection)),
         };
@@ -157,7 +157,7 @@ impl Shard {
         let submitted_ns = self.cx.now_ns;
         let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
         let entries = Entries::one(b"").expect("an empty entry always fits");
-        self.queue_proposal(idx, entries, Some(BatchKind::Backup(command).header()), run);
+        self.queue_proposal(idx, entries, Some(BatchKind::Backup(command).kind_fields()), run);
     }
 
     fn work_for(&mut self, idx: GroupIdx, call: BackupCall, data: Vec<u8>) -> Result<Work, LogOutcome> {

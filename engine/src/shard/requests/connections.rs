@@ -6,7 +6,7 @@ use crate::api::binding::Binding;
 use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::codec::wire::CLIENT_REQUEST;
-use crate::protocol::bundles::{Bundle, join_tag};
+use crate::protocol::bundles::Bundle;
 use crate::protocol::message::ClientRequest;
 use crate::protocol::streams::StreamRead;
 use crate::protocol::submissions::{KNOWS_QUERIES, KNOWS_UIDS, SubmitRequest, SubmitResponse, Terms};
@@ -14,40 +14,42 @@ use crate::protocol::texts::MALFORMED;
 use crate::protocol::v1::{ReplyV1, Request, SHARDS, rejected};
 use crate::shard::Shard;
 use crate::shard::clients::UploadKey;
+use crate::shard::clients::replies::RequestAddress;
 use crate::shard::clients::streams::StreamPosition;
 use crate::shard::context::Notice;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
+use crate::state::kind::KindFields;
 use crate::state::large::{LargeBudget, LargePermit};
 
 impl Shard {
     /// Handles a complete wire frame from a client.
     pub(crate) fn on_client_frame(&mut self, connection: u64, kind: u8, request: u64, body: &[u8]) {
         let body = if kind == CLIENT_REQUEST { body } else { &[] };
-        self.on_client_request((connection, request), ClientRequest::decode(body), None);
+        self.on_client_request(RequestAddress { connection, request }, ClientRequest::decode(body), None);
     }
 
     /// `upload` is the permit of a request that has arrived in fragments.
     fn on_client_request(
         &mut self,
-        (connection, request): (u64, u64),
+        address: RequestAddress,
         decoded: Option<ClientRequest>,
         upload: Option<LargePermit>,
     ) {
         match decoded {
             None => {
-                self.clients.reply(connection, request, &ReplyV1::Failed { text: MALFORMED.into() }, &mut self.cx);
-                self.cx.notices.push(Notice::Close(connection));
+                self.clients.reply(address, &ReplyV1::Failed { text: MALFORMED.into() }, &mut self.cx);
+                self.cx.notices.push(Notice::Close(address.connection));
             }
-            Some(decoded) if self.clients.reject_unauthorized(connection, request, decoded.needs(), &mut self.cx) => {}
+            Some(decoded) if self.clients.reject_unauthorized(address, decoded.needs(), &mut self.cx) => {}
             Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
-                self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
+                self.on_append_part(address, (group, KindFields::from_client(session), total), offset as usize, &bytes);
             }
             Some(ClientRequest::Submit(SubmitRequest::Fragment { total, offset, bytes })) => {
-                self.on_fragment((connection, request), total, offset, &bytes);
+                self.on_fragment(address, total, offset, &bytes);
             }
-            Some(ClientRequest::Submit(SubmitRequest::Bundle(bundle))) => self.on_bundle(connection, request, &bundle),
+            Some(ClientRequest::Submit(SubmitRequest::Bundle(bundle))) => self.on_bundle(address, &bundle),
             Some(ClientRequest::Submit(SubmitRequest::Terms { group })) => {
                 // Retries get half of a request id's lifetime: clocks drift, and an attempt takes time to reach the
                 // leader.
@@ -57,30 +59,30 @@ impl Shard {
                     repeat_ns,
                     knows_uids: matches!(group, KNOWS_UIDS | KNOWS_QUERIES),
                 });
-                self.clients.send_reply(connection, request, &terms.encode(), &mut self.cx);
+                self.clients.send_reply(address, &terms.encode(), &mut self.cx);
             }
-            Some(decoded) => self.route_request(connection, request, decoded, upload),
+            Some(decoded) => self.route_request(address, decoded, upload),
         }
     }
 
     /// Serves the next read of each connection's streams.
     pub(crate) fn serve_streams(&mut self) {
-        for (connection, request, position) in self.clients.take_stream_reads() {
+        for (address, position) in self.clients.take_stream_reads() {
             match position {
                 Some(StreamPosition { group, next_index: from_index, binding }) => {
                     let read = ClientRequest::BoundRead { group, from_index, binding };
-                    self.route_request(connection, request, read, None);
+                    self.route_request(address, read, None);
                 }
-                None => self.clients.reply(connection, request, &ReplyV1::Unknown, &mut self.cx),
+                None => self.clients.reply(address, &ReplyV1::Unknown, &mut self.cx),
             }
         }
     }
 
-    fn route_request(&mut self, connection: u64, request: u64, decoded: ClientRequest, upload: Option<LargePermit>) {
+    fn route_request(&mut self, address: RequestAddress, decoded: ClientRequest, upload: Option<LargePermit>) {
         if let ClientRequest::V1(plain) = &decoded
             && let Some(read) = StreamRead::of(plain)
         {
-            return self.clients.queue_stream_read(connection, request, read, &mut self.cx);
+            return self.clients.queue_stream_read(address, read, &mut self.cx);
         }
         let target = self.target_of(&decoded);
         let stays_here = match &decoded {
@@ -90,27 +92,27 @@ impl Shard {
             decoded => !needs_callback(decoded),
         };
         if self.cx.shard_table.shard_for(target) != self.cx.shard || !stays_here {
-            return self.cx.notices.push(Notice::Forward(connection, request, decoded, upload));
+            return self.cx.notices.push(Notice::Forward(address, decoded, upload));
         }
         drop(upload);
         let is_submission = matches!(decoded, ClientRequest::Submit(SubmitRequest::Submit { .. }));
-        let callback = is_submission.then(|| self.clients.response_callback(connection, request));
-        match self.translate_request(decoded, ClientCaller { connection, request, callback }) {
+        let callback = is_submission.then(|| self.clients.response_callback(address));
+        match self.translate_request(decoded, ClientCaller { address, callback }) {
             Ok(decoded) => self.on_request(target.number(), decoded),
-            Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
+            Err(rejection) => self.clients.reply(address, &rejected(rejection), &mut self.cx),
         }
     }
 
-    fn on_bundle(&mut self, connection: u64, request: u64, bundle: &Bundle) {
+    fn on_bundle(&mut self, address: RequestAddress, bundle: &Bundle) {
         if self.cx.shard_table.shard(bundle.group) != self.cx.shard {
             for position in 0..bundle.ids.len() {
                 let submission = ClientRequest::Submit(bundle.submission(position));
-                self.route_request(connection, join_tag(request, position), submission, None);
+                self.route_request(address.in_bundle(position), submission, None);
             }
             return;
         }
         let binding = bundle.uid.map(Binding::to).unwrap_or_default();
-        let replies = self.clients.bundle_replies(connection, request);
+        let replies = self.clients.bundle_replies(address);
         for ((position, id), reply) in bundle.ids.iter().enumerate().zip(replies) {
             let entries = bundle.entries.slice(position..position + 1);
             let submission = Submission::new(entries, bundle.deadline_ns, SubmitReply::Bundled(reply));
@@ -120,58 +122,58 @@ impl Shard {
     }
 
     /// Handles one fragment of a long request, and the request after its last fragment.
-    fn on_fragment(&mut self, (connection, request): (u64, u64), total: u32, offset: usize, bytes: &[u8]) {
+    fn on_fragment(&mut self, address: RequestAddress, total: u32, offset: usize, bytes: &[u8]) {
         let Self { cx, clients, writes, .. } = self;
         let key = (0, None, total);
         if offset == 0 {
-            clients.cancel_upload(connection);
+            clients.cancel_upload(address.connection);
             // On the budget for proposals, uploads would keep out the submission that they all wait for.
             let take = if SubmitRequest::is_submit(bytes) { LargeBudget::take_submitted } else { LargeBudget::take };
             let permit = take(writes.large_budget(), total as usize);
             if let Ok(permit) = permit {
-                clients.begin_upload(connection, key, permit, cx.now_ns);
+                clients.begin_upload(address.connection, key, permit, cx.now_ns);
             }
         }
-        if !clients.has_upload(connection) {
+        if !clients.has_upload(address.connection) {
             // The client acts only on the response to the last fragment.
             let is_last = offset + bytes.len() == total as usize;
             let rejection = if is_last { clients.reject_upload(cx.now_ns) } else { Overload::Large.rejection() };
-            return clients.reply(connection, request, &rejected(rejection), cx);
+            return clients.reply(address, &rejected(rejection), cx);
         }
-        if let Some((body, permit)) = clients.extend_upload((connection, request), key, offset, bytes, cx) {
+        if let Some((body, permit)) = clients.extend_upload(address, key, offset, bytes, cx) {
             let decoded = ClientRequest::decode(&body);
             drop(body);
-            self.on_client_request((connection, request), decoded, Some(permit));
+            self.on_client_request(address, decoded, Some(permit));
         }
     }
 
     /// Handles one part of a large entry. Proposes the entry after its last part.
-    fn on_append_part(&mut self, connection: u64, request: u64, key: UploadKey, offset: usize, bytes: &[u8]) {
-        let (group, session, total) = key;
+    fn on_append_part(&mut self, address: RequestAddress, key: UploadKey, offset: usize, bytes: &[u8]) {
+        let (group, kind_fields, total) = key;
         let now_ns = self.cx.now_ns;
         if offset == 0 {
-            self.clients.cancel_upload(connection);
+            self.clients.cancel_upload(address.connection);
             match self.admit_upload(group, total as usize) {
-                Ok(permit) => self.clients.begin_upload(connection, key, permit, now_ns),
+                Ok(permit) => self.clients.begin_upload(address.connection, key, permit, now_ns),
                 Err(rejection) => {
-                    return self.clients.reply_append(connection, request, Err(rejection.into()), &mut self.cx);
+                    return self.clients.reply_append(address, Err(rejection.into()), &mut self.cx);
                 }
             }
         }
-        let Some((bytes, permit)) = self.clients.extend_upload((connection, request), key, offset, bytes, &mut self.cx)
-        else {
+        let Some((bytes, permit)) = self.clients.extend_upload(address, key, offset, bytes, &mut self.cx) else {
             return;
         };
         let entries = Entries { ends: smallvec::smallvec![total], bytes };
         if self.cx.shard_table.shard(group) == self.cx.shard {
             let permit = Some(permit);
-            let reply = ProposalReply::Client(connection, request);
+            let reply = ProposalReply::Client(address);
             let submitted_ns = now_ns;
-            let propose = WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
+            let propose = WriteRequest::Propose { entries, kind_fields, handle: None, submitted_ns, permit, reply };
             self.on_write(group, propose);
         } else {
+            let session = kind_fields.map(|fields| (fields.client, fields.sequence));
             let append = ClientRequest::V1(Request::Append { group, session, entries });
-            self.cx.notices.push(Notice::Forward(connection, request, append, Some(permit)));
+            self.cx.notices.push(Notice::Forward(address, append, Some(permit)));
         }
     }
 

@@ -15,7 +15,7 @@ use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, Stamp};
 use crate::protocol::texts::RESTORING;
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
-use crate::shard::clients::replies::ReadRequest;
+use crate::shard::clients::replies::{ReadRequest, RequestAddress};
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
@@ -105,14 +105,14 @@ impl Shard {
                 reply: reply(caller),
             }),
             Operation::CloseSession(session) => {
-                let request = SessionRequest::Close(session ^ group.kind.session_id_prefix());
+                let request = SessionRequest::Close(session.toggle_prefix(group.kind.session_id_prefix()));
                 ShardRequest::Write(WriteRequest::Session { request, submitted_ns, reply: reply(caller) })
             }
             Operation::Append(stamp) => {
-                let session = group.convert_session_id(Some(BatchKind::from(stamp).header()));
+                let kind_fields = group.convert_session_id(Some(BatchKind::from(stamp).kind_fields()));
                 ShardRequest::Write(WriteRequest::Propose {
                     entries,
-                    session,
+                    kind_fields,
                     handle: None,
                     submitted_ns,
                     permit,
@@ -156,17 +156,17 @@ impl Shard {
     pub(crate) fn respond_to(&mut self, caller: Caller, outcome: LogOutcome) {
         match caller {
             Caller::Callback(reply) => reply(outcome),
-            Caller::Client(connection, request) => {
-                self.clients.reply_to_call(connection, request, outcome, &mut self.cx);
+            Caller::Client(address) => {
+                self.clients.reply_to_call(address, outcome, &mut self.cx);
             }
             // These may be large. If there is no room, the caller repeats its read.
-            Caller::Peer(connection, number)
+            Caller::Peer(RequestAddress { connection, request: number })
                 if matches!(outcome, LogOutcome::State(_) | LogOutcome::Data(_) | LogOutcome::Queried(_)) =>
             {
                 let message = ForwardMessage::Return { number, outcome };
                 self.writes.forwarding.fragments.push(connection, (0, None), &message, &Entries::new());
             }
-            Caller::Peer(connection, number) => {
+            Caller::Peer(RequestAddress { connection, request: number }) => {
                 if let Some(peer) = self.peers.peer_by_connection(connection) {
                     send_forwarding(peer, 0, &ForwardMessage::Return { number, outcome }, &mut self.peers);
                 }
@@ -180,7 +180,7 @@ impl Group {
         Bounds {
             first_index: self.visible_first_index(),
             next_index: self.apply.next_index,
-            writer_epoch: self.apply.control().epoch(),
+            writer_epoch: self.apply.control().writer_epoch(),
             is_sealed: self.apply.control().is_sealed(),
             uid: self.ids.uid,
         }
@@ -189,7 +189,9 @@ impl Group {
 
 /// Queues a read's response for the peer that has relayed the read. Returns false if there is no room.
 fn send_entries(caller: &Caller, read: &CommittedEntries, fragments: &mut Fragments) -> bool {
-    let &Caller::Peer(connection, number) = caller else { unreachable!("only peers send reads") };
+    let &Caller::Peer(RequestAddress { connection, request: number }) = caller else {
+        unreachable!("only peers send reads")
+    };
     let outcome = LogOutcome::Entries { next_index: read.next_index, is_sealed: read.is_sealed };
     fragments.push(connection, (0, None), &ForwardMessage::Return { number, outcome }, &read.entries)
 }
@@ -198,7 +200,7 @@ fn send_entries(caller: &Caller, read: &CommittedEntries, fragments: &mut Fragme
 fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<LogOutcome> {
     let control = state.control();
     match operation {
-        Operation::Append(Stamp::Exclusive { epoch: RESTORER, index }) => {
+        Operation::Append(Stamp::Exclusive { writer_epoch: RESTORER, index }) => {
             let end = state.backup().restored_end(state.next_index);
             if index.saturating_add(count as u64) <= end {
                 return Some(LogOutcome::Done(index));
@@ -212,11 +214,13 @@ fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<Log
                 .result(command, state.next_index, control)?
                 .map_or_else(LogOutcome::Failed, LogOutcome::Done),
         ),
-        Operation::Append(Stamp::Exclusive { epoch, index }) => match control.end_of(epoch, state.next_index) {
-            Some(end) if index.saturating_add(count as u64) <= end => Some(LogOutcome::Done(index)),
-            Some(_) => control.refusal(epoch).map(LogOutcome::Failed),
-            None => control.refusal(epoch).map(LogOutcome::Rejected),
-        },
+        Operation::Append(Stamp::Exclusive { writer_epoch, index }) => {
+            match control.end_of(writer_epoch, state.next_index) {
+                Some(end) if index.saturating_add(count as u64) <= end => Some(LogOutcome::Done(index)),
+                Some(_) => control.refusal(writer_epoch).map(LogOutcome::Failed),
+                None => control.refusal(writer_epoch).map(LogOutcome::Rejected),
+            }
+        }
         Operation::Append(stamp) => state.refusal(stamp.into(), count).map(LogOutcome::Failed),
         Operation::Command(command) => {
             Some(control.result(command, state.next_index)?.map_or_else(LogOutcome::Failed, LogOutcome::Done))
@@ -236,7 +240,8 @@ fn obstacle(group: &Group, operation: Operation, peers: &Peers) -> Option<LogOut
     match operation {
         Operation::Backup(BackupCall::Command(_) | BackupCall::Remember) => outdated_replica(group, peers),
         Operation::Backup(_) | Operation::Read { .. } => None,
-        Operation::Append(Stamp::Exclusive { epoch: RESTORER, .. }) => (group.apply.backup().phase() != Phase::Filling)
+        Operation::Append(Stamp::Exclusive { writer_epoch: RESTORER, .. }) => (group.apply.backup().phase()
+            != Phase::Filling)
             .then(|| LogOutcome::retry("the group waits for its checkpoint")),
         _ if group.apply.backup().is_restoring() => Some(LogOutcome::Retry { reason: RESTORING.into(), after_ms: 100 }),
         Operation::Command(LogCommand::Truncate { before, .. }) => {
@@ -244,9 +249,9 @@ fn obstacle(group: &Group, operation: Operation, peers: &Peers) -> Option<LogOut
             pinned.or_else(|| outdated_replica(group, peers))
         }
         Operation::Command(_) | Operation::Append(Stamp::Conditional { .. }) => outdated_replica(group, peers),
-        // A leader that does not know the epoch is deposed.
-        Operation::Append(Stamp::Exclusive { epoch, .. }) => {
-            (epoch > group.apply.control().epoch()).then_some(LogOutcome::NotLeader(None))
+        // A leader that does not know the writer epoch is deposed.
+        Operation::Append(Stamp::Exclusive { writer_epoch, .. }) => {
+            (writer_epoch > group.apply.control().writer_epoch()).then_some(LogOutcome::NotLeader(None))
         }
         _ => None,
     }

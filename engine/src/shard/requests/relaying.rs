@@ -9,6 +9,7 @@ use crate::codec::wire::forwarding::ForwardMessage;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::Shard;
 use crate::shard::clients::replies::ReadRequest;
+use crate::shard::peers::PeerConnection;
 use crate::shard::writes::forwarding::relay::{CallRequest, Relayed, RemoteRead, Waiter};
 use crate::shard::writes::forwarding::send_forwarding;
 use crate::state::peer_idx::PeerIdx;
@@ -51,10 +52,10 @@ impl Shard {
     }
 
     /// Sends a call under the relay's next number. Returns the peer and the connection.
-    fn send_to_leader(&mut self, id: GroupId, call: LogCall, entries: &Entries) -> Result<(PeerIdx, u64), LogOutcome> {
+    fn send_to_leader(&mut self, id: GroupId, call: LogCall, entries: &Entries) -> Result<PeerConnection, LogOutcome> {
         let route = self.writes.forwarding.locator.leader(id, self.cx.now_ns, &self.groups, &mut self.peers);
-        let ((peer, _), _) = route.ok_or(LogOutcome::NotLeader(None))?;
-        self.send_call(peer, id, call, entries)
+        let (leader, _) = route.ok_or(LogOutcome::NotLeader(None))?;
+        self.send_call(leader.peer, id, call, entries)
     }
 
     /// Like [`Self::send_to_leader`], to this peer.
@@ -64,7 +65,7 @@ impl Shard {
         id: GroupId,
         call: LogCall,
         entries: &Entries,
-    ) -> Result<(PeerIdx, u64), LogOutcome> {
+    ) -> Result<PeerConnection, LogOutcome> {
         let forwarding = &mut self.writes.forwarding;
         let peers = &mut self.peers;
         let connection = peers[peer].connection.ok_or(LogOutcome::NotLeader(None))?;
@@ -77,7 +78,7 @@ impl Shard {
             Some(true) if forwarding.fragments.push(connection, (id, None), &message, entries) => {}
             Some(true) => return Err(Overload::Memory.rejection().into()),
         }
-        Ok((peer, connection))
+        Ok(PeerConnection { peer, connection })
     }
 
     /// The uid of a group whose entries only other nodes store.
@@ -121,7 +122,7 @@ impl Shard {
         self.clients.send_response(read.request.reply, response, &mut self.cx);
     }
 
-    fn keep_read(&mut self, group: GroupId, read: RemoteRead, sent_to: Option<(PeerIdx, u64)>) {
+    fn keep_read(&mut self, group: GroupId, read: RemoteRead, sent_to: Option<PeerConnection>) {
         let deadline_ns = read.deadline_ns.min(self.cx.now_ns + READ_TIMEOUT_NS);
         self.writes.forwarding.relay.add(Relayed { group, sent_to, deadline_ns, waiter: Waiter::Read(read.into()) });
     }

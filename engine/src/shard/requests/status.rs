@@ -126,7 +126,7 @@ impl Shard {
             has_machine: Some(group.has_machine()),
             room_bytes: room_bytes.filter(|_| !group.checkpoints.supported),
             health: Some(self.replica_health(idx)),
-            writer_epoch: group.apply.control().epoch(),
+            writer_epoch: group.apply.control().writer_epoch(),
             is_sealed: group.apply.control().is_sealed(),
             backup: group.backup_status(&self.cx),
             sole_copy: group.sole_copies().max_by_key(|(_, before)| *before),

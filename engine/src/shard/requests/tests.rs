@@ -11,7 +11,7 @@ use crate::api::reads::{Consistency, ReadError};
 use crate::codec::wire::CLIENT_REQUEST;
 use crate::protocol::v1::{ReplyV1, Request, SHARDS};
 use crate::shard::Shard;
-use crate::shard::clients::replies::ReplyTo;
+use crate::shard::clients::replies::{ReplyTo, RequestAddress};
 use crate::shard::context::Notice;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::ShardRequest;
@@ -54,7 +54,11 @@ fn ask(shard: &mut Shard, id: u64, request: &Request) {
 fn a_reply_that_no_frame_holds_is_a_failure() {
     let mut shard = with_client(1);
     let bytes = vec![0; FRAME_BODY_BYTES_MAX as usize];
-    shard.clients.reply(CLIENT, 7, &ReplyV1::Part { index: 1, part: 0, parts: 2, next_index: 2, bytes }, &mut shard.cx);
+    shard.clients.reply(
+        RequestAddress { connection: CLIENT, request: 7 },
+        &ReplyV1::Part { index: 1, part: 0, parts: 2, next_index: 2, bytes },
+        &mut shard.cx,
+    );
     let [(7, ReplyV1::Failed { text })] = &replies(&mut shard)[..] else { panic!("another answer") };
     assert!(text.contains("longer than"), "{text}");
 }
@@ -66,8 +70,7 @@ fn a_client_that_takes_no_answers_holds_bounded_memory_and_keeps_its_connection(
     for request in 0..7 {
         let executed = ExecutedBatch { committed, answers: vec![Some(vec![0; 15 << 20])] };
         shard.clients.respond(
-            CLIENT,
-            request,
+            RequestAddress { connection: CLIENT, request },
             crate::shard::clients::submissions::submit_response(Ok(executed)),
             &mut shard.cx,
         );

@@ -12,7 +12,7 @@ use crate::protocol::submissions::{SubmitRequest, SubmitResponse};
 use crate::protocol::v1::{ReplyV1, Request, placement_reply};
 use crate::shard::Shard;
 use crate::shard::clients::Clients;
-use crate::shard::clients::replies::{Callback, ReplyTo};
+use crate::shard::clients::replies::{Callback, ReplyTo, RequestAddress};
 use crate::shard::clients::submissions::{merged_response, submit_response};
 use crate::shard::context::Context;
 use crate::shard::reads::read_index::IndexReadReply;
@@ -22,11 +22,12 @@ use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 use crate::shard::writes::sessions::SessionRequest;
+use crate::state::kind::KindFields;
+use crate::state::sessions::ids::SessionId;
 
 /// The return address of a client request.
 pub(crate) struct ClientCaller {
-    pub(crate) connection: u64,
-    pub(crate) request: u64,
+    pub(crate) address: RequestAddress,
     /// For a request whose handler cannot reach the connection: passes the response to the shard that owns it.
     pub(crate) callback: Option<Callback<Response>>,
 }
@@ -36,20 +37,20 @@ impl ClientCaller {
     where
         ReplyV1: From<T>,
     {
-        if self.callback.is_some() { self.callback().into() } else { ReplyTo::Client(self.connection, self.request) }
+        if self.callback.is_some() { self.callback().into() } else { ReplyTo::Client(self.address) }
     }
 
     pub(crate) fn proposal_reply(self) -> ProposalReply {
         if self.callback.is_some() {
             ProposalReply::Callback(self.callback())
         } else {
-            ProposalReply::Client(self.connection, self.request)
+            ProposalReply::Client(self.address)
         }
     }
 
     fn read_index_reply(self) -> IndexReadReply {
         if self.callback.is_none() {
-            return IndexReadReply::Client(self.connection, self.request);
+            return IndexReadReply::Client(self.address);
         }
         IndexReadReply::Callback(self.callback::<Result<ReadPoint, ReadError>>())
     }
@@ -115,7 +116,7 @@ impl Shard {
                 bytes_max: READ_BYTES_MAX,
                 wait_ns: 0,
                 whole: false,
-                client: self.clients.liveness(caller.connection),
+                client: self.clients.liveness(caller.address.connection),
                 reply: caller.reply(),
             }),
             ClientRequest::Log(request) => Ok(translate_log(request, caller, &self.cx)),
@@ -137,7 +138,7 @@ impl Shard {
                 let permit = self.writes.large_budget().admit(&entries)?;
                 let received_ns = self.cx.now_ns;
                 let caller = match caller.callback {
-                    None => Caller::Client(caller.connection, caller.request),
+                    None => Caller::Client(caller.address),
                     Some(_) => {
                         Caller::Callback(caller.callback_with(|outcome| Response::Submit(SubmitResponse::Log(outcome))))
                     }
@@ -170,7 +171,15 @@ fn translate_v1(
         Request::Append { session, entries, .. } => {
             let permit = writes.large_budget().admit(&entries)?;
             let reply = caller.proposal_reply();
-            ShardRequest::Write(WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply })
+            let kind_fields = KindFields::from_client(session);
+            ShardRequest::Write(WriteRequest::Propose {
+                entries,
+                kind_fields,
+                handle: None,
+                submitted_ns,
+                permit,
+                reply,
+            })
         }
         Request::AppendPart { .. } => unreachable!("handled on the connection's shard"),
         Request::OpenSession { .. } => ShardRequest::Write(WriteRequest::Session {
@@ -179,7 +188,7 @@ fn translate_v1(
             reply: caller.proposal_reply(),
         }),
         Request::CloseSession { session, .. } => ShardRequest::Write(WriteRequest::Session {
-            request: SessionRequest::Close(session),
+            request: SessionRequest::Close(SessionId(session)),
             submitted_ns,
             reply: caller.proposal_reply(),
         }),
@@ -189,16 +198,19 @@ fn translate_v1(
             bytes_max: bytes_max as usize,
             wait_ns: nanoseconds(wait_ms),
             whole: false,
-            client: clients.liveness(caller.connection),
+            client: clients.liveness(caller.address.connection),
             reply: caller.reply(),
         },
-        Request::ReadPart { index, part, .. } => {
-            ShardRequest::ReadPart { index, part, client: clients.liveness(caller.connection), reply: caller.reply() }
-        }
+        Request::ReadPart { index, part, .. } => ShardRequest::ReadPart {
+            index,
+            part,
+            client: clients.liveness(caller.address.connection),
+            reply: caller.reply(),
+        },
         Request::ReadPoint { consistency, wait_ms, .. } => ShardRequest::ReadPoint {
             consistency,
             wait_ns: nanoseconds(wait_ms),
-            client: clients.liveness(caller.connection),
+            client: clients.liveness(caller.address.connection),
             reply: caller.read_index_reply(),
         },
         Request::Transfer { to, timeout_ms, .. } => {

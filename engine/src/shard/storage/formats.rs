@@ -4,7 +4,7 @@
 //!   recorded in the data directory before the data is written.
 //! - The first release, bb8ef8d, ignores retention and placement commands: it would trim retained entries, or vote in a
 //!   group that has left the node. It accepts every `meta` file that 3b0b169 accepts, so a WAL with such commands gets
-//!   a *fence* instead: a record that bb8ef8d rejects and later releases ignore.
+//!   a *downgrade blocker* instead: a record that bb8ef8d rejects and later releases ignore.
 
 use std::sync::Arc;
 
@@ -22,12 +22,12 @@ use crate::state::apply::ApplyState;
 use crate::state::catalog::CatalogCommand;
 use crate::state::compression;
 use crate::state::formats::{COMPRESSION, of_batch, of_state};
-use crate::state::kind::{BatchKind, has_user_entries, is_session};
+use crate::state::kind::{BatchKind, KindFields, has_user_entries, is_session};
 use crate::state::payload::{BATCH, BatchHeader};
 use crate::state::sessions::command::Command;
 
-/// The group uid in a fence record, which makes the first release reject the WAL. No group has this uid.
-const FENCE_UID: u128 = 0;
+/// The group uid in a downgrade blocker, which makes the first release reject the WAL. No group has this uid.
+const BLOCKER_UID: u128 = 0;
 
 /// Durably records an on-disk format in the node's data directory.
 pub(crate) type RecordFormat = Arc<dyn Fn(Format) -> Result<(), String> + Send + Sync>;
@@ -41,8 +41,8 @@ pub(super) struct FormatGuard {
     recorded: Vec<Format>,
     /// Recording a format failed: no further WAL frame may be written.
     failed: bool,
-    /// The open segment has a downgrade fence record, and every later segment gets one.
-    fenced: bool,
+    /// The open segment has a downgrade blocker, and every later segment gets one.
+    has_blocker: bool,
 }
 
 impl Storage {
@@ -78,7 +78,7 @@ impl Storage {
     ) {
         let [.., client, sequence] = header.numbers;
         if client != 0 && !is_session(client) {
-            self.guard_kind(BatchKind::of((client, sequence)), cx);
+            self.guard_kind(BatchKind::of(KindFields { client, sequence }), cx);
         }
         if header.flags == BATCH && compression::is_compressed(body[0]) {
             self.require_format(COMPRESSION, cx);
@@ -93,14 +93,14 @@ impl Storage {
         for format in of_state(state) {
             self.require_format(format, cx);
         }
-        self.fence_if(state.keep.is_some());
+        self.block_downgrade_if(state.keep.is_some());
     }
 
     fn guard_kind(&mut self, kind: BatchKind, cx: &mut Context) {
         if let Some(format) = of_batch(kind) {
             self.require_format(format, cx);
         }
-        self.fence_if(matches!(
+        self.block_downgrade_if(matches!(
             kind,
             BatchKind::Command(Command::Keep(_)) | BatchKind::Catalog(CatalogCommand::Piece(_))
         ));
@@ -120,17 +120,17 @@ impl Storage {
         }
     }
 
-    /// Repeats the downgrade fence in a new segment, because the segment with the previous fence may be reclaimed.
-    pub(super) fn fence_segment(&mut self, groups: &Groups) {
-        // A summary with placements needs no downgrade fence: the first release rejects it.
-        let is_needed = std::mem::take(&mut self.formats.fenced);
-        self.fence_if(is_needed || groups.iter().any(|group| group.apply.keep.is_some()));
+    /// Repeats the downgrade blocker in a new segment, because the segment with the previous blocker may be reclaimed.
+    pub(super) fn repeat_downgrade_blocker(&mut self, groups: &Groups) {
+        // A summary with placements needs no downgrade blocker: the first release rejects it.
+        let is_needed = std::mem::take(&mut self.formats.has_blocker);
+        self.block_downgrade_if(is_needed || groups.iter().any(|group| group.apply.keep.is_some()));
     }
 
-    fn fence_if(&mut self, is_needed: bool) {
-        if is_needed && !self.formats.fenced {
-            self.formats.fenced = true;
-            let (header, body) = base_record(FENCE_UID, &ApplyState::default(), true);
+    fn block_downgrade_if(&mut self, is_needed: bool) {
+        if is_needed && !self.formats.has_blocker {
+            self.formats.has_blocker = true;
+            let (header, body) = base_record(BLOCKER_UID, &ApplyState::default(), true);
             self.frames.push(&header, &[&body]);
         }
     }

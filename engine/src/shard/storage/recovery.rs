@@ -477,8 +477,10 @@ mod tests {
     use super::*;
     use crate::api::batch::Entries;
     use crate::codec::persist::{arrival_header, base_record, kept_header, readable_record};
+    use crate::state::kind::KindFields;
     use crate::state::payload::BatchHeader;
     use crate::state::sessions::command::Command;
+    use crate::state::sessions::ids::SessionId;
 
     fn ballot(round: u64) -> Ballot {
         Ballot::new(round, MemberId(1))
@@ -674,8 +676,8 @@ mod tests {
 
     #[test]
     fn sessions_survive_summary_and_restart_and_ended_ones_do_not_come_back() {
-        let (open, max) = Command::Open { sessions_max: 8 }.header();
-        let (close, third) = Command::Close { session: 3 }.header();
+        let KindFields { client: open, sequence: max } = Command::Open { sessions_max: 8 }.kind_fields();
+        let KindFields { client: close, sequence: third } = Command::Close { session: SessionId(3) }.kind_fields();
         let mut apply = ApplyState::default();
         apply.apply(Slot(1), &epoch_start(1));
         apply.apply(Slot(2), &in_session(open, max));

@@ -18,6 +18,8 @@ use crate::api::outcome::{Epoch, Executed, ExecutedBatch, Outcome, ProposeError,
 use crate::api::responses::Responder;
 use crate::codec::wire::forwarding::Attempt;
 use crate::metrics::SlotTimes;
+use crate::shard::clients::replies::RequestAddress;
+use crate::state::kind::KindFields;
 use crate::state::large::LargePermit;
 use crate::state::requests::block::OpenBlock;
 
@@ -26,7 +28,8 @@ pub(crate) enum WriteRequest {
     /// Propose entries.
     Propose {
         entries: Entries,
-        session: Option<(u64, u64)>,
+        /// `None` for plain entries. A session's id has the client's form.
+        kind_fields: Option<KindFields>,
         /// For a `Proposer`: its id and epoch. Rejected at any other epoch, or after an earlier rejection.
         handle: Option<(u64, Epoch)>,
         submitted_ns: u64,
@@ -44,7 +47,7 @@ impl WriteRequest {
     /// Independent calls of `propose`, one for each entry.
     pub(crate) fn propose_each(entries: Entries, submitted_ns: u64, callers: Responder<Outcome>) -> Self {
         let reply = ProposalReply::Each(callers);
-        Self::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply }
+        Self::Propose { entries, kind_fields: None, handle: None, submitted_ns, permit: None, reply }
     }
 }
 
@@ -55,8 +58,8 @@ pub(crate) enum ProposalReply {
     /// A producer's entries that have failed in the queue. They ride along with the batch before them, because a
     /// producer gets its outcomes in order.
     FailedLocal(u32, Box<ProposeError>),
-    /// A client's request: connection and request id.
-    Client(u64, u64),
+    /// A client's request.
+    Client(RequestAddress),
     /// One caller of [`Handle::propose`](crate::Handle::propose) for each entry.
     Each(Responder<Outcome>),
     /// A caller of [`Handle::propose_batch`](crate::Handle::propose_batch).
@@ -123,8 +126,8 @@ pub(crate) type ProposalRuns = SmallVec<[ProposalRun; 1]>;
 pub(crate) struct OpenBatch {
     pub(crate) entries: Entries,
     pub(crate) runs: ProposalRuns,
-    /// Session id and sequence number. A session's batch holds no other entries.
-    pub(crate) session: Option<(u64, u64)>,
+    /// `None` for plain entries, which join no batch of another kind. A session's id has the log's form.
+    pub(crate) kind_fields: Option<KindFields>,
     pub(crate) opened_ns: u64,
     /// A large entry, which has the batch to itself.
     pub(crate) large: Option<Box<LargeEntry>>,

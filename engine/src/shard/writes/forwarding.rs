@@ -32,13 +32,15 @@ use crate::api::batch::Entries;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::condition::Release;
-use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName, Position, Verdict};
+use crate::codec::wire::forwarding::{CommitPosition, FORWARDING, ForwardMessage, GroupName, Verdict};
 use crate::shard::context::Context;
 use crate::shard::group::GroupIds;
 use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::fetch_one;
-use crate::shard::peers::Peers;
+use crate::shard::peers::{PeerConnection, Peers};
+use crate::state::kind::KindFields;
 use crate::state::peer_idx::PeerIdx;
+use crate::state::sessions::ids::SessionId;
 use fragments::Fragments;
 use locator::Locator;
 use relay::Relay;
@@ -97,7 +99,7 @@ pub(crate) struct Forwarding {
     deduplication: Deduplication,
     pub(crate) upkeep: Upkeep,
     /// The session whose state machine responses a peer wants, by group and connection.
-    watches: BTreeMap<(GroupId, u64), u64>,
+    watches: BTreeMap<(GroupId, u64), SessionId>,
     pub(crate) relay: Relay,
     pub(crate) locator: Locator,
     pub(crate) fragments: Fragments,
@@ -212,25 +214,33 @@ impl Forwarding {
         });
     }
 
-    /// Passes state machine responses to the group's submitters. `batch` is the session and sequence number.
+    /// Passes state machine responses to the group's submitters.
     fn on_responses(
         &mut self,
         name: GroupName,
-        batch: (u64, u64),
-        position: Position,
+        kind_fields: KindFields,
+        position: CommitPosition,
         mut responses: Vec<Option<Vec<u8>>>,
         now_ns: u64,
     ) {
-        self.notify_sessions(name, |submitter| submitter.on_responses(batch, position, &mut responses, now_ns));
+        self.notify_sessions(name, |submitter| submitter.on_responses(kind_fields, position, &mut responses, now_ns));
     }
 
     /// The submitter, if any, that awaits the responses to a batch applied here.
-    fn find_watcher(&mut self, ids: &GroupIds, header: (u64, u64), position: Position) -> Option<SubmitterOrigin> {
+    fn find_watcher(
+        &mut self,
+        ids: &GroupIds,
+        kind_fields: KindFields,
+        position: CommitPosition,
+    ) -> Option<SubmitterOrigin> {
         let own = self.submitters.of(ids.id).filter(|submitter| submitter.uid == ids.uid);
-        if own.filter_map(Submitter::session).any(|submitter| submitter.on_chosen(header, position)) {
+        if own.filter_map(Submitter::session).any(|submitter| submitter.on_chosen(kind_fields, position)) {
             return Some(SubmitterOrigin::Here);
         }
-        let watch = self.watches.range((ids.id, 0)..=(ids.id, u64::MAX)).find(|(_, session)| **session == header.0);
+        let watch = self
+            .watches
+            .range((ids.id, 0)..=(ids.id, u64::MAX))
+            .find(|(_, session)| **session == kind_fields.session());
         watch.map(|((_, connection), _)| SubmitterOrigin::Peer(*connection))
     }
 
@@ -308,14 +318,14 @@ fn request_watches(group: GroupId, submitter: &mut SessionSubmitter, groups: &Gr
     let Some(session) = submitter.session else { return };
     let connection = |peer: PeerIdx| {
         let state = &peers[peer];
-        Some((peer, state.connection.filter(|_| state.fitness.supports_forwarding())?))
+        Some(PeerConnection { peer, connection: state.connection.filter(|_| state.fitness.supports_forwarding())? })
     };
-    let connected: Vec<(PeerIdx, u64)> =
+    let connected: Vec<PeerConnection> =
         replica_peers(group, groups, peers).into_iter().filter_map(connection).collect();
-    for (peer, _) in connected.iter().filter(|(_, connection)| !submitter.watching.contains(connection)) {
-        send_forwarding(*peer, group, &ForwardMessage::Watch { session }, peers);
+    for replica in connected.iter().filter(|replica| !submitter.watching.contains(&replica.connection)) {
+        send_forwarding(replica.peer, group, &ForwardMessage::Watch { session }, peers);
     }
-    submitter.watching = connected.into_iter().map(|(_, connection)| connection).collect();
+    submitter.watching = connected.into_iter().map(|replica| replica.connection).collect();
 }
 
 /// The route to the group's leader, if known.
@@ -329,9 +339,9 @@ fn route(
     if let Some(epoch) = groups.leader_epoch(group) {
         return Some(Ok(Route { peer: None, epoch }));
     }
-    let (to @ (peer, _), epoch) = locator.leader(group, cx.now_ns, groups, peers)?;
-    let route = peers.runs(peer, Release::Forwarding)?.then_some(Route { peer: Some(to), epoch });
-    Some(route.ok_or(SubmitError::NeedsUpgrade(peers[peer].node)))
+    let (leader, epoch) = locator.leader(group, cx.now_ns, groups, peers)?;
+    let route = peers.runs(leader.peer, Release::Forwarding)?.then_some(Route { peer: Some(leader), epoch });
+    Some(route.ok_or(SubmitError::NeedsUpgrade(peers[leader.peer].node)))
 }
 
 /// Sends a forwarding message without payload, if the peer supports forwarding.

@@ -25,7 +25,7 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::{PrefetchFor, fetch_bytes};
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
-use crate::state::kind::BatchKind;
+use crate::state::kind::{BatchKind, KindFields};
 use crate::state::requests::block::OpenBlock;
 
 /// How many closed `Proposer`s a shard remembers.
@@ -137,9 +137,10 @@ impl GroupProposals {
 impl Group {
     /// Whether these entries are already committed in their session. A retry must learn their position, even if
     /// `before_propose` would now reject them.
-    pub(super) fn is_repeated(&self, session: Option<(u64, u64)>, entries: usize) -> bool {
+    pub(super) fn is_repeated(&self, kind_fields: Option<KindFields>, entries: usize) -> bool {
         let sessions = &self.apply.sessions;
-        self.convert_session_id(session).is_some_and(|(id, sequence)| sessions.has_committed(id, sequence, entries))
+        self.convert_session_id(kind_fields)
+            .is_some_and(|fields| sessions.has_committed(fields.session(), fields.first_sequence(), entries))
     }
 }
 
@@ -177,7 +178,7 @@ impl Writes {
         cx: &Context,
     ) -> &mut OpenBatch {
         let fits = |batch: &OpenBatch| {
-            batch.session.is_none()
+            batch.kind_fields.is_none()
                 && batch.large.is_none()
                 && batch.entries.has_room(entries, bytes, self.admission.batch_entries_max)
                 && batch.entries.bytes.len() < self.scheduler.sharing.batch_bytes_max(cx.now_ns)
@@ -211,12 +212,12 @@ impl Writes {
             earlier_block.append(&block);
             runs.push(run);
         } else {
-            let session = Some(BatchKind::SharedRequests.header());
+            let kind_fields = Some(BatchKind::SharedRequests.kind_fields());
             let requests = Some(Box::new(block));
             open.push_back(OpenBatch {
                 entries,
                 runs: [run].into(),
-                session,
+                kind_fields,
                 opened_ns: cx.now_ns,
                 large: None,
                 requests,

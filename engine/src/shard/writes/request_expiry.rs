@@ -122,7 +122,8 @@ mod tests {
         let (mut expiry, mut state, idx) = (RequestExpiry::new(8), ApplyState::default(), GroupIdx::new(0));
         let origin = Ballot::new(1, MemberId(1));
         state.apply_header(Slot(1), &Value { origin, body: Body::EpochStart });
-        let request = BatchHeader { entries: 1, client: BatchKind::SharedRequests.header().0, ..Default::default() };
+        let request =
+            BatchHeader { entries: 1, client: BatchKind::SharedRequests.kind_fields().client, ..Default::default() };
         let mut oldest = 1;
         // The request with index `step` is applied in that step.
         for step in 1..300 {

@@ -21,13 +21,14 @@ use crate::config::Config;
 use crate::shard::group::Group;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
-use crate::state::kind::BatchKind;
+use crate::state::kind::{BatchKind, KindFields};
+use crate::state::sessions::ids::SessionId;
 
 /// A session or retention command from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SessionRequest {
     Open,
-    Close(u64),
+    Close(SessionId),
     /// Sets the log's retention.
     Keep(Retention),
 }
@@ -67,10 +68,10 @@ impl Expiry {
         self.requests.cover(idx, state, now_ns);
     }
 
-    /// Keeps the session of a rejected batch from the group's next expiry. `header` has the client's form.
-    pub(super) fn spare_session(&mut self, group: &Group, header: Option<(u64, u64)>) {
+    /// Keeps the session of a rejected batch from the group's next expiry. Its id has the client's form.
+    pub(super) fn spare_session(&mut self, group: &Group, kind_fields: Option<KindFields>) {
         if let Some(BatchKind::Session { session, .. } | BatchKind::Conditional { session, .. }) =
-            group.convert_session_id(header).map(BatchKind::of)
+            group.convert_session_id(kind_fields).map(BatchKind::of)
             && let Some(used) = group.apply.sessions.last_use(session)
             && let Some(timer) = self.sessions.timers.get_mut(&group.idx)
         {

@@ -18,7 +18,7 @@ use crate::metrics::{RecordWeighted, Repeats};
 use crate::shard::Shard;
 use crate::shard::group::is_restored;
 use crate::state::group_idx::GroupIdx;
-use crate::state::kind::{BatchKind, releases_entries};
+use crate::state::kind::{BatchKind, KindFields, releases_entries};
 use crate::state::large::{LargePermit, SplitLimits};
 use crate::state::sessions::command::Command;
 
@@ -69,9 +69,7 @@ impl Shard {
                     ProposalReply::Local(producer) | ProposalReply::FailedLocal(producer, _) => {
                         self.complete_producer(producer, idx, run.tag, run.count, outcome)
                     }
-                    ProposalReply::Client(connection, request) => {
-                        self.clients.reply_append(connection, request, outcome, &mut self.cx)
-                    }
+                    ProposalReply::Client(address) => self.clients.reply_append(address, outcome, &mut self.cx),
                     ProposalReply::Each(callers) => callers.respond(|position| outcome.map(|all| all.entry(position))),
                     ProposalReply::Awaited(caller) => caller.complete(outcome),
                     ProposalReply::Callback(reply) => reply(outcome),
@@ -133,7 +131,7 @@ impl Shard {
                     self.propose_request(group, WriteRequest::propose_each(entry, submitted_ns, caller));
                 }
             }
-            WriteRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
+            WriteRequest::Propose { entries, kind_fields, handle, submitted_ns, permit, reply } => {
                 let count = entries.len() as u32;
                 let proposer = handle.map(|(id, _)| id);
                 let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: proposer };
@@ -143,11 +141,11 @@ impl Shard {
                         Some((id, epoch)) if !self.writes.proposer_is_open(id, idx, epoch, &self.groups) => {
                             Err((run, Rejection::HandleClosed))
                         }
-                        _ => self.propose_user_entries(idx, entries, session, run, permit).inspect_err(|_| {
+                        _ => self.propose_user_entries(idx, entries, kind_fields, run, permit).inspect_err(|_| {
                             if let Some(id) = proposer {
                                 self.writes.close_proposer(id);
                             }
-                            self.writes.expiry.spare_session(&self.groups[idx], session);
+                            self.writes.expiry.spare_session(&self.groups[idx], kind_fields);
                         }),
                     },
                 };
@@ -174,9 +172,7 @@ impl Shard {
         let Self { cx, groups, peers, clients, writes, .. } = self;
         cx.counters.count(run.count, Some(rejection.into()));
         match run.reply {
-            ProposalReply::Client(connection, request) => {
-                clients.reply_append(connection, request, Err(rejection.into()), cx)
-            }
+            ProposalReply::Client(address) => clients.reply_append(address, Err(rejection.into()), cx),
             ProposalReply::Forwarded(forwarded) => {
                 writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers)
             }
@@ -214,16 +210,16 @@ impl Shard {
         &mut self,
         idx: GroupIdx,
         mut entries: Entries,
-        session: Option<(u64, u64)>,
+        kind_fields: Option<KindFields>,
         mut run: ProposalRun,
         permit: Option<LargePermit>,
     ) -> Result<(), Rejected> {
-        if let Err(rejection) = self.groups[idx].check_writer(session, entries.len()) {
+        if let Err(rejection) = self.groups[idx].check_writer(kind_fields, entries.len()) {
             return Err((run, rejection));
         }
         if self.groups[idx].delivery.rewrites_proposals
-            && !is_restored(session)
-            && !self.groups[idx].is_repeated(session, entries.len())
+            && !is_restored(kind_fields)
+            && !self.groups[idx].is_repeated(kind_fields, entries.len())
         {
             if let Err(rejection) = self.admit(idx, 0, run.submitted_ns) {
                 return Err((run, rejection));
@@ -239,7 +235,7 @@ impl Shard {
                 }
             }
         }
-        self.propose_rewritten(idx, entries, session, run, permit)
+        self.propose_rewritten(idx, entries, kind_fields, run, permit)
     }
 
     /// Like [`Shard::propose_user_entries`], after `before_propose`.
@@ -248,14 +244,14 @@ impl Shard {
         &mut self,
         idx: GroupIdx,
         entries: Entries,
-        session: Option<(u64, u64)>,
+        kind_fields: Option<KindFields>,
         run: ProposalRun,
         permit: Option<LargePermit>,
     ) -> Result<(), Rejected> {
         if self.writes.large.split_limits.splits(&entries) {
-            self.propose_large(idx, entries, session, run, permit)
+            self.propose_large(idx, entries, kind_fields, run, permit)
         } else {
-            self.propose(idx, entries, session, run)
+            self.propose(idx, entries, kind_fields, run)
         }
     }
 
@@ -265,7 +261,7 @@ impl Shard {
         &mut self,
         idx: GroupIdx,
         entries: Entries,
-        session: Option<(u64, u64)>,
+        kind_fields: Option<KindFields>,
         run: ProposalRun,
         permit: Option<LargePermit>,
     ) -> Result<(), Rejected> {
@@ -292,9 +288,10 @@ impl Shard {
         };
         let group = &mut self.groups[idx];
         let weight = large.weight();
-        let session = group.convert_session_id(session);
+        let kind_fields = group.convert_session_id(kind_fields);
         let large = Some(Box::new(large));
-        let batch = OpenBatch { runs: [run].into(), session, opened_ns: self.cx.now_ns, large, ..Default::default() };
+        let batch =
+            OpenBatch { runs: [run].into(), kind_fields, opened_ns: self.cx.now_ns, large, ..Default::default() };
         self.writes.queues[idx].open.push_back(batch);
         self.writes.add_queued_bytes(idx, weight);
         Ok(())
@@ -306,11 +303,11 @@ impl Shard {
         &mut self,
         idx: GroupIdx,
         entries: Entries,
-        session: Option<(u64, u64)>,
+        kind_fields: Option<KindFields>,
         run: ProposalRun,
     ) -> Result<(), Rejected> {
-        let admitted = match session.filter(|header| BatchKind::of(*header).frees_space()) {
-            Some((client, _)) => self.writes.admit_command(
+        let admitted = match kind_fields.filter(|fields| BatchKind::of(*fields).frees_space()) {
+            Some(KindFields { client, .. }) => self.writes.admit_command(
                 &self.groups[idx],
                 releases_entries(client),
                 &self.cx,
@@ -322,7 +319,7 @@ impl Shard {
         if let Err(rejection) = admitted {
             return Err((run, rejection));
         }
-        self.queue_proposal(idx, entries, session, run);
+        self.queue_proposal(idx, entries, kind_fields, run);
         Ok(())
     }
 
@@ -332,17 +329,17 @@ impl Shard {
         &mut self,
         idx: GroupIdx,
         entries: Entries,
-        session: Option<(u64, u64)>,
+        kind_fields: Option<KindFields>,
         run: ProposalRun,
     ) {
-        let session = self.groups[idx].convert_session_id(session);
+        let kind_fields = self.groups[idx].convert_session_id(kind_fields);
         let now_ns = self.cx.now_ns;
         let bytes = entries.body_bytes() - 4;
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
-        if session.is_some() {
+        if kind_fields.is_some() {
             // No other entries join this batch, so nothing needs to be copied.
             let batch =
-                OpenBatch { entries, runs: [run].into(), session, opened_ns: now_ns, large: None, requests: None };
+                OpenBatch { entries, runs: [run].into(), kind_fields, opened_ns: now_ns, large: None, requests: None };
             self.writes.queues[idx].open.push_back(batch);
         } else {
             let batch = self.writes.batch_for(idx, (entries.len(), entries.bytes.len()), &self.cx);
@@ -410,7 +407,9 @@ impl Shard {
         }
         let command = match request {
             SessionRequest::Open => Command::Open { sessions_max: self.writes.expiry.sessions_max },
-            SessionRequest::Close(session) => Command::Close { session: session ^ group.kind.session_id_prefix() },
+            SessionRequest::Close(session) => {
+                Command::Close { session: session.toggle_prefix(group.kind.session_id_prefix()) }
+            }
             SessionRequest::Keep(keep) => Command::Keep(keep),
         };
         self.propose_header(idx, BatchKind::Command(command), run)
@@ -423,7 +422,7 @@ impl Shard {
         command: BatchKind,
         run: ProposalRun,
     ) -> Result<(), Rejected> {
-        self.propose(idx, Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
+        self.propose(idx, Entries::one(b"").expect("an empty entry always fits"), Some(command.kind_fields()), run)
     }
 
     /// Aborts the large entries whose remaining parts a full disk has no room for. No segment with a part of an

@@ -19,6 +19,7 @@ use crate::codec::persist::{READABLE_RUNS_MAX, Summary, arrival_header, page_rec
 use crate::start::new_log::NewLog;
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
+use crate::state::kind::KindFields;
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 use crate::state::placements::Command;
 
@@ -28,7 +29,7 @@ fn failed(error: impl ToString) -> RepairError {
 
 /// The command that resets replica placement, since the new cluster has one node.
 fn reset() -> Payload {
-    let (client, sequence) = Command::Reset.pieces()[0].header();
+    let KindFields { client, sequence } = Command::Reset.pieces()[0].kind_fields();
     let body = Entries::one(b"").expect("nothing fits everywhere").parts(&mut Vec::new()).concat();
     let bytes = body.len() as u32;
     let crc = body_crc(&[&body]);

@@ -20,6 +20,7 @@ use crate::log_store::failing::FailingStore;
 use crate::shard::storage::recovery::GroupDigest;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::{CatalogCommand, InitialConfig};
+use crate::state::kind::KindFields;
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 
 const CLUSTER: u128 = 0xabc;
@@ -29,7 +30,7 @@ fn ballot(round: u64) -> Ballot {
     Ballot::new(round, MemberId(1))
 }
 
-fn batch(round: u64, entry: &[u8], (client, sequence): (u64, u64)) -> Value<Payload> {
+fn batch(round: u64, entry: &[u8], KindFields { client, sequence }: KindFields) -> Value<Payload> {
     let entries = Entries::one(entry).unwrap();
     let crc = body_crc(&entries.parts(&mut Vec::new()));
     let header = BatchHeader { entries: 1, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };
@@ -121,19 +122,19 @@ impl Room {
                 // It has taken over what others had trimmed, and promised a higher ballot than it has accepted.
                 let mut apply = ApplyState::default();
                 apply.apply(Slot(1), &epoch_start(1));
-                apply.apply(Slot(2), &batch(1, b"gone", (0, 0)));
+                apply.apply(Slot(2), &batch(1, b"gone", KindFields::PLAIN));
                 let summary =
                     Summary { promised: ballot(9), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted: vec![] };
                 let (header, body) = summary.encode(uid);
                 log.push(&header, &body).unwrap();
-                push(log, uid, 2, &accept(3, 9, batch(1, b"here", (0, 0))));
+                push(log, uid, 2, &accept(3, 9, batch(1, b"here", KindFields::PLAIN)));
                 continue;
             }
             push(log, uid, 0, &Record::Promise { ballot: ballot(id) });
             push(log, uid, 0, &accept(1, id, epoch_start(id)));
-            push(log, uid, 1, &accept(2, id, batch(id, format!("of {id}").as_bytes(), (0, 0))));
-            push(log, uid, 1, &Record::Learned { slot: Slot(3), value: batch(id, b"learned", (0, 0)) });
-            push(log, uid, 3, &accept(4, id, batch(id, b"accepted only", (0, 0))));
+            push(log, uid, 1, &accept(2, id, batch(id, format!("of {id}").as_bytes(), KindFields::PLAIN)));
+            push(log, uid, 1, &Record::Learned { slot: Slot(3), value: batch(id, b"learned", KindFields::PLAIN) });
+            push(log, uid, 3, &accept(4, id, batch(id, b"accepted only", KindFields::PLAIN)));
             push(log, uid, 3, &Record::Promise { ballot: ballot(100 + id) });
         }
         // The directory: two groups were created, and one of them dropped, which left records.
@@ -146,13 +147,13 @@ impl Room {
         ];
         push(log, uid, 0, &accept(1, 2, epoch_start(2)));
         for (slot, order) in (2..).zip(orders) {
-            push(log, uid, slot - 1, &accept(slot, 2, batch(2, b"", order.header())));
+            push(log, uid, slot - 1, &accept(slot, 2, batch(2, b"", order.kind_fields())));
         }
         push(log, uid, 5, &Record::Chosen);
         for slot in [2, 3] {
             let uid = config.dynamic_uid(shard as u64, slot);
             push(log, uid, 0, &accept(1, 3, epoch_start(3)));
-            push(log, uid, 1, &accept(2, 3, batch(3, b"of a made one", (0, 0))));
+            push(log, uid, 1, &accept(2, 3, batch(3, b"of a made one", KindFields::PLAIN)));
         }
         push(log, 77 + shard as u128, 0, &Record::Promise { ballot: ballot(3) });
     }
@@ -524,7 +525,7 @@ fn new_segments_begin_with_summaries() {
             push(log, uid, 0, &Record::Promise { ballot: ballot(50 + id) });
             push(log, uid, 0, &accept(1, id, epoch_start(id)));
             for slot in 2..40 {
-                push(log, uid, slot - 2, &accept(slot, id, batch(id, &long, (0, 0))));
+                push(log, uid, slot - 2, &accept(slot, id, batch(id, &long, KindFields::PLAIN)));
             }
         });
     }

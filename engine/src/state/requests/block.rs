@@ -5,6 +5,7 @@
 //! The requests' entries follow each other in the body. Release 252f41d rejects the first word as a count that is too high.
 
 use super::RequestKey;
+use crate::state::kind::KindFields;
 
 const FLAG_MASK: u32 = 0b11 << 30;
 const FLAG: u32 = 1 << 30;
@@ -28,7 +29,7 @@ pub(crate) struct OpenBlock {
 
 impl OpenBlock {
     pub(crate) fn push(&mut self, key: RequestKey, entries: u32) {
-        let (client, fingerprint) = key.header();
+        let KindFields { client, sequence: fingerprint } = key.kind_fields();
         self.requests.extend_from_slice(&client.to_le_bytes());
         self.requests.extend_from_slice(&fingerprint.to_le_bytes());
         self.requests.extend_from_slice(&entries.to_le_bytes());

@@ -12,6 +12,7 @@ use synod_core::Slot;
 
 use super::{Remembered, RequestKey, RequestStatus};
 use crate::api::limits::REQUEST_CLIENTS_MAX;
+use crate::state::kind::KindFields;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct LoneRequests {
@@ -70,7 +71,7 @@ impl LoneRequests {
 
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
         let words = |last: Remembered| {
-            let (client, sequence) = last.key.header();
+            let KindFields { client, sequence } = last.key.kind_fields();
             [client, sequence, last.slot.0, last.first_index]
         };
         [self.len() as u64].into_iter().chain(self.iter().flat_map(words))

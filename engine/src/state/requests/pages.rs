@@ -9,6 +9,7 @@ use std::ops::Range;
 use synod_core::Slot;
 
 use super::{Remembered, RequestKey};
+use crate::state::kind::KindFields;
 use crate::state::ranges::first_gap;
 
 pub(crate) const REQUEST_BYTES: usize = 32;
@@ -24,7 +25,7 @@ pub(crate) struct Page {
 impl Page {
     pub(crate) fn encode_requests(&self) -> Vec<u8> {
         let words = |request: &Remembered| {
-            let (client, fingerprint) = request.key.header();
+            let KindFields { client, sequence: fingerprint } = request.key.kind_fields();
             [client, fingerprint, request.slot.0, request.first_index]
         };
         self.requests.iter().flat_map(words).flat_map(u64::to_le_bytes).collect()

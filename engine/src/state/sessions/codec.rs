@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use synod_core::Slot;
 
+use super::ids::{SequenceNumber, SessionId};
 use super::{NUMBER_MAX, Position, Session, Sessions};
 use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_BYTES_MAX, SESSIONS_MAX};
 
@@ -19,9 +20,9 @@ impl Sessions {
         let mut bytes = Vec::new();
         let mut id_before = 0;
         for session in &self.by_id {
-            put(&mut bytes, session.id - id_before);
-            id_before = session.id;
-            put(&mut bytes, session.last);
+            put(&mut bytes, session.id.0 - id_before);
+            id_before = session.id.0;
+            put(&mut bytes, session.last.0);
             put(&mut bytes, slot.0 - session.used);
             put(&mut bytes, session.positions.len() as u64);
             let mut newer_slot = session.used;
@@ -62,7 +63,7 @@ impl Sessions {
         let mut id = 0_u64;
         for _ in 0..count {
             id = id.checked_add(take(&mut bytes)?).filter(|next| *next > id)?;
-            let session = Session::decode(id, slot, next_index, &mut bytes)?;
+            let session = Session::decode(SessionId(id), slot, next_index, &mut bytes)?;
             let oldest = session.positions.front().map_or(session.used, |position| position.slot);
             // A session's id is the slot that opened it, so all uses come later.
             if session.used < id || (!session.positions.is_empty() && oldest <= id) {
@@ -79,7 +80,7 @@ impl Sessions {
 }
 
 impl Session {
-    fn decode(id: u64, slot: Slot, next_index: u64, bytes: &mut &[u8]) -> Option<Self> {
+    fn decode(id: SessionId, slot: Slot, next_index: u64, bytes: &mut &[u8]) -> Option<Self> {
         let last = take(bytes)?;
         let used = slot.0.checked_sub(take(bytes)?)?;
         let count = take(bytes)?;
@@ -104,7 +105,7 @@ impl Session {
             newer_slot = position_slot;
             newer_index = first_index;
         }
-        Some(Self { id, last, used, positions })
+        Some(Self { id, last: SequenceNumber(last), used, positions })
     }
 }
 

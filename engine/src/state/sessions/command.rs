@@ -3,6 +3,8 @@
 use synod_core::Slot;
 
 use crate::api::keep::Retention;
+use crate::state::kind::KindFields;
+use crate::state::sessions::ids::SessionId;
 
 const OPEN: u64 = u64::MAX;
 const CLOSE: u64 = u64::MAX - 1;
@@ -20,7 +22,7 @@ pub(crate) enum Command {
         sessions_max: u64,
     },
     /// Ends one session, if it exists.
-    Close { session: u64 },
+    Close { session: SessionId },
     /// Ends all sessions that were not used after this slot.
     Expire { unused_since: Slot },
     /// Sets the group's log retention. Nodes that do not know this command ignore it.
@@ -32,15 +34,15 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// The session and sequence fields of the batch that encodes this command.
-    pub(crate) fn header(self) -> (u64, u64) {
+    /// The header fields of the batch that encodes this command.
+    pub(crate) fn kind_fields(self) -> KindFields {
         match self {
-            Self::Open { sessions_max } => (OPEN, sessions_max),
-            Self::Close { session } => (CLOSE, session),
-            Self::Expire { unused_since } => (EXPIRE, unused_since.0),
-            Self::Keep(keep) => (KEEP, keep.number()),
-            Self::ForgetRequests { through } => (FORGET_REQUESTS, through.0),
-            Self::ForgetRequestsBefore { index } => (FORGET_REQUESTS_BEFORE, index),
+            Self::Open { sessions_max } => KindFields { client: OPEN, sequence: sessions_max },
+            Self::Close { session } => KindFields { client: CLOSE, sequence: session.0 },
+            Self::Expire { unused_since } => KindFields { client: EXPIRE, sequence: unused_since.0 },
+            Self::Keep(keep) => KindFields { client: KEEP, sequence: keep.number() },
+            Self::ForgetRequests { through } => KindFields { client: FORGET_REQUESTS, sequence: through.0 },
+            Self::ForgetRequestsBefore { index } => KindFields { client: FORGET_REQUESTS_BEFORE, sequence: index },
         }
     }
 
@@ -48,7 +50,7 @@ impl Command {
     pub(crate) fn of(client: u64, sequence: u64) -> Option<Self> {
         match client {
             OPEN => Some(Self::Open { sessions_max: sequence }),
-            CLOSE => Some(Self::Close { session: sequence }),
+            CLOSE => Some(Self::Close { session: SessionId(sequence) }),
             EXPIRE => Some(Self::Expire { unused_since: Slot(sequence) }),
             KEEP => Retention::of_number(sequence).map(Self::Keep),
             FORGET_REQUESTS => Some(Self::ForgetRequests { through: Slot(sequence) }),

@@ -6,13 +6,13 @@ use super::*;
 use crate::api::limits::SESSIONS_BYTES_MAX;
 
 /// Opens a session in a slot, in a table of at most `sessions_max`; its id is the slot.
-fn open(sessions: &mut Sessions, slot: u64, sessions_max: u64) -> u64 {
+fn open(sessions: &mut Sessions, slot: u64, sessions_max: u64) -> SessionId {
     sessions.command(Slot(slot), Command::Open { sessions_max });
-    slot
+    SessionId(slot)
 }
 
-fn append(sessions: &mut Sessions, id: u64, sequence: u64, slot: u64) -> SequenceCheck {
-    sessions.append(id, sequence, 1, (Slot(slot), slot))
+fn append(sessions: &mut Sessions, id: SessionId, sequence: u64, slot: u64) -> SequenceCheck {
+    sessions.append(id, SequenceNumber(sequence), 1, (Slot(slot), slot))
 }
 
 fn recoded(sessions: &Sessions, slot: u64, next_index: u64) -> Option<Sessions> {
@@ -30,14 +30,14 @@ fn recoded(sessions: &Sessions, slot: u64, next_index: u64) -> Option<Sessions> 
 fn a_duplicate_is_answered_with_its_position() {
     let mut sessions = Sessions::default();
     let id = open(&mut sessions, 2, 8);
-    assert_eq!(sessions.append(id, 1, 3, (Slot(3), 10)), SequenceCheck::Next);
-    assert_eq!(sessions.append(id, 4, 2, (Slot(5), 20)), SequenceCheck::Next);
-    assert_eq!(sessions.append(id, 1, 3, (Slot(6), 30)), SequenceCheck::Duplicate(Some((Slot(3), 10))));
-    assert_eq!(sessions.append(id, 4, 2, (Slot(7), 30)), SequenceCheck::Duplicate(Some((Slot(5), 20))));
-    assert_eq!(sessions.append(id, 5, 1, (Slot(8), 30)), SequenceCheck::Duplicate(Some((Slot(5), 21))));
+    assert_eq!(sessions.append(id, SequenceNumber(1), 3, (Slot(3), 10)), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, SequenceNumber(4), 2, (Slot(5), 20)), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, SequenceNumber(1), 3, (Slot(6), 30)), SequenceCheck::Duplicate(Some((Slot(3), 10))));
+    assert_eq!(sessions.append(id, SequenceNumber(4), 2, (Slot(7), 30)), SequenceCheck::Duplicate(Some((Slot(5), 20))));
+    assert_eq!(sessions.append(id, SequenceNumber(5), 1, (Slot(8), 30)), SequenceCheck::Duplicate(Some((Slot(5), 21))));
     // Ranges that span two batches have no position.
-    assert_eq!(sessions.append(id, 3, 2, (Slot(9), 30)), SequenceCheck::Duplicate(None));
-    assert_eq!(sessions.append(id, 6, 1, (Slot(10), 30)), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, SequenceNumber(3), 2, (Slot(9), 30)), SequenceCheck::Duplicate(None));
+    assert_eq!(sessions.append(id, SequenceNumber(6), 1, (Slot(10), 30)), SequenceCheck::Next);
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_gap_and_what_overlaps_the_end_are_refused() {
     assert_eq!(append(&mut sessions, id, 2, 2), SequenceCheck::Gap);
     assert_eq!(append(&mut sessions, id, 0, 3), SequenceCheck::Gap);
     assert_eq!(append(&mut sessions, id, 1, 4), SequenceCheck::Next);
-    assert_eq!(sessions.append(id, 1, 2, (Slot(5), 5)), SequenceCheck::Gap);
+    assert_eq!(sessions.append(id, SequenceNumber(1), 2, (Slot(5), 5)), SequenceCheck::Gap);
     assert_eq!(append(&mut sessions, id, 3, 6), SequenceCheck::Gap);
     assert_eq!(append(&mut sessions, id, 2, 7), SequenceCheck::Next);
 }
@@ -67,9 +67,9 @@ fn a_gap_and_what_overlaps_the_end_are_refused() {
 fn sequences_near_the_end_of_all_numbers_are_refused() {
     let mut sessions = Sessions::default();
     let id = open(&mut sessions, 1, 8);
-    sessions.get_mut(id).unwrap().last = NUMBER_MAX - 1;
+    sessions.get_mut(id).unwrap().last = SequenceNumber(NUMBER_MAX - 1);
     for sequence in [u64::MAX, u64::MAX - 1, NUMBER_MAX + 1] {
-        assert_eq!(sessions.append(id, sequence, 2, (Slot(2), 2)), SequenceCheck::Gap);
+        assert_eq!(sessions.append(id, SequenceNumber(sequence), 2, (Slot(2), 2)), SequenceCheck::Gap);
     }
     assert_eq!(append(&mut sessions, id, NUMBER_MAX, 3), SequenceCheck::Next);
     assert_eq!(append(&mut sessions, id, NUMBER_MAX + 1, 4), SequenceCheck::Gap);
@@ -92,7 +92,7 @@ fn an_evicted_session_that_retries_its_first_batch_is_unknown() {
 #[test]
 fn a_full_table_displaces_the_least_recently_used() {
     let mut sessions = Sessions::default();
-    let ids: Vec<u64> = (1..=SESSIONS_MAX as u64).map(|slot| open(&mut sessions, slot, u64::MAX)).collect();
+    let ids: Vec<SessionId> = (1..=SESSIONS_MAX as u64).map(|slot| open(&mut sessions, slot, u64::MAX)).collect();
     assert_eq!(sessions.len(), SESSIONS_MAX);
     // The oldest is used again: even a duplicate or a gap counts as use.
     append(&mut sessions, ids[0], 9, 2000);
@@ -101,9 +101,12 @@ fn a_full_table_displaces_the_least_recently_used() {
     assert!(sessions.contains(ids[0]) && !sessions.contains(ids[1]));
     // A leader with a lower limit ends more of them.
     open(&mut sessions, 2002, 3);
-    assert_eq!(sessions.by_id.iter().map(|session| session.id).collect::<Vec<_>>(), [ids[0], 2001, 2002]);
+    assert_eq!(
+        sessions.by_id.iter().map(|session| session.id).collect::<Vec<_>>(),
+        [ids[0], SessionId(2001), SessionId(2002)]
+    );
     open(&mut sessions, 2003, 0);
-    assert_eq!(sessions.by_id.iter().map(|session| session.id).collect::<Vec<_>>(), [2003]);
+    assert_eq!(sessions.by_id.iter().map(|session| session.id).collect::<Vec<_>>(), [SessionId(2003)]);
 }
 
 #[test]
@@ -124,7 +127,7 @@ fn expiry_ends_what_was_not_used_behind_a_slot() {
 #[test]
 fn positions_of_a_group_are_bounded_and_each_session_keeps_its_last() {
     let mut sessions = Sessions::default();
-    let ids: Vec<u64> = (1..=100).map(|slot| open(&mut sessions, slot, 1000)).collect();
+    let ids: Vec<SessionId> = (1..=100).map(|slot| open(&mut sessions, slot, 1000)).collect();
     let mut slot = 100;
     for sequence in 1..=8 {
         for id in &ids {
@@ -146,7 +149,7 @@ fn positions_from_a_time_of_few_sessions_count_towards_the_limit() {
     for count in 1..=50 {
         let id = open(&mut sessions, 10 * count, 1000);
         for sequence in 1..=9 {
-            append(&mut sessions, id, sequence, id + sequence);
+            append(&mut sessions, id, sequence, id.0 + sequence);
         }
         ids.push(id);
         let earlier: usize = sessions.by_id.iter().map(|session| session.positions.len() - 1).sum();
@@ -168,12 +171,12 @@ fn a_full_table_takes_few_bytes_and_never_too_many() {
     };
     // A million slots, in which a thousand sessions take turns with batches of ten.
     let mut sessions = Sessions::default();
-    let ids: Vec<u64> = (1..=1024).map(|slot| open(&mut sessions, slot, 1024)).collect();
+    let ids: Vec<SessionId> = (1..=1024).map(|slot| open(&mut sessions, slot, 1024)).collect();
     let (mut slot, mut index) = (1_000_000, 10_000_001);
     for sequence in 0..8 {
         for id in &ids {
             slot += 1;
-            sessions.append(*id, 1 + 10 * sequence, 10, (Slot(slot), index));
+            sessions.append(*id, SequenceNumber(1 + 10 * sequence), 10, (Slot(slot), index));
             index += 10;
         }
     }
@@ -185,10 +188,15 @@ fn a_full_table_takes_few_bytes_and_never_too_many() {
     let far = NUMBER_MAX - 100_000;
     for at in 0..1024 {
         let id = open(&mut worst, far + at, 1024);
-        worst.get_mut(id).unwrap().last = far;
+        worst.get_mut(id).unwrap().last = SequenceNumber(far);
     }
     for slot in 0..2048 {
-        worst.append(far + slot % 1024, far + 1 + slot / 1024, 1, (Slot(far + 2000 + slot), far));
+        worst.append(
+            SessionId(far + slot % 1024),
+            SequenceNumber(far + 1 + slot / 1024),
+            1,
+            (Slot(far + 2000 + slot), far),
+        );
     }
     assert!(size(&worst, NUMBER_MAX, NUMBER_MAX) <= SESSIONS_BYTES_MAX + 16 + 8);
 }
@@ -219,7 +227,7 @@ proptest! {
     #[test]
     fn a_table_goes_on_from_its_bytes(steps in prop::collection::vec((0..12_u8, 0..6_u64, 1..5_u64, 1..4_u32), 1..200)) {
         let mut sessions = Sessions::default();
-        let (mut slot, mut index, mut ids) = (0, 1, vec![1]);
+        let (mut slot, mut index, mut ids) = (0, 1, vec![SessionId(1)]);
         for (what, which, sequence, entries) in steps {
             slot += 1;
             let id = ids[which as usize % ids.len()];
@@ -228,9 +236,9 @@ proptest! {
                 1 => sessions.command(Slot(slot), Command::Close { session: id }),
                 2 => sessions.command(Slot(slot), Command::Expire { unused_since: Slot(slot.saturating_sub(10)) }),
                 _ => {
-                    let last = sessions.get_mut(id).map_or(0, |session| session.last);
+                    let last = sessions.get_mut(id).map_or(0, |session| session.last.0);
                     let sequence = if what < 10 { last + 1 } else { sequence };
-                    if sessions.append(id, sequence, entries, (Slot(slot), index)) == SequenceCheck::Next {
+                    if sessions.append(id, SequenceNumber(sequence), entries, (Slot(slot), index)) == SequenceCheck::Next {
                         index += u64::from(entries);
                     }
                 }

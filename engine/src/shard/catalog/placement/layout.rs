@@ -37,7 +37,7 @@ pub(crate) fn node_layouts(
         let is_reachable = up && profile.is_some() || !up && !drained && !is_voter && peers.is_up(node, cx);
         NodeLayout {
             node,
-            up: is_reachable && !peers.is_fenced(node, cx),
+            up: is_reachable && !peers.is_banned(node, cx),
             capacity: profile.as_ref().map_or(0, |profile| profile.capacity),
             zone: profile.map_or_else(|| known?.zone.clone(), |profile| profile.zone),
             witness: cx.config.is_witness(node),

@@ -1,8 +1,8 @@
 //! The first phase of a graceful shutdown, in which a shard is *leaving* but still serves requests.
 //!
 //! The shard announces the shutdown in its heartbeats, transfers its leaderships, and keeps voting until every peer has
-//! released it. A peer pauses proposals in groups whose quorum is leaving, and releases the shard once their in-flight
-//! proposals are chosen. So no proposal loses its quorum midway, even if all nodes stop at once.
+//! consented. A peer pauses proposals in groups whose quorum is leaving, and consents once their in-flight proposals
+//! are chosen. So no proposal loses its quorum midway, even if all nodes stop at once.
 //!
 //! Invariant: the phase ends after [`STALL_NS`] without a successful transfer, and after [`LEAVE_NS_MAX`] in any case.
 
@@ -59,7 +59,7 @@ impl Leadership {
     /// Ends shutdown's first phase once leaderships are transferred and no peer needs this shard, or on timeout.
     pub(crate) fn step_leaving(&mut self, is_evacuated: bool, cx: &Context, peers: &Peers) {
         let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
-        let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_release_pending());
+        let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_consent_pending());
         let is_done = is_evacuated && !is_needed;
         let is_late = cx.now_ns >= (leaving.progress_ns + STALL_NS).min(leaving.began_ns + LEAVE_NS_MAX);
         if !is_done && !is_late {

@@ -14,8 +14,8 @@ impl Peers {
     }
 
     /// Whether a node must get no vote and no replica, because it is being removed.
-    pub(crate) fn is_fenced(&self, node: NodeId, cx: &Context) -> bool {
-        self.registry.fences.tokens(node, cx.now_ns).next().is_some()
+    pub(crate) fn is_banned(&self, node: NodeId, cx: &Context) -> bool {
+        self.registry.bans.tokens(node, cx.now_ns).next().is_some()
     }
 
     /// Asks this node to persist a removed node's tombstone. Responds with a retry until the tombstone is durable and
@@ -24,7 +24,7 @@ impl Peers {
         if self.forgotten_nodes().any(|forgotten| forgotten == node) {
             return Ok(AdminReply::Done);
         }
-        if !self.registry.fences.tokens(node, cx.now_ns).any(|held| held == token) {
+        if !self.registry.bans.tokens(node, cx.now_ns).any(|held| held == token) {
             return Err(format!("node {} has restarted, or the checks took too long: try again", cx.node));
         }
         let config = &cx.config;

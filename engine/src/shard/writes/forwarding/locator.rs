@@ -8,7 +8,7 @@ use crate::client::flow::RETRY_NS;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::peers::Peers;
+use crate::shard::peers::{PeerConnection, Peers};
 use crate::state::peer_idx::PeerIdx;
 
 /// How long a lookup, and the connections to the group's nodes, outlive the last call.
@@ -36,14 +36,15 @@ impl Locator {
         now_ns: u64,
         groups: &Groups,
         peers: &mut Peers,
-    ) -> Option<((PeerIdx, u64), u64)> {
+    ) -> Option<(PeerConnection, u64)> {
         let (peer, epoch) = match groups.find(id).map(|idx| &groups[idx]).filter(|group| group.replica.votes()) {
             Some(group) => {
                 group.replica.leader().and_then(|of| Some((peers.peer_of(group, of.member())?, of.pack())))?
             }
             None => self.look_up(id, now_ns, groups, peers)?,
         };
-        Some(((peer, peers[peer].connection.filter(|_| peers[peer].is_up())?), epoch))
+        let connection = peers[peer].connection.filter(|_| peers[peer].is_up())?;
+        Some((PeerConnection { peer, connection }, epoch))
     }
 
     fn look_up(&mut self, id: GroupId, now_ns: u64, groups: &Groups, peers: &mut Peers) -> Option<(PeerIdx, u64)> {

@@ -14,20 +14,19 @@ use crate::api::limits::LOG_READS_MAX;
 use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::{CommittedEntries, ReadError, ReadPoint};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
-use crate::shard::clients::replies::{Callback, ReadRequest};
-use crate::shard::peers::Peers;
+use crate::shard::clients::replies::{Callback, ReadRequest, RequestAddress};
+use crate::shard::peers::{PeerConnection, Peers};
 use crate::state::large::LargePermit;
-use crate::state::peer_idx::PeerIdx;
 
 /// The interval between checks of all relayed calls, and so between a read's attempts.
 const CHECK_NS: u64 = 20_000_000;
 
 /// The return address of a log call.
 pub(crate) enum Caller {
-    /// A connection of this shard, and the request's id.
-    Client(u64, u64),
-    /// Likewise, for a node that has relayed the call.
-    Peer(u64, u64),
+    /// A client of this shard.
+    Client(RequestAddress),
+    /// A node that has relayed the call.
+    Peer(RequestAddress),
     Callback(Callback<LogOutcome>),
 }
 
@@ -61,8 +60,8 @@ pub(crate) enum Waiter {
 
 pub(crate) struct Relayed {
     pub(crate) group: GroupId,
-    /// The peer and the connection; `None` for a read between two attempts.
-    pub(crate) sent_to: Option<(PeerIdx, u64)>,
+    /// `None` for a read between two attempts.
+    pub(crate) sent_to: Option<PeerConnection>,
     pub(crate) deadline_ns: u64,
     pub(crate) waiter: Waiter,
 }
@@ -132,7 +131,7 @@ impl Relay {
         }
         self.check_ns = now_ns + CHECK_NS;
         let is_open =
-            |(peer, connection): (PeerIdx, u64)| peers[peer].connection == Some(connection) && peers[peer].is_up();
+            |PeerConnection { peer, connection }| peers[peer].connection == Some(connection) && peers[peer].is_up();
         let overdue =
             self.relayed.iter().filter(|(_, call)| call.deadline_ns <= now_ns || !call.sent_to.is_some_and(is_open));
         let numbers = Vec::from_iter(overdue.map(|(number, _)| *number));

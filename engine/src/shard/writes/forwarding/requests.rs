@@ -40,8 +40,8 @@ impl RequestAttempt {
             return (ForwardMessage::ProposeRequests { attempt: number, epoch, requests }, entries);
         }
         assert_eq!(requests.len(), 1, "an earlier release takes one request at a time");
-        let (session, sequence) = requests[0].key.with_crc(&entries).header();
-        (ForwardMessage::Propose(Attempt { number, epoch, session, sequence }), entries)
+        let kind_fields = requests[0].key.with_crc(&entries).kind_fields();
+        (ForwardMessage::Propose(Attempt { number, epoch, kind_fields }), entries)
     }
 
     /// Each request with its own entries.

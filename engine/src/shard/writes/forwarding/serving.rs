@@ -11,7 +11,7 @@ use crate::api::log::LogError;
 use crate::api::outcome::{Committed, GroupId, Outcome, ProposeError, Rejection};
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{
-    Attempt, ForwardMessage, Obstacle, Verdict, append_answers, pack_answers, packed_bytes, position,
+    Attempt, CommitPosition, ForwardMessage, Obstacle, Verdict, append_answers, pack_answers, packed_bytes,
 };
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
@@ -75,15 +75,20 @@ impl Writes {
                 local.map(|local| (local.delivery.responses.take_all(committed), local.has_skipped(committed)));
             let responses = if let Some((responses, false)) = responses { responses } else { Vec::new() };
             if origin == SubmitterOrigin::Here {
-                let batch = (attempt.session, attempt.sequence);
-                self.forwarding.on_responses((group, Some(uid)), batch, position(committed), responses, cx.now_ns);
+                self.forwarding.on_responses(
+                    (group, Some(uid)),
+                    attempt.kind_fields,
+                    CommitPosition::of(committed),
+                    responses,
+                    cx.now_ns,
+                );
             } else {
                 self.send_responses(of, committed, &responses, peers);
             }
             return;
         }
         let verdict = match outcome {
-            Ok(committed) => Verdict::Committed(Some(position(committed))),
+            Ok(committed) => Verdict::Committed(Some(CommitPosition::of(committed))),
             Err(ProposeError::Duplicate) => Verdict::Committed(None),
             Err(ProposeError::SessionExpired) => Verdict::SessionExpired,
             Err(ProposeError::Superseded | ProposeError::OutOfSession | ProposeError::Unknown) => Verdict::Retry,
@@ -104,11 +109,11 @@ impl Writes {
         peers: &mut Peers,
     ) {
         let (SubmitterOrigin::Peer(connection), Some(peer)) = (to.origin, to.origin.peer(peers)) else { return };
-        let Attempt { session, sequence, .. } = to.attempt;
-        let position = position(committed);
+        let kind_fields = to.attempt.kind_fields;
+        let position = CommitPosition::of(committed);
         let fit_messages = responses.chunks(1).all(|response| packed_bytes(response) <= LARGE_ENTRY_BYTES_MAX);
         if responses.is_empty() || !fit_messages || !peers.both_run(peer, Release::SharedRequests) {
-            let message = ForwardMessage::Applied { session, sequence, position };
+            let message = ForwardMessage::Applied { kind_fields, position };
             return send_forwarding_with(peer, (to.group, to.uid), &message, &pack_answers(responses), peers);
         }
         let mut rest = responses.chunks(1).peekable();
@@ -119,7 +124,12 @@ impl Writes {
             while let Some(next) = rest.next_if(|next| packed.body_bytes() + packed_bytes(next) <= ENTRY_BYTES_MAX) {
                 append_answers(&mut packed, next);
             }
-            let message = ForwardMessage::Responses { session, sequence, position, offset };
+            let message = ForwardMessage::Responses {
+                session: kind_fields.session(),
+                sequence: kind_fields.first_sequence(),
+                position,
+                offset,
+            };
             self.forwarding.fragments.push(connection, (to.group, Some(to.uid)), &message, &packed);
             offset += packed.len() as u32;
         }
@@ -132,22 +142,22 @@ impl Writes {
         let group = &groups[idx];
         let log = group.replica.log();
         let sessions = &group.apply.sessions;
-        let (session, sequence) =
-            group.convert_session_id(Some((attempt.session, attempt.sequence))).expect("a session was passed");
-        let is_decided = !sessions.contains(session) || sessions.has_committed(session, sequence, 1);
+        let in_log = group.convert_session_id(Some(attempt.kind_fields)).expect("a session was passed");
+        let session = in_log.session();
+        let is_decided = !sessions.contains(session) || sessions.has_committed(session, in_log.first_sequence(), 1);
         let is_proposed = |slot| {
             let body = log.get(Slot(slot)).map(|entry| &entry.value.body);
             let Some(Body::Batch(batch)) = body else { return false };
-            (batch.header().client, batch.header().sequence) == (session, sequence)
+            batch.header().kind_fields() == in_log
         };
         let is_deferred = |request: &WriteRequest| match request {
-            WriteRequest::Propose { session, .. } => *session == Some((attempt.session, sequence)),
+            WriteRequest::Propose { kind_fields, .. } => *kind_fields == Some(attempt.kind_fields),
             _ => false,
         };
-        attempt.session > 0
+        !attempt.opens_session()
             && (is_decided
                 || (group.apply.slot.0 + 1..=log.last().0).any(is_proposed)
-                || self.queues[idx].open.iter().any(|batch| batch.session == Some((session, sequence)))
+                || self.queues[idx].open.iter().any(|batch| batch.kind_fields == Some(in_log))
                 || self.deferred.requests(id).any(is_deferred))
     }
 
@@ -175,8 +185,8 @@ impl Writes {
         (header, ballot): (BatchHeader, Ballot),
         committed: Committed,
     ) -> Option<Box<ForwardedAttempt>> {
-        let (session, sequence) = group.convert_session_id(Some((header.client, header.sequence)))?;
-        let origin = self.forwarding.find_watcher(&group.ids, (session, sequence), position(committed))?;
+        let kind_fields = group.convert_session_id(Some(header.kind_fields()))?;
+        let origin = self.forwarding.find_watcher(&group.ids, kind_fields, CommitPosition::of(committed))?;
         mark(Mark::SubmissionWatched);
         group.delivery.responses.expect(committed.first_index, committed.count);
         let own =
@@ -185,7 +195,7 @@ impl Writes {
             Some(ProposalReply::Submitted(_, is_watched)) => *is_watched = true,
             Some(ProposalReply::Forwarded(own)) if own.origin == origin => own.is_watched = true,
             _ => {
-                let attempt = Attempt { number: 0, epoch: 0, session, sequence };
+                let attempt = Attempt { number: 0, epoch: 0, kind_fields };
                 return Some(ForwardedAttempt { origin, ..ForwardedAttempt::own(group, attempt, true) }.into());
             }
         }
@@ -225,11 +235,12 @@ fn closure(group: GroupId, origin: SubmitterOrigin, groups: &Groups, peers: &Pee
 
 /// Whether this leader knows that the forwarded batch's session has ended.
 fn has_expired(group: GroupId, attempt: Attempt, groups: &Groups) -> bool {
-    let idx =
-        groups.find(group).filter(|_| is_session(attempt.session) && groups.leader_epoch(group) == Some(attempt.epoch));
+    let idx = groups
+        .find(group)
+        .filter(|_| is_session(attempt.kind_fields.client) && groups.leader_epoch(group) == Some(attempt.epoch));
     idx.is_some_and(|idx| {
         let group = &groups[idx];
-        !group.apply.sessions.contains(attempt.session ^ group.kind.session_id_prefix())
+        !group.apply.sessions.contains(attempt.kind_fields.session().toggle_prefix(group.kind.session_id_prefix()))
     })
 }
 

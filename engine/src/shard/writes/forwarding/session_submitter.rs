@@ -20,8 +20,10 @@ use crate::api::limits::{BATCH_ENTRIES_MAX, GROUP_QUEUE_BYTES_MAX, POSITIONS_MAX
 use crate::api::outcome::{Committed, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::client::flow::{Depth, MERGED_BYTES_MAX, RETRY_NS, is_too_late};
-use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
+use crate::codec::wire::forwarding::{Attempt, CommitPosition, Obstacle, Verdict};
 use crate::marks::{Mark, mark};
+use crate::state::kind::KindFields;
+use crate::state::sessions::ids::{SequenceNumber, SessionId};
 
 /// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
 const PARTIAL_BATCHES_MAX: usize = 2;
@@ -40,7 +42,7 @@ type Responses = Vec<Option<Vec<u8>>>;
 #[derive(Default)]
 struct Batch {
     /// The session and the first sequence number.
-    header: (u64, u64),
+    kind_fields: KindFields,
     count: u32,
     submissions: SmallVec<[Submission; 1]>,
     created_ns: u64,
@@ -62,9 +64,9 @@ enum BatchState {
     #[default]
     Open,
     /// A leader reported the batch committed, at this local time.
-    Committed(Option<Position>, u64),
+    Committed(Option<CommitPosition>, u64),
     /// The local state machine is about to apply the batch.
-    Applying(Position),
+    Applying(CommitPosition),
 }
 
 impl Batch {
@@ -81,8 +83,10 @@ impl Batch {
         };
         self.submissions.iter_mut().map(move |submission| {
             let count = submission.entries.len() as u32;
-            let committed = position.map(|(slot, first_index)| Committed { slot, first_index, count });
-            position = position.map(|(slot, first_index)| (slot, first_index.saturating_add(count.into())));
+            let committed = position.map(|position| position.with_count(count));
+            if let Some(position) = &mut position {
+                position.first_index = position.first_index.saturating_add(count.into());
+            }
             (submission, committed)
         })
     }
@@ -124,8 +128,8 @@ pub(super) struct SessionSubmitter {
     queued_bytes: usize,
     in_flight_bytes: usize,
     depth: Depth,
-    pub(super) session: Option<u64>,
-    next_sequence: u64,
+    pub(super) session: Option<SessionId>,
+    next_sequence: SequenceNumber,
     /// The highest leader epoch of any send attempt in this session.
     highest_epoch: u64,
     /// The numbers of the unanswered attempts to open a session.
@@ -190,7 +194,7 @@ impl SessionSubmitter {
 
     fn forget_session(&mut self) {
         self.session = None;
-        self.next_sequence = 1;
+        self.next_sequence = SequenceNumber::FIRST;
         self.highest_epoch = 0;
         self.paused_until_ns = 0;
         self.openings.clear();
@@ -240,7 +244,7 @@ impl SessionSubmitter {
                 }
                 self.openings.push(number);
                 self.paused_until_ns = now_ns + timeout_ns;
-                (Attempt { number, epoch: route.epoch, session: 0, sequence: 0 }, Entries::new())
+                (Attempt { number, epoch: route.epoch, kind_fields: KindFields::PLAIN }, Entries::new())
             });
         }
         let i = self.due_batch(now_ns)?;
@@ -259,7 +263,7 @@ impl SessionSubmitter {
         for submission in batch.submissions.iter() {
             entries.append(&submission.entries);
         }
-        Some((Attempt { number, epoch: route.epoch, session: batch.header.0, sequence: batch.header.1 }, entries))
+        Some((Attempt { number, epoch: route.epoch, kind_fields: batch.kind_fields }, entries))
     }
 
     /// The position of the first batch due for a retry, or else of a newly formed batch.
@@ -290,7 +294,7 @@ impl SessionSubmitter {
             first.fail(self.timeout_error.unwrap_or(Overload::Wait.rejection().into()));
             first = self.queue.pop_front()?;
         }
-        let header = (self.session.expect("it is open"), self.next_sequence);
+        let kind_fields = KindFields::in_session(self.session.expect("it is open"), self.next_sequence);
         let entries_max = self.entries_max();
         let mut count = first.entries.len();
         let mut bytes = first.entries.body_bytes();
@@ -304,13 +308,14 @@ impl SessionSubmitter {
             bytes += next.entries.body_bytes();
             submissions.extend(self.queue.pop_front());
         }
-        self.next_sequence += count as u64;
-        let batch = Batch { header, count: count as u32, submissions, created_ns: now_ns, ahead, ..Default::default() };
+        self.next_sequence = self.next_sequence.plus(count as u64);
+        let batch =
+            Batch { kind_fields, count: count as u32, submissions, created_ns: now_ns, ahead, ..Default::default() };
         let bytes = batch.bytes();
         self.queued_bytes -= bytes;
         self.in_flight_bytes += bytes;
         debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
-        debug_assert!(self.in_flight.back().is_none_or(|last| last.header < header));
+        debug_assert!(self.in_flight.back().is_none_or(|last| last.kind_fields < kind_fields));
         self.in_flight.push_back(batch);
         self.abandon_ns = None;
         Some(ahead)
@@ -369,9 +374,9 @@ impl SessionSubmitter {
         }
         self.openings.retain(|other| *other != attempt);
         match verdict {
-            Verdict::Committed(Some((id, _))) => {
+            Verdict::Committed(Some(position)) => {
                 self.forget_session();
-                self.session = Some(*id);
+                self.session = Some(SessionId(position.slot));
             }
             Verdict::Rejected(obstacle) => self.on_obstacle(obstacle, now_ns),
             _ => {}
@@ -444,7 +449,7 @@ impl SessionSubmitter {
     fn requeue(&mut self, i: usize) {
         for batch in self.in_flight.edit(|all| all.split_off(i)).into_iter().rev() {
             self.in_flight_bytes -= batch.bytes();
-            self.next_sequence = batch.header.1;
+            self.next_sequence = batch.kind_fields.first_sequence();
             for submission in batch.submissions.into_iter().rev().filter(|submission| submission.reply.is_some()) {
                 self.queued_bytes += submission.bytes();
                 self.queue.edit(|all| all.push_front(submission));
@@ -464,8 +469,8 @@ impl SessionSubmitter {
     }
 
     /// Called when a batch takes effect in the local log. Returns whether the batch is this submitter's.
-    pub(crate) fn on_chosen(&mut self, header: (u64, u64), position: Position) -> bool {
-        let found = self.in_flight.iter().position(|batch| batch.header == header);
+    pub(crate) fn on_chosen(&mut self, kind_fields: KindFields, position: CommitPosition) -> bool {
+        let found = self.in_flight.iter().position(|batch| batch.kind_fields == kind_fields);
         if let Some(i) = found {
             self.set_state(i, BatchState::Applying(position));
         }
@@ -475,12 +480,12 @@ impl SessionSubmitter {
     /// Takes a replica's responses from an offset in a batch on. Returns as [`Self::on_responses`] once it has all.
     pub(super) fn on_some_responses(
         &mut self,
-        header: (u64, u64),
-        position: Position,
+        kind_fields: KindFields,
+        position: CommitPosition,
         (offset, responses): (usize, &mut Responses),
         now_ns: u64,
     ) -> Option<(u32, u64)> {
-        let i = self.in_flight.iter().position(|batch| batch.header == header)?;
+        let i = self.in_flight.iter().position(|batch| batch.kind_fields == kind_fields)?;
         let largest = responses.iter().flatten().map(Vec::len).max().unwrap_or(0);
         self.response_bytes = Some(largest.max(self.response_bytes.unwrap_or(0) / 4 * 3));
         self.set_state(i, BatchState::Committed(Some(position), now_ns));
@@ -492,19 +497,19 @@ impl SessionSubmitter {
             return None;
         }
         let mut responses = std::mem::take(&mut batch.responses);
-        self.on_responses(header, position, &mut responses, now_ns)
+        self.on_responses(kind_fields, position, &mut responses, now_ns)
     }
 
     /// Called when a replica has applied a batch; `responses` is empty if the responses were too large. If the batch is
     /// in this session, completes it and returns its number of calls and its creation time.
     pub(super) fn on_responses(
         &mut self,
-        header: (u64, u64),
-        position: Position,
+        kind_fields: KindFields,
+        position: CommitPosition,
         responses: &mut Responses,
         now_ns: u64,
     ) -> Option<(u32, u64)> {
-        let i = self.in_flight.iter().position(|batch| batch.header == header)?;
+        let i = self.in_flight.iter().position(|batch| batch.kind_fields == kind_fields)?;
         self.on_progress(self.in_flight[i].attempt, now_ns);
         self.set_state(i, BatchState::Applying(position));
         let batch = &mut self.in_flight[i];
@@ -526,9 +531,9 @@ impl SessionSubmitter {
         batch
     }
 
-    /// Completes the committed batches whose responses will never come, which `is_lost` tells by header and commit time.
-    pub(super) fn settle(&mut self, is_lost: impl Fn((u64, u64), u64) -> bool) {
-        let has_ended = |batch: &Batch| matches!(batch.state, BatchState::Committed(_, since_ns) if is_lost(batch.header, since_ns));
+    /// Completes the committed batches whose responses will never come, which `is_lost` tells by session, sequence number and commit time.
+    pub(super) fn settle(&mut self, is_lost: impl Fn(KindFields, u64) -> bool) {
+        let has_ended = |batch: &Batch| matches!(batch.state, BatchState::Committed(_, since_ns) if is_lost(batch.kind_fields, since_ns));
         while let Some(i) = (0..self.in_flight.len()).find(|i| has_ended(&self.in_flight[*i])) {
             self.remove(i).fail_matching(|_| true);
             self.watching.clear();

@@ -17,12 +17,15 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{AppliedRequest, Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
+use crate::shard::clients::replies::RequestAddress;
 use crate::shard::group::Group;
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch_bytes};
+use crate::shard::peers::PeerConnection;
 use crate::shard::reads::hints::send_hint_now;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::KindFields;
 use crate::state::peer_idx::PeerIdx;
 use crate::state::requests::RequestKey;
 
@@ -93,9 +96,10 @@ impl Shard {
         let votes = local.is_some_and(|local| local.replica.votes());
         match &mut submitter.machine {
             Machine::Requests(requests) => self.settle_requests(local, requests),
-            Machine::Session(session) => session.settle(|(session, sequence), since_ns| match local {
+            Machine::Session(session) => session.settle(|kind_fields, since_ns| match local {
                 Some(local) => {
-                    local.apply.sessions.has_committed(session ^ local.kind.session_id_prefix(), sequence, 1)
+                    let session = kind_fields.session().toggle_prefix(local.kind.session_id_prefix());
+                    local.apply.sessions.has_committed(session, kind_fields.first_sequence(), 1)
                 }
                 None => since_ns + timeout_ns <= now_ns,
             }),
@@ -122,14 +126,15 @@ impl Shard {
                 return submitter.on_no_route(is_stranded);
             }
         };
-        if self.withholds_attempts(idx, route.peer.map(|(peer, _)| peer)) {
+        if self.withholds_attempts(idx, route.peer.map(|leader| leader.peer)) {
             return if self.cx.stopping {
                 submitter.give_up(Rejection::Stopping.into())
             } else {
                 submitter.on_no_route(false)
             };
         }
-        let outdated = route.peer.map(|(peer, _)| &self.peers[peer]).filter(|peer| !peer.fitness.supports_log_calls());
+        let outdated =
+            route.peer.map(|leader| &self.peers[leader.peer]).filter(|peer| !peer.fitness.supports_log_calls());
         if let Some(leader) = outdated {
             submitter.fail_unsent(SubmitError::NeedsUpgrade(leader.node), |submission| submission.entries.is_large());
         }
@@ -159,7 +164,7 @@ impl Shard {
                 })
         {
             self.writes.forwarding.number += 1;
-            let is_plain = attempt.session > 0 && !self.writes.large.split_limits.splits(&entries);
+            let is_plain = !attempt.opens_session() && !self.writes.large.split_limits.splits(&entries);
             match (route.peer, direct) {
                 (Some(to), _) => self.send_attempt(to, (group, uid), &ForwardMessage::Propose(attempt), &entries),
                 (None, Some(idx)) if is_plain => self.propose_own(idx, attempt, entries),
@@ -171,12 +176,12 @@ impl Shard {
     /// Half of a peer's outbox is left for replication.
     #[inline]
     pub(super) fn has_room_for_attempt(&self, route: Route) -> bool {
-        route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
+        route.peer.is_none_or(|leader| self.peers[leader.peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
     }
 
     pub(super) fn send_attempt(
         &mut self,
-        (peer, connection): (PeerIdx, u64),
+        PeerConnection { peer, connection }: PeerConnection,
         (group, uid): (GroupId, u128),
         message: &ForwardMessage,
         entries: &Entries,
@@ -192,12 +197,11 @@ impl Shard {
     /// Proposes a batch of this shard's session in a group that it leads. The batch is neither rewritten nor split.
     #[inline]
     fn propose_own(&mut self, idx: GroupIdx, attempt: Attempt, entries: Entries) {
-        let session = Some((attempt.session, attempt.sequence));
         let count = entries.len();
         let reply = ProposalReply::Submitted(attempt, false);
         let run = ProposalRun { reply, tag: 0, count: count as u32, submitted_ns: self.cx.now_ns, handle: None };
         self.writes.scheduler.on_proposals(1);
-        let proposed = self.propose_user_entries(idx, entries, session, run, None);
+        let proposed = self.propose_user_entries(idx, entries, Some(attempt.kind_fields), run, None);
         let forwarded = || ProposalReply::Forwarded(ForwardedAttempt::own(&self.groups[idx], attempt, false).into());
         self.report_rejection(
             proposed.map_err(|(run, rejection)| (ProposalRun { reply: forwarded(), ..run }, rejection)),
@@ -285,20 +289,20 @@ impl Shard {
                     self.writes.forwarding.watches.insert((group, connection), session);
                 }
             }
-            ForwardMessage::Applied { session, sequence, position } => {
-                if let Some(key) = RequestKey::of(session, sequence) {
+            ForwardMessage::Applied { kind_fields, position } => {
+                if let Some(key) = RequestKey::of(kind_fields.client, kind_fields.sequence) {
                     let request = AppliedRequest { key, position, responses: tail.len() as u32 };
                     self.on_requests_applied((group, uid), &[request], &tail);
                 } else {
                     let responses = unpack_answers(&tail);
-                    self.writes.forwarding.on_responses((group, uid), (session, sequence), position, responses, now_ns);
+                    self.writes.forwarding.on_responses((group, uid), kind_fields, position, responses, now_ns);
                 }
             }
             ForwardMessage::Responses { session, sequence, position, offset } => {
                 let mut responses = unpack_answers(&tail);
                 self.writes.forwarding.notify_sessions((group, uid), |submitter| {
                     submitter.on_some_responses(
-                        (session, sequence),
+                        KindFields::in_session(session, sequence),
                         position,
                         (offset as usize, &mut responses),
                         now_ns,
@@ -307,7 +311,7 @@ impl Shard {
             }
             ForwardMessage::Call { number, call } => {
                 let entries = tail;
-                let caller = Caller::Peer(connection, number);
+                let caller = Caller::Peer(RequestAddress { connection, request: number });
                 match self.writes.large.budget.admit(&entries) {
                     Ok(permit) => {
                         self.on_log_call(group, CallRequest { call, entries, permit, received_ns: now_ns, caller })
@@ -341,10 +345,11 @@ impl Shard {
             Err(rejection) => return writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers),
         };
         let submitted_ns = cx.now_ns;
-        let session = Some((attempt.session, attempt.sequence));
-        let request = match attempt.session {
-            0 => WriteRequest::Session { request: SessionRequest::Open, submitted_ns, reply },
-            _ => WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply },
+        let request = if attempt.opens_session() {
+            WriteRequest::Session { request: SessionRequest::Open, submitted_ns, reply }
+        } else {
+            let kind_fields = Some(attempt.kind_fields);
+            WriteRequest::Propose { entries, kind_fields, handle: None, submitted_ns, permit, reply }
         };
         self.on_write(group, request);
     }

@@ -11,13 +11,13 @@ use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::outcome::{Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::Verdict;
-use crate::state::peer_idx::PeerIdx;
+use crate::shard::peers::PeerConnection;
 
 /// How to reach a leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Route {
-    /// The peer and the connection to it; `None` for this shard.
-    pub(super) peer: Option<(PeerIdx, u64)>,
+    /// `None` if this shard leads.
+    pub(super) peer: Option<PeerConnection>,
     pub(super) epoch: u64,
 }
 

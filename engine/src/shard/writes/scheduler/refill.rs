@@ -63,6 +63,7 @@ mod tests {
     use super::super::{FRAME_WORTH_BYTES, Scheduler};
     use super::*;
     use crate::api::outcome::Committed;
+    use crate::shard::clients::replies::RequestAddress;
     use crate::shard::tests::started_with;
     use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 
@@ -92,7 +93,7 @@ mod tests {
         shard.cx.now_ns += 1000;
         let (group, committed) = (shard.groups.find(1).unwrap(), Committed { slot: 1, first_index: 1, count: 1 });
         for request in 0..3 {
-            let reply = ProposalReply::Client(100, request);
+            let reply = ProposalReply::Client(RequestAddress { connection: 100, request });
             let run = ProposalRun { reply, tag: 0, count: 1, submitted_ns: 0, handle: None };
             shard.writes.proposals.completions.push((run, group, Ok(committed)));
         }

@@ -52,7 +52,7 @@ impl Window {
 
         // Without spacing, a steady load would use up the slots at once, and later entries would wait a round trip.
         let due_ns = newest.times.closed + round_trip_ns / SLOTS_PER_ROUND_TRIP;
-        let can_grow = open.len() == 1 && batch.session.is_none() && batch.large.is_none();
+        let can_grow = open.len() == 1 && batch.kind_fields.is_none() && batch.large.is_none();
         if can_grow && now_ns < due_ns {
             self.next_slot_ns = Some(self.next_slot_ns.map_or(due_ns, |next_ns| next_ns.min(due_ns)));
             return false;

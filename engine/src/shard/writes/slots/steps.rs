@@ -19,7 +19,7 @@ use crate::shard::writes::proposals::Proposals;
 use crate::shard::writes::scheduler::Step;
 use crate::shard::writes::scheduler::sharing::is_light;
 use crate::state::group_idx::GroupIdx;
-use crate::state::kind::{is_command, releases_entries};
+use crate::state::kind::{KindFields, is_command, releases_entries};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, PayloadLocation};
 
@@ -197,7 +197,9 @@ impl Shard {
         let queue = &self.writes.queues[idx];
         let batch = queue.open.front().ok_or(Waits::ForGroup)?;
         let group = &self.groups[idx];
-        if !pass.has_reserve && group.kind.is_user_group() && !batch.session.is_some_and(|(id, _)| releases_entries(id))
+        if !pass.has_reserve
+            && group.kind.is_user_group()
+            && !batch.kind_fields.is_some_and(|fields| releases_entries(fields.client))
         {
             mark(Mark::ReserveKept);
             return Err(Waits::ForGroup);
@@ -254,13 +256,13 @@ impl Shard {
         let queue = &mut self.writes.queues[idx];
         let batch = queue.open.pop_front().expect("the queue is not empty");
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
-        let OpenBatch { entries, runs, session, opened_ns, large: _, requests } = batch;
+        let OpenBatch { entries, runs, kind_fields, opened_ns, large: _, requests } = batch;
         let group = &mut self.groups[idx];
         let count = entries.len() as u32;
         let bytes = entries.body_bytes();
         queue.open_bytes -= bytes - 4;
         self.writes.proposals.dirty_bytes -= bytes - 4;
-        let (client, sequence) = session.unwrap_or((0, 0));
+        let KindFields { client, sequence } = kind_fields.unwrap_or(KindFields::PLAIN);
         let compress = || self.writes.proposals.compressor.compress(&entries, &mut queue.backoff);
         let compressed = (pass.compresses && !is_command(client)).then(compress).flatten();
         let mut location = match compressed {
@@ -301,7 +303,7 @@ impl Shard {
         assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
         large.next += 1;
         large.origin = Some(origin);
-        let (client, sequence) = batch.session.unwrap_or((0, 0));
+        let KindFields { client, sequence } = batch.kind_fields.unwrap_or(KindFields::PLAIN);
         let bytes = range.len();
         let crc = body_crc(&[&large.bytes[range.clone()]]);
         let header = BatchHeader { entries: 1, bytes: bytes as u32, crc, client, sequence, part: Some(part) };

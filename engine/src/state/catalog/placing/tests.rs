@@ -2,6 +2,7 @@ use super::*;
 use crate::api::limits::{DIRECTORY_BYTES_MAX, ZONE_BYTES_MAX};
 use crate::api::placement::Policy;
 use crate::state::catalog::CatalogCommand;
+use crate::state::kind::KindFields;
 
 #[derive(Default)]
 struct Log {
@@ -19,7 +20,7 @@ impl Log {
     }
 
     fn apply(&mut self, command: &Command) {
-        for (client, sequence) in command.pieces().into_iter().map(|piece| piece.header()) {
+        for KindFields { client, sequence } in command.pieces().into_iter().map(|piece| piece.kind_fields()) {
             self.slot = self.slot.next();
             self.directory.apply(self.slot, CatalogCommand::of(client, sequence).unwrap(), None);
         }

@@ -7,7 +7,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, Outcome, ProposeError};
 use crate::codec::wire::forwarding::{
-    AppliedRequest, ForwardMessage, Verdict, append_answers, pack_answers, packed_bytes, position,
+    AppliedRequest, CommitPosition, ForwardMessage, Verdict, append_answers, pack_answers, packed_bytes,
 };
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -137,7 +137,7 @@ impl Writes {
                 }
                 match responses.take() {
                     Some(responses) => completed.add(1, submitter.on_applied_here(*key, *committed, responses, now_ns)),
-                    None => submitter.on_committed(*key, position(*committed), None, now_ns),
+                    None => submitter.on_committed(*key, CommitPosition::of(*committed), None, now_ns),
                 }
             }
         });
@@ -152,10 +152,10 @@ impl Writes {
         peers: &mut Peers,
     ) {
         let Some(lone_key) = sender.lone_key else { return self.queue_applied(sender, connection, applied) };
-        let (session, sequence) = lone_key.header();
+        let kind_fields = lone_key.kind_fields();
         for (_, committed, responses) in applied {
             if let Some((peer, uid)) = sender.origin.peer(peers).zip(sender.uid) {
-                let message = ForwardMessage::Applied { session, sequence, position: position(committed) };
+                let message = ForwardMessage::Applied { kind_fields, position: CommitPosition::of(committed) };
                 let responses = pack_answers(&responses.unwrap_or_default());
                 send_forwarding_with(peer, (sender.group, uid), &message, &responses, peers);
             }
@@ -177,7 +177,11 @@ impl Writes {
             if !fits && !requests.is_empty() {
                 queue(std::mem::take(&mut requests), std::mem::take(&mut packed));
             }
-            requests.push(AppliedRequest { key, position: position(committed), responses: responses.len() as u32 });
+            requests.push(AppliedRequest {
+                key,
+                position: CommitPosition::of(committed),
+                responses: responses.len() as u32,
+            });
             append_answers(&mut packed, &responses);
         }
         queue(requests, packed);

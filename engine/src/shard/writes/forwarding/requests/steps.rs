@@ -94,7 +94,7 @@ impl Shard {
         route: Route,
         submitter: &mut RequestSubmitter,
     ) {
-        let leader_shares = route.peer.is_none_or(|(peer, _)| self.peers.both_run(peer, Release::SharedRequests));
+        let leader_shares = route.peer.is_none_or(|leader| self.peers.both_run(leader.peer, Release::SharedRequests));
         let sending = Sending {
             route,
             shares_slots: leader_shares && self.shares_slots(self.groups.find(group)),
@@ -182,7 +182,7 @@ impl Shard {
                     self.writes.forwarding.deduplication.on_proposed(idx, request.key);
                     let position = Committed { slot: 0, first_index: 0, count: entries.len() as u32 };
                     let run = deciding.run(Occasion::Proposed(idx), vec![(request.key, position)], entries.len());
-                    let proposed = self.propose_rewritten(idx, entries, Some(stored.header()), run, permit.take());
+                    let proposed = self.propose_rewritten(idx, entries, Some(stored.kind_fields()), run, permit.take());
                     self.report_rejection(proposed);
                 }
                 Decision::Repeated(committed) => repeated.push((request.key, committed)),

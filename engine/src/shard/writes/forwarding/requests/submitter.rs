@@ -20,7 +20,7 @@ use crate::api::limits::{BATCH_ENTRIES_MAX, WINDOW_BYTES};
 use crate::api::outcome::{Committed, Overload};
 use crate::api::submit::SubmitError;
 use crate::client::flow::{MERGED_BYTES_MAX, RETRY_NS, is_too_late};
-use crate::codec::wire::forwarding::{ForwardedRequest, Obstacle, Position, Verdict};
+use crate::codec::wire::forwarding::{CommitPosition, ForwardedRequest, Obstacle, Verdict};
 use crate::marks::{Mark, mark};
 use crate::state::requests::RequestKey;
 
@@ -41,7 +41,7 @@ enum Stage {
         due_ns: u64,
     },
     /// The call waits until this node has applied it, with the leader's responses if there are any.
-    Committed(Position, Option<RequestResponses>),
+    Committed(CommitPosition, Option<RequestResponses>),
 }
 
 struct Call {
@@ -61,8 +61,8 @@ struct Call {
 
 impl Call {
     fn committed(&self) -> Option<Committed> {
-        let Stage::Committed((slot, first_index), _) = self.stage else { return None };
-        Some(Committed { slot, first_index, count: self.request.entries })
+        let Stage::Committed(position, _) = self.stage else { return None };
+        Some(position.with_count(self.request.entries))
     }
 
     /// The attempt whose verdict the call waits for.
@@ -377,7 +377,7 @@ impl RequestSubmitter {
     pub(crate) fn on_committed(
         &mut self,
         stored: RequestKey,
-        position: Position,
+        position: CommitPosition,
         responses: Option<RequestResponses>,
         now_ns: u64,
     ) {
