@@ -1,5 +1,5 @@
 //! The modules of each crate, and the parts of the shard, import each other in one direction only. `ARCHITECTURE.md`
-//! draws the engine's layers.
+//! draws the engine's layers. The last test checks the form of statements.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -223,7 +223,9 @@ fn imports_are_found_in_lists_too() {
 #[test]
 fn the_libraries_use_plain_statements() {
     let mut files = Vec::new();
-    for folder in ["src", "core/src", "c/src", "../wal/src", "../transport/src", "../tools/kv/src", "../tools/archive/src"] {
+    for folder in
+        ["src", "core/src", "c/src", "../wal/src", "../transport/src", "../tools/kv/src", "../tools/archive/src"]
+    {
         sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(folder), &mut files);
     }
     // The store's simulators are tests.
@@ -235,7 +237,9 @@ fn the_libraries_use_plain_statements() {
                 "use `if`"
             } else if line.contains(".for_each(") {
                 "use `for`"
-            } else if line.starts_with('(') && line.contains(") = ") || line.starts_with("let (") && line.contains(") = (") {
+            } else if line.starts_with('(') && line.contains(") = ")
+                || line.starts_with("let (") && line.contains(") = (")
+            {
                 "use one assignment in a statement"
             } else {
                 continue;

@@ -88,8 +88,8 @@ pub(crate) fn describe(group: GroupId, node: NodeId, before: u64) -> String {
 /// Says that a sole copy is gone, because its node has a new WAL.
 pub(crate) fn describe_loss(group: GroupId, node: NodeId, before: u64) -> String {
     format!(
-        "no replica has the entries of group {group} before index {before}: only an earlier WAL of node {node} had \
-         them. If that WAL was set aside (`shard-N.damaged-...`), keep it: it has their bytes. Accept the loss with `synod \
+        "no replica has the entries of group {group} before index {before}: only the earlier data directory of \
+         node {node} had them. If you still have it, `synod repair --damaged-too` on a copy makes them readable. Accept the loss with `synod \
          trim --node {node} --group {group} --before {before}`"
     )
 }

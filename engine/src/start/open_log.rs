@@ -16,6 +16,7 @@ use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::config::Config;
+use crate::data_dir::cursors;
 use crate::data_dir::disks;
 use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, DataDir};
@@ -28,6 +29,7 @@ use crate::shard::Shard;
 use crate::shard::storage::cache::MemoryLimits;
 use crate::shard::storage::recovery::Recoverer;
 use crate::start::assemble::{AssembleError, ShardSpec, assemble};
+use crate::state::cursors::SharedCursors;
 use crate::state::large::SplitLimits;
 use crate::state::placements::replica_in;
 
@@ -59,10 +61,16 @@ impl Opening<'_> {
         }
     }
 
+    fn group_with_sole_copy(&self) -> Option<GroupId> {
+        let shared = cursors::read(&self.config.dir).unwrap_or_default();
+        let is_here = |shared: &SharedCursors| shared.sole_copies.needed().any(|(node, _)| node == self.config.node);
+        shared.iter().find(|(_, shared)| is_here(shared)).map(|((group, _), _)| *group)
+    }
+
     /// Recovers a shard's WAL. One that may lack votes is quarantined and replaced by an empty one, whose replica is
-    /// not an initial member and must be made a voter by the other nodes. There are two exceptions: a missing WAL,
-    /// whose disk may just be unmounted, perhaps on every node; and a WAL without which the other voters have no quorum
-    /// to add the new replica.
+    /// not an initial member and must be made a voter by the other nodes. There are three exceptions: a missing WAL,
+    /// whose disk may just be unmounted, perhaps on every node; a WAL without which the other voters have no quorum to
+    /// add the new replica; and the WALs of a node with a [sole copy](crate::state::sole_copies).
     ///
     /// # Errors
     /// The reason why the node cannot start with this WAL, and the remedy.
@@ -79,6 +87,14 @@ impl Opening<'_> {
                         name_of(group)
                     ));
                 }
+                if let Some(group) = self.group_with_sole_copy() {
+                    return Err(format!(
+                        "{reason}. A new WAL would lose the entries of group {group} that only this node has. To save \
+                         them, copy the data directory, run `synod repair --damaged-too` on the copy, and read the \
+                         group from the repaired node, on another address. Then replace this node by a new one \
+                         (`synod init --replace` in an empty directory). Nothing was changed"
+                    ));
+                }
                 let old = self.directory.log_id(shard);
                 let new = self.directory.renew_replica(shard).map_err(|error| error.to_string())?;
                 tracing::error!(
@@ -87,8 +103,7 @@ impl Opening<'_> {
                     new = format!("{new:032x}"),
                     reason,
                     "this log must not be voted with again: it is set aside in the data directory and replaced by an \
-                     empty WAL. The new replica catches up from the other nodes, which then make it a voter. Keep \
-                     the old WAL while `synod status` reports entries that only it has"
+                     empty WAL. The new replica catches up from the other nodes, which then make it a voter"
                 );
                 self.recover(shard).map_err(|error| error.to_string())
             }

@@ -274,6 +274,15 @@ impl Repair {
                 };
                 sources.warnings.push(format!("{} was moved to the nodes {nodes:?}: {rest}", finding.name()));
             }
+            for (node, before) in found_readers.sole_copies(ids.0, ids.1).needed() {
+                if survivors.iter().all(|survivor| survivor.meta.node != node) {
+                    sources.warnings.push(format!(
+                        "only node {node} has the entries of {} before index {before}: they are lost, unless you add its \
+                         data directory with `--with`",
+                        finding.name()
+                    ));
+                }
+            }
             let (cursors, moved_back) = found_readers.of_group(ids, after.next_index);
             for name in moved_back {
                 sources.warnings.push(format!(

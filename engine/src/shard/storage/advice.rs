@@ -29,11 +29,12 @@ impl Storage {
         let live = account.live >> 20;
         let size = account.size >> 20;
         let state = format!("shard {shard} is out of space: {cause}, with {live} MiB live in a WAL of {size} MiB");
-        if let Some(idx) = self.group_with_lost_record() {
-            let id = groups[idx].ids.id;
+        if let Some((group, before)) = self.lost_record(groups) {
+            let id = group.ids.id;
+            let node = cx.node;
             let remedy = format!(
-                "save its entries with `synod tail --node {} --group {id}`, and `synod trim` it past the damage",
-                cx.node
+                "save its entries with `synod tail --node {node} --group {id}`, and run `synod trim --node {node} \
+                 --group {id} --before {before}`"
             );
             return (id, format!("{state}. A damaged record of group {id} stops compaction: {remedy}, or {more_room}"));
         }

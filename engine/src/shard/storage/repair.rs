@@ -48,6 +48,17 @@ pub(crate) enum RepairState {
     Failed,
 }
 
+impl Group {
+    /// The first index from `index` on at which the log can begin after damage. Compaction cannot replay a damaged
+    /// record, so that takes an anchor, or the end of the log.
+    fn first_start_from(&self, index: u64) -> u64 {
+        // The slot of the last damaged entry.
+        let slot = self.last_slot_before(index - 1).next();
+        let anchor = self.retention.anchors.first_from(slot, 0, u64::MAX);
+        anchor.map_or(self.apply.next_index, |anchor| anchor.next_index).max(index)
+    }
+}
+
 /// A record that repair has appended.
 enum Replacement {
     Value(Value<BatchHeader>),
@@ -209,11 +220,14 @@ impl Storage {
             RepairState::Overdue => {
                 format!("{damage}, and no other replica has sent a copy yet: check that all nodes are up")
             }
-            RepairState::Failed => format!(
-                "{damage}, and {NO_GOOD_COPY}: restore the segment file from a backup, or trim the log past the entry. \
-                 The next intact entry has index {}",
-                self.next_intact_index(group, index)
-            ),
+            RepairState::Failed => {
+                let intact = self.next_intact_index(group, index);
+                format!(
+                    "{damage}, and {NO_GOOD_COPY}. The next intact entry has index {intact}. Restore the segment file \
+                     from a backup, or save the intact entries, and trim the log before index {}",
+                    group.first_start_from(intact)
+                )
+            }
         };
         Some(ReadError::Disk(text))
     }
@@ -226,15 +240,23 @@ impl Storage {
         intact.unwrap_or(group.apply.next_index)
     }
 
-    /// A group with a record in the oldest segment for which no replica has a copy. Compaction cannot pass it.
-    pub(super) fn group_with_lost_record(&self) -> Option<GroupIdx> {
+    /// A group with a record in the oldest segment for which no replica has a copy, and the index before which a trim
+    /// removes that record. Compaction cannot pass the record.
+    pub(super) fn lost_record<'a>(&self, groups: &'a Groups) -> Option<(&'a Group, u64)> {
         let oldest = self.oldest_generation();
-        let blocks = |repair: &GroupRepair| {
-            let GroupDamage { values, spans, .. } = &repair.damage;
-            repair.search.state() == RepairState::Failed
-                && (!spans.is_empty() || values.values().any(|value| value.location.generation == oldest))
-        };
-        self.repairs.groups.iter().find(|(_, repair)| blocks(repair)).map(|(idx, _)| *idx)
+        for (idx, GroupRepair { damage, search, .. }) in &self.repairs.groups {
+            let may_be_oldest =
+                !damage.spans.is_empty() || damage.values.values().any(|value| value.location.generation == oldest);
+            if search.state() == RepairState::Failed
+                && may_be_oldest
+                && let Some(slot) = damage.next_lacking(Slot::ZERO)
+            {
+                let group = &groups[*idx];
+                let anchor = group.retention.anchors.first_from(slot, 0, u64::MAX);
+                return Some((group, anchor.map_or(group.apply.next_index, |anchor| anchor.next_index)));
+            }
+        }
+        None
     }
 
     /// Holds a client's read of a damaged part of a large entry.

@@ -5,6 +5,7 @@ use crate::api::outcome::GroupId;
 use crate::data_dir::cursors::{self, CursorsByGroup};
 use crate::data_dir::pins::{self, StoredPin};
 use crate::state::cursors::SharedCursors;
+use crate::state::sole_copies::SoleCopies;
 
 /// Each survivor's own and shared cursors.
 pub(super) struct FoundReaders(Vec<(Vec<StoredPin>, CursorsByGroup)>);
@@ -19,6 +20,15 @@ impl FoundReaders {
             found.push((own, cursors::read(path).map_err(&mut warn).unwrap_or_default()));
         }
         Self(found)
+    }
+
+    /// What the survivors know of a group's sole copies.
+    pub(super) fn sole_copies(&self, id: GroupId, uid: u128) -> SoleCopies {
+        let mut copies = SoleCopies::default();
+        for shared in self.0.iter().filter_map(|(_, all)| all.get(&(id, uid))) {
+            copies.merge(&shared.sole_copies);
+        }
+        copies
     }
 
     /// A group's readers, each at its highest cursor. A reader beyond `next_index` has read entries that are lost, and
