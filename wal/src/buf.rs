@@ -163,7 +163,9 @@ impl BufPool {
 
     /// Returns the large buffers' memory to the system, as far as it has been unused since the previous call.
     pub fn release_unused(&self) {
-        self.pool.free.borrow_mut().iter_mut().for_each(FreeBlocks::release_unused);
+        for blocks in self.pool.free.borrow_mut().iter_mut() {
+            blocks.release_unused();
+        }
     }
 
     /// Bytes in use, counted by capacity.

@@ -7,19 +7,22 @@
 
 use std::{
     cell::{OnceCell, RefCell},
+    mem::offset_of,
     rc::Rc,
 };
 
 use thiserror::Error;
+use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
     checksum::{crc32c, crc32c_append, crc32c_append_array},
-    codec::{is_zero, put, round_up, u16_at, u32_at, u64_at},
+    padding::{is_zero, round_up},
     record::{
         RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, body_crc,
-        record_bytes,
+        record_bytes, stored_header_crc,
     },
     segment::NUMBER_MAX,
 };
@@ -32,7 +35,7 @@ pub const FRAME_HEADER_BYTES: usize = 64;
 pub const FRAME_VERSION: u16 = 1;
 
 /// "SYNF", read as little-endian.
-pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"SYNF");
+const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"SYNF");
 
 const _: () = assert!(FRAME_HEADER_BYTES + record_bytes(RECORD_BODY_BYTES_MAX) <= FRAME_BYTES_MAX);
 const _: () = assert!(FRAME_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
@@ -180,10 +183,9 @@ impl Frame {
             tag: meta.tag,
             crc: 0,
         };
-        let encoded = header.encode();
-        self.buf[..FRAME_HEADER_BYTES].copy_from_slice(&encoded);
+        let crc = header.encode_into(&mut self.buf[..FRAME_HEADER_BYTES]);
         self.buf.resize(header.frame_bytes());
-        u32_at(&encoded, FRAME_HEADER_BYTES - 4)
+        crc
     }
 }
 
@@ -216,8 +218,12 @@ impl SharedFrame {
     /// Like [`Self::push`], unless the frame would exceed its buffer or `bytes_max`.
     #[inline(always)]
     pub fn push_within(&self, bytes_max: usize, header: &RecordHeader, body: &[&[u8]]) -> Option<RecordSpan> {
-        let fits = |frame: &&mut Frame| frame.buf.len() + header.record_bytes() <= bytes_max.min(frame.buf.capacity());
-        Some(self.building.borrow_mut().as_mut().filter(fits)?.push(header, body))
+        let mut building = self.building.borrow_mut();
+        let frame = building.as_mut()?;
+        if frame.buf.len() + header.record_bytes() > bytes_max.min(frame.buf.capacity()) {
+            return None;
+        }
+        Some(frame.push(header, body))
     }
 
     /// Moves the frame to a larger buffer, as [`Frame::grow`] does.
@@ -314,6 +320,43 @@ pub struct FrameHeader {
     pub crc: u32,
 }
 
+/// The bytes of a [`FrameHeader`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct FrameLayout {
+    magic: U32,
+    version: U16,
+    /// Must be zero.
+    reserved_1: U16,
+    generation: U64,
+    sequence: U64,
+    durable_through: U64,
+    body_len: U32,
+    records: U32,
+    prev_crc: U32,
+    records_crc: U32,
+    tag: U64,
+    /// Must be zero.
+    reserved_2: U32,
+    /// Covers all the fields above.
+    crc: U32,
+}
+
+const _: () = assert!(size_of::<FrameLayout>() == FRAME_HEADER_BYTES);
+
+impl FrameLayout {
+    /// The header at the start of `bytes`. Panics if there are too few bytes.
+    fn at_start_of(bytes: &[u8]) -> &Self {
+        Self::ref_from_bytes(&bytes[..FRAME_HEADER_BYTES]).expect("the layout has the header's size")
+    }
+
+    /// The CRC is seeded with the segment's generation, so that a stale frame in a recycled file fails the check.
+    fn compute_crc(&self, generation: u64) -> u32 {
+        let seed = crc32c(&generation.to_le_bytes());
+        crc32c_append(seed, &self.as_bytes()[..offset_of!(Self, crc)])
+    }
+}
+
 /// Why bytes are not an intact frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrameError {
@@ -362,37 +405,37 @@ impl FrameHeader {
         if bytes.len() < FRAME_HEADER_BYTES {
             return Err(FrameError::Short { need: FRAME_HEADER_BYTES, have: bytes.len() });
         }
-        if u32_at(bytes, 0) != FRAME_MAGIC {
+        let layout = FrameLayout::at_start_of(bytes);
+        if layout.magic.get() != FRAME_MAGIC {
             return Err(FrameError::Magic);
         }
-        if header_crc(bytes, generation) != u32_at(bytes, 60) {
+        if layout.compute_crc(generation) != layout.crc.get() {
             return Err(FrameError::Crc);
         }
-        let version = u16_at(bytes, 4);
+        let version = layout.version.get();
         if version != FRAME_VERSION {
             return Err(FrameError::Version(version));
         }
         let header = Self {
-            generation: u64_at(bytes, 8),
-            sequence: u64_at(bytes, 16),
-            durable_through: u64_at(bytes, 24),
-            body_len: u32_at(bytes, 32),
-            records: u32_at(bytes, 36),
-            prev_crc: u32_at(bytes, 40),
-            records_crc: u32_at(bytes, 44),
-            tag: u64_at(bytes, 48),
-            crc: u32_at(bytes, 60),
+            generation: layout.generation.get(),
+            sequence: layout.sequence.get(),
+            durable_through: layout.durable_through.get(),
+            body_len: layout.body_len.get(),
+            records: layout.records.get(),
+            prev_crc: layout.prev_crc.get(),
+            records_crc: layout.records_crc.get(),
+            tag: layout.tag.get(),
+            crc: layout.crc.get(),
         };
         let body_len = header.body_len as usize;
-        let legal = u16_at(bytes, 6) == 0
-            && u32_at(bytes, 56) == 0
-            && header.generation == generation
+        let reserved_are_zero = layout.reserved_1.get() == 0 && layout.reserved_2.get() == 0;
+        let position_is_legal = header.generation == generation
             && header.durable_through < header.sequence
-            && header.sequence <= NUMBER_MAX
-            && body_len <= FRAME_BYTES_MAX - FRAME_HEADER_BYTES
+            && header.sequence <= NUMBER_MAX;
+        let sizes_are_legal = body_len <= FRAME_BYTES_MAX - FRAME_HEADER_BYTES
             && body_len.is_multiple_of(RECORD_ALIGN)
             && header.records as usize <= body_len / RECORD_HEADER_BYTES;
-        if legal { Ok(header) } else { Err(FrameError::Field) }
+        if reserved_are_zero && position_is_legal && sizes_are_legal { Ok(header) } else { Err(FrameError::Field) }
     }
 
     /// Bytes of the whole frame, with padding.
@@ -400,22 +443,31 @@ impl FrameHeader {
         round_up(FRAME_HEADER_BYTES + self.body_len as usize, PAGE_BYTES)
     }
 
-    fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
-        let mut bytes = [0; FRAME_HEADER_BYTES];
-        put(&mut bytes, 0, FRAME_MAGIC.to_le_bytes());
-        put(&mut bytes, 4, FRAME_VERSION.to_le_bytes());
-        put(&mut bytes, 8, self.generation.to_le_bytes());
-        put(&mut bytes, 16, self.sequence.to_le_bytes());
-        put(&mut bytes, 24, self.durable_through.to_le_bytes());
-        put(&mut bytes, 32, self.body_len.to_le_bytes());
-        put(&mut bytes, 36, self.records.to_le_bytes());
-        put(&mut bytes, 40, self.prev_crc.to_le_bytes());
-        put(&mut bytes, 44, self.records_crc.to_le_bytes());
-        put(&mut bytes, 48, self.tag.to_le_bytes());
-        let crc = header_crc(&bytes, self.generation);
-        put(&mut bytes, 60, crc.to_le_bytes());
-        bytes
+    /// Overwrites `bytes`, which has the size of a header. Computes the CRC, ignoring `self.crc`, and returns it.
+    fn encode_into(&self, bytes: &mut [u8]) -> u32 {
+        let layout = FrameLayout::mut_from_bytes(bytes).expect("the layout has the header's size");
+        layout.magic.set(FRAME_MAGIC);
+        layout.version.set(FRAME_VERSION);
+        layout.reserved_1.set(0);
+        layout.generation.set(self.generation);
+        layout.sequence.set(self.sequence);
+        layout.durable_through.set(self.durable_through);
+        layout.body_len.set(self.body_len);
+        layout.records.set(self.records);
+        layout.prev_crc.set(self.prev_crc);
+        layout.records_crc.set(self.records_crc);
+        layout.tag.set(self.tag);
+        layout.reserved_2.set(0);
+        let crc = layout.compute_crc(self.generation);
+        layout.crc.set(crc);
+        crc
     }
+}
+
+/// Whether a page has the magic and the generation of a frame in this segment. The rest of the header may be torn.
+pub(crate) fn begins_like_frame(page: &[u8], generation: u64) -> bool {
+    let layout = FrameLayout::at_start_of(page);
+    layout.magic.get() == FRAME_MAGIC && layout.generation.get() == generation
 }
 
 /// Checks everything after a decoded header: the records, their CRCs and number, and the padding. `bytes` is the whole
@@ -434,7 +486,7 @@ pub fn check_frame(header: &FrameHeader, bytes: &[u8]) -> Result<(), FrameError>
     let mut records_crc = 0;
     for record in Records::new(body) {
         let (_, _, range) = record.map_err(|error| FrameError::Record { index: records, error })?;
-        records_crc = crc32c_append(records_crc, &body[range.start + RECORD_HEADER_BYTES - 4..][..4]);
+        records_crc = crc32c_append(records_crc, stored_header_crc(&body[range.start..]));
         records += 1;
     }
     if records != header.records || records_crc != header.records_crc {
@@ -444,9 +496,4 @@ pub fn check_frame(header: &FrameHeader, bytes: &[u8]) -> Result<(), FrameError>
         return Err(FrameError::Padding);
     }
     Ok(())
-}
-
-/// The header's CRC, seeded with the segment's generation so that a stale frame in a recycled file fails the check.
-fn header_crc(bytes: &[u8], generation: u64) -> u32 {
-    crc32c_append(crc32c(&generation.to_le_bytes()), &bytes[..FRAME_HEADER_BYTES - 4])
 }

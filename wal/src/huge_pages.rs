@@ -17,7 +17,10 @@ pub(crate) struct HugePages(MmapMut);
 
 impl HugePages {
     pub(crate) fn map(pages: usize) -> io::Result<Self> {
-        MmapMut::map_anon((pages + 1) * HUGE_PAGE_BYTES).inspect(platform::advise_huge_pages).map(Self)
+        // The extra page leaves room to align the start.
+        let memory = MmapMut::map_anon((pages + 1) * HUGE_PAGE_BYTES)?;
+        platform::advise_huge_pages(&memory);
+        Ok(Self(memory))
     }
 
     pub(crate) fn bytes(&mut self) -> &mut [u8] {

@@ -71,7 +71,9 @@ impl Rows {
     fn remove(&mut self, uid: &u128) -> Option<GroupSlots> {
         let position = self.by_uid.remove(uid)?;
         let removed = self.all.swap_remove(position as usize);
-        self.by_uid.extend(self.all.get(position as usize).map(|moved| (moved.uid, position)));
+        if let Some(moved) = self.all.get(position as usize) {
+            self.by_uid.insert(moved.uid, position);
+        }
         Some(removed)
     }
 }
@@ -105,13 +107,17 @@ impl Index {
     #[inline(always)]
     pub fn insert_at(&mut self, hint: &mut RowHint, uid: u128, slot: u64, place: SlotLocation) {
         let place = PackedLoc::new(place);
-        if let Some(slots) = self.groups.all.get_mut(hint.0 as usize).filter(|slots| slots.uid == uid)
-            && let (Some((key, chunk)), Some((generation, highest))) = (&mut slots.open, &mut slots.segment)
-            && (*key, *generation) == (slot / CHUNK_SLOTS, place.generation)
+        if let Some(slots) = self.groups.all.get_mut(hint.0 as usize)
+            && slots.uid == uid
+            && let Some(open) = &mut slots.open
+            && let Some(segment) = &mut slots.segment
+            && open.key == slot / CHUNK_SLOTS
+            && segment.generation == place.generation
             && slot >= slots.trimmed_end
         {
-            *highest = slot.max(*highest);
-            return chunk.set((slot % CHUNK_SLOTS) as usize, place);
+            segment.highest_slot = slot.max(segment.highest_slot);
+            open.chunk.set((slot % CHUNK_SLOTS) as usize, place);
+            return;
         }
         self.insert_elsewhere(hint, uid, slot, place);
     }
@@ -139,7 +145,9 @@ impl Index {
     /// Likewise, for the memory that the insert of `slot` most likely writes. Reads the group's row.
     #[inline(always)]
     pub fn visit_location(&self, hint: RowHint, slot: u64, visit: impl FnOnce(*const u8, usize)) {
-        if let Some((_, chunk)) = self.groups.all.get(hint.0 as usize).and_then(|slots| slots.open.as_ref()) {
+        if let Some(slots) = self.groups.all.get(hint.0 as usize)
+            && let Some(OpenChunk { chunk, .. }) = &slots.open
+        {
             visit(std::ptr::from_ref(&chunk.places[(slot % CHUNK_SLOTS) as usize]).cast(), size_of::<PackedLoc>());
         }
     }
@@ -170,20 +178,32 @@ impl Index {
 
     /// The total size of the records of group `uid`'s slots from `first` to `last`.
     pub fn bytes_of(&self, uid: u128, first: u64, last: u64) -> u64 {
-        let Some(slots) = self.groups.get(&uid).filter(|_| first <= last) else { return 0 };
-        let keys = first / CHUNK_SLOTS..=last / CHUNK_SLOTS;
-        let open = slots.open.iter().map(|(key, chunk)| (key, chunk)).filter(|(key, _)| keys.contains(key));
-        let bytes = |(key, chunk): (&u64, &Chunk)| {
+        let Some(slots) = self.groups.get(&uid) else { return 0 };
+        if first > last {
+            return 0;
+        }
+        let bytes_in = |key: u64, chunk: &Chunk| {
             let start = key * CHUNK_SLOTS;
-            let places =
-                &chunk.places[first.saturating_sub(start) as usize..=(last - start).min(CHUNK_SLOTS - 1) as usize];
+            let first_index = first.saturating_sub(start) as usize;
+            let last_index = (last - start).min(CHUNK_SLOTS - 1) as usize;
+            let places = &chunk.places[first_index..=last_index];
             if places.len() == chunk.places.len() {
                 chunk.bytes
             } else {
-                places.iter().map(|at| u64::from(at.bytes)).sum()
+                places.iter().map(|place| u64::from(place.bytes)).sum()
             }
         };
-        slots.chunks.range(keys.clone()).chain(open).map(bytes).sum()
+        let keys = first / CHUNK_SLOTS..=last / CHUNK_SLOTS;
+        let mut bytes = 0;
+        for (key, chunk) in slots.chunks.range(keys.clone()) {
+            bytes += bytes_in(*key, chunk);
+        }
+        if let Some(open) = &slots.open
+            && keys.contains(&open.key)
+        {
+            bytes += bytes_in(open.key, &open.chunk);
+        }
+        bytes
     }
 
     /// Removes group `uid`'s slots up to and including `up_to`. Later inserts of these slots are ignored.
@@ -222,7 +242,7 @@ impl Index {
         self.chunks -= slots.chunks.len();
         for generation in slots.segments.into_keys() {
             let uids = self.segments.get_mut(&generation).expect("the segment lists the group");
-            uids.retain(|of| *of != uid);
+            uids.retain(|listed| *listed != uid);
         }
     }
 
@@ -253,13 +273,27 @@ struct GroupSlots {
     uid: u128,
     /// Slots below this one are trimmed.
     trimmed_end: u64,
-    /// The chunk written last, with its key: slot / [`CHUNK_SLOTS`].
-    open: Option<(u64, Chunk)>,
-    /// The segment written last, with the group's highest slot there.
-    segment: Option<(u64, u64)>,
+    open: Option<OpenChunk>,
+    segment: Option<LastSegment>,
     /// The other chunks and segments.
     chunks: BTreeMap<u64, Chunk>,
     segments: BTreeMap<u64, u64>,
+}
+
+/// The chunk that a group wrote last.
+#[derive(Debug)]
+struct OpenChunk {
+    /// Any of its slots, divided by [`CHUNK_SLOTS`].
+    key: u64,
+    chunk: Chunk,
+}
+
+/// The segment that a group wrote last.
+#[derive(Debug, Clone, Copy)]
+struct LastSegment {
+    generation: u64,
+    /// The group's highest slot in the segment.
+    highest_slot: u64,
 }
 
 /// The WAL locations of [`CHUNK_SLOTS`] consecutive slots.
@@ -277,11 +311,16 @@ type ChunkLocations = [PackedLoc; CHUNK_SLOTS as usize];
 impl Chunk {
     #[inline]
     fn set(&mut self, index: usize, place: PackedLoc) {
-        if self.occupied & 1 << index != 0 {
+        let bit = 1 << index;
+        if self.occupied & bit != 0 {
             self.bytes -= u64::from(self.places[index].bytes);
         }
         self.bytes += u64::from(place.bytes);
-        self.occupied = self.occupied & !(1 << index) | u64::from(!place.is_vacant()) << index;
+        if place.is_vacant() {
+            self.occupied &= !bit;
+        } else {
+            self.occupied |= bit;
+        }
         self.places[index] = place;
     }
 }
@@ -289,7 +328,7 @@ impl Chunk {
 impl GroupSlots {
     fn get(&self, slot: u64) -> Option<SlotLocation> {
         let chunk = match &self.open {
-            Some((key, chunk)) if *key == slot / CHUNK_SLOTS => chunk,
+            Some(open) if open.key == slot / CHUNK_SLOTS => &open.chunk,
             _ => self.chunks.get(&(slot / CHUNK_SLOTS))?,
         };
         chunk.places[(slot % CHUNK_SLOTS) as usize].place()
@@ -299,20 +338,32 @@ impl GroupSlots {
     fn insert(&mut self, slot: u64, place: PackedLoc) -> usize {
         let key = slot / CHUNK_SLOTS;
         let mut added = 0;
-        self.chunks.extend(self.open.take_if(|(open, _)| *open != key));
-        let vacant = || {
-            added = 1;
-            Chunk { occupied: 0, bytes: 0, places: Box::new([PackedLoc::VACANT; CHUNK_SLOTS as usize]) }
-        };
-        let (_, chunk) = self.open.get_or_insert_with(|| (key, self.chunks.remove(&key).unwrap_or_else(vacant)));
-        chunk.set((slot % CHUNK_SLOTS) as usize, place);
+        if let Some(other) = self.open.take_if(|open| open.key != key) {
+            self.chunks.insert(other.key, other.chunk);
+        }
+        if self.open.is_none() {
+            let chunk = match self.chunks.remove(&key) {
+                Some(chunk) => chunk,
+                None => {
+                    added = 1;
+                    Chunk { occupied: 0, bytes: 0, places: Box::new([PackedLoc::VACANT; CHUNK_SLOTS as usize]) }
+                }
+            };
+            self.open = Some(OpenChunk { key, chunk });
+        }
+        let open = self.open.as_mut().expect("opened above");
+        open.chunk.set((slot % CHUNK_SLOTS) as usize, place);
         added
     }
 
     /// Moves the inline chunk and segment into their maps.
     fn close(&mut self) {
-        self.chunks.extend(self.open.take());
-        self.segments.extend(self.segment.take());
+        if let Some(open) = self.open.take() {
+            self.chunks.insert(open.key, open.chunk);
+        }
+        if let Some(segment) = self.segment.take() {
+            self.segments.insert(segment.generation, segment.highest_slot);
+        }
     }
 
     /// Removes the slots up to `up_to`. Returns how many chunks were freed.
@@ -337,15 +388,20 @@ impl GroupSlots {
 
     /// Records that a segment holds a slot. Returns whether it is the group's first slot there.
     fn record_segment(&mut self, generation: u64, slot: u64) -> bool {
-        self.segments.extend(self.segment.take_if(|(of, _)| *of != generation));
-        let before = self.segment.map(|(_, highest)| highest).or_else(|| self.segments.remove(&generation));
-        self.segment = Some((generation, slot.max(before.unwrap_or(0))));
+        if let Some(other) = self.segment.take_if(|segment| segment.generation != generation) {
+            self.segments.insert(other.generation, other.highest_slot);
+        }
+        let before = match self.segment {
+            Some(segment) => Some(segment.highest_slot),
+            None => self.segments.remove(&generation),
+        };
+        self.segment = Some(LastSegment { generation, highest_slot: slot.max(before.unwrap_or(0)) });
         before.is_none()
     }
 
     fn highest_in(&self, generation: u64) -> Option<u64> {
         match self.segment {
-            Some((of, highest)) if of == generation => Some(highest),
+            Some(segment) if segment.generation == generation => Some(segment.highest_slot),
             _ => self.segments.get(&generation).copied(),
         }
     }
@@ -366,8 +422,8 @@ impl GroupSlots {
                 empty.push(*key);
             }
         }
-        for key in empty.iter() {
-            drop(self.chunks.remove(key));
+        for key in &empty {
+            self.chunks.remove(key);
         }
         before - self.chunks.len()
     }
@@ -399,7 +455,10 @@ impl PackedLoc {
     }
 
     fn place(&self) -> Option<SlotLocation> {
-        (!self.is_vacant()).then(|| SlotLocation {
+        if self.is_vacant() {
+            return None;
+        }
+        Some(SlotLocation {
             generation: self.generation,
             offset: u64::from(self.offset_units) * RECORD_ALIGN as u64,
             bytes: self.bytes,

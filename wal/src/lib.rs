@@ -36,13 +36,13 @@
 #[allow(unsafe_code)]
 pub mod buf;
 mod checksum;
-mod codec;
 pub mod disk;
 pub mod frame;
 mod huge_pages;
 pub mod index;
 pub mod marks;
 pub mod ops;
+mod padding;
 mod platform;
 pub mod record;
 pub mod recover;

@@ -6,7 +6,17 @@
 #[cfg_attr(not(target_os = "linux"), path = "platform/unix.rs")]
 mod system;
 
+use std::os::fd::OwnedFd;
+
 pub(crate) use system::*;
+
+/// The ends of a wake-up descriptor.
+#[derive(Debug)]
+pub(crate) struct SignalEnds {
+    pub(crate) reader: OwnedFd,
+    /// `None` if `reader` is also the write end.
+    pub(crate) writer: Option<OwnedFd>,
+}
 
 /// The properties of a file system that matter to a log.
 #[derive(Debug, Clone, Copy, Default)]

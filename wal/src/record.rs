@@ -5,12 +5,15 @@
 //! - a record is zero-padded to a multiple of 16 bytes, and other padding is rejected: every stored bit is checked;
 //! - the caller defines the meaning of kinds and numbers.
 
+use std::mem::offset_of;
 use std::ops::Range;
 
 use thiserror::Error;
+use zerocopy::little_endian::{U16, U32, U64, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::checksum::{crc32c, crc32c_append, crc32c_append_array};
-use crate::codec::{put, round_up, u16_at, u32_at, u64_at, u128_at};
+use crate::padding::round_up;
 
 /// Bytes of a record header.
 pub const RECORD_HEADER_BYTES: usize = 96;
@@ -38,6 +41,40 @@ pub struct RecordHeader {
     pub entries: u32,
     /// CRC32C of the body.
     pub body_crc: u32,
+}
+
+/// The bytes of a [`RecordHeader`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct RecordLayout {
+    kind: u8,
+    flags: u8,
+    version: U16,
+    body_len: U32,
+    uid: U128,
+    numbers: [U64; 7],
+    entries: U32,
+    body_crc: U32,
+    /// Must be zero.
+    reserved: U32,
+    /// Covers all the fields above.
+    crc: U32,
+}
+
+const _: () = assert!(size_of::<RecordLayout>() == RECORD_HEADER_BYTES);
+
+impl RecordLayout {
+    /// The header at the start of `bytes`. Panics if there are too few bytes.
+    #[inline(always)]
+    fn at_start_of(bytes: &[u8]) -> &Self {
+        Self::ref_from_bytes(&bytes[..RECORD_HEADER_BYTES]).expect("the layout has the header's size")
+    }
+
+    #[inline]
+    fn compute_crc(&self) -> u32 {
+        const COVERED_BYTES: usize = offset_of!(RecordLayout, crc);
+        crc32c_append_array::<COVERED_BYTES>(0, self.as_bytes().first_chunk().expect("the header is whole"))
+    }
 }
 
 /// Why bytes are not a record.
@@ -92,19 +129,20 @@ impl RecordHeader {
     #[inline(always)]
     pub(crate) fn encode_into(&self, bytes: &mut [u8; RECORD_HEADER_BYTES]) -> u32 {
         assert!(self.body_len as usize <= RECORD_BODY_BYTES_MAX, "record body of {} bytes", self.body_len);
-        bytes[0] = self.kind;
-        bytes[1] = self.flags;
-        put(bytes, 2, self.version.to_le_bytes());
-        put(bytes, 4, self.body_len.to_le_bytes());
-        put(bytes, 8, self.uid.to_le_bytes());
+        let layout = RecordLayout::mut_from_bytes(bytes).expect("the layout has the header's size");
+        layout.kind = self.kind;
+        layout.flags = self.flags;
+        layout.version.set(self.version);
+        layout.body_len.set(self.body_len);
+        layout.uid.set(self.uid);
         for (index, number) in self.numbers.iter().enumerate() {
-            put(bytes, 24 + 8 * index, number.to_le_bytes());
+            layout.numbers[index].set(*number);
         }
-        put(bytes, 80, self.entries.to_le_bytes());
-        put(bytes, 84, self.body_crc.to_le_bytes());
-        put(bytes, 88, [0; 4]);
-        let crc = header_crc(bytes);
-        put(bytes, 92, crc.to_le_bytes());
+        layout.entries.set(self.entries);
+        layout.body_crc.set(self.body_crc);
+        layout.reserved.set(0);
+        let crc = layout.compute_crc();
+        layout.crc.set(crc);
         crc
     }
 
@@ -117,13 +155,14 @@ impl RecordHeader {
         if bytes.len() < RECORD_HEADER_BYTES {
             return Err(RecordError::Short { need: RECORD_HEADER_BYTES, have: bytes.len() });
         }
-        if header_crc(bytes) != u32_at(bytes, 92) {
+        let layout = RecordLayout::at_start_of(bytes);
+        if layout.compute_crc() != layout.crc.get() {
             return Err(RecordError::HeaderCrc);
         }
-        if u32_at(bytes, 88) != 0 {
+        if layout.reserved.get() != 0 {
             return Err(RecordError::Reserved);
         }
-        let body_len = u32_at(bytes, 4);
+        let body_len = layout.body_len.get();
         if body_len as usize > RECORD_BODY_BYTES_MAX {
             return Err(RecordError::BodyTooLong(body_len));
         }
@@ -136,17 +175,17 @@ impl RecordHeader {
     /// If there are fewer than 96 bytes.
     #[inline(always)]
     pub fn decode_unchecked(bytes: &[u8]) -> Self {
-        let bytes = &bytes[..RECORD_HEADER_BYTES];
-        let number = |index: usize| u64_at(bytes, 24 + 8 * index);
+        let layout = RecordLayout::at_start_of(bytes);
+        let number = |index: usize| layout.numbers[index].get();
         Self {
-            kind: bytes[0],
-            flags: bytes[1],
-            version: u16_at(bytes, 2),
-            body_len: u32_at(bytes, 4),
-            uid: u128_at(bytes, 8),
+            kind: layout.kind,
+            flags: layout.flags,
+            version: layout.version.get(),
+            body_len: layout.body_len.get(),
+            uid: layout.uid.get(),
             numbers: [number(0), number(1), number(2), number(3), number(4), number(5), number(6)],
-            entries: u32_at(bytes, 80),
-            body_crc: u32_at(bytes, 84),
+            entries: layout.entries.get(),
+            body_crc: layout.body_crc.get(),
         }
     }
 
@@ -176,9 +215,10 @@ pub const fn record_bytes(body_len: usize) -> usize {
     round_up(RECORD_HEADER_BYTES + body_len, RECORD_ALIGN)
 }
 
+/// The bytes of the header CRC in an encoded record. A frame's `records_crc` covers these bytes of each record.
 #[inline]
-fn header_crc(header: &[u8]) -> u32 {
-    crc32c_append_array::<92>(0, header.first_chunk().expect("the header is whole"))
+pub(crate) fn stored_header_crc(record: &[u8]) -> &[u8] {
+    RecordLayout::at_start_of(record).crc.as_bytes()
 }
 
 /// CRC32C of a body given in several parts.
@@ -190,10 +230,10 @@ pub fn body_crc(parts: &[&[u8]]) -> u32 {
 /// For prefetching: the unverified group uids of consecutive encoded records, ahead of [`Records`].
 pub fn unchecked_uids(mut bytes: &[u8]) -> impl Iterator<Item = u128> {
     std::iter::from_fn(move || {
-        let header = bytes.get(..RECORD_HEADER_BYTES)?;
-        let body_len = (u32_at(header, 4) as usize).min(RECORD_BODY_BYTES_MAX);
+        let header = RecordLayout::at_start_of(bytes.get(..RECORD_HEADER_BYTES)?);
+        let body_len = (header.body_len.get() as usize).min(RECORD_BODY_BYTES_MAX);
         bytes = bytes.get(record_bytes(body_len)..)?;
-        Some(u128_at(header, 8))
+        Some(header.uid.get())
     })
 }
 
@@ -237,7 +277,9 @@ impl<'a> Records<'a> {
             header.check_body(body)?;
         }
         // The padding is the upper end of the record's last word.
-        if (u128_at(rest, need - RECORD_ALIGN).leading_zeros() as usize) < 8 * (need - body_end) {
+        let last_word: &[u8; RECORD_ALIGN] = rest[..need].last_chunk().expect("a record has a header");
+        let padding_bits = 8 * (need - body_end);
+        if (u128::from_le_bytes(*last_word).leading_zeros() as usize) < padding_bits {
             return Err(RecordError::Padding);
         }
         self.at = start + need;
@@ -254,6 +296,7 @@ impl<'a> Iterator for Records<'a> {
         if self.at == self.bytes.len() {
             return None;
         }
+        // Only an intact record moves `at` back from the end, so an error ends the iteration.
         let start = std::mem::replace(&mut self.at, self.bytes.len());
         Some(self.record(start))
     }

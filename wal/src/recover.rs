@@ -187,7 +187,7 @@ pub enum RecoverError {
     /// Data that was acknowledged cannot be read back.
     #[error(
         "{file} is damaged at byte {offset} (frame {sequence}{}): {why}",
-        of_group(.uid)
+        group_suffix(.uid)
     )]
     Damaged {
         /// The damaged segment file.
@@ -224,7 +224,7 @@ pub enum RecoverError {
     },
 }
 
-fn of_group(uid: &Option<u128>) -> String {
+fn group_suffix(uid: &Option<u128>) -> String {
     uid.map_or_else(String::new, |uid| format!(", group {uid:032x}"))
 }
 
@@ -243,7 +243,7 @@ pub fn recover(
     let mut generations = files.generations()?;
     generations.sort_unstable();
     generations.dedup();
-    let (live, unused) = find_live(&mut files, expect, &generations)?;
+    let SortedFiles { live, unused } = find_live(&mut files, expect, &generations)?;
 
     let mut recovery = Recovery::empty();
     for generation in unused {
@@ -301,15 +301,24 @@ pub fn recover(
     Ok(recovery)
 }
 
+struct SortedFiles {
+    /// The headers of the live segments, oldest first.
+    live: Vec<SegmentHeader>,
+    /// The generations of the files that follow them.
+    unused: Vec<u64>,
+}
+
+/// A file without a live header.
+struct UnusedFile {
+    generation: u64,
+    why: &'static str,
+}
+
 /// Splits the files into live and unused by their header pages. Live segments have no gaps, and every file before the
 /// newest live one is live too.
-fn find_live(
-    files: &mut Files<'_>,
-    expect: Expect,
-    generations: &[u64],
-) -> Result<(Vec<SegmentHeader>, Vec<u64>), RecoverError> {
+fn find_live(files: &mut Files<'_>, expect: Expect, generations: &[u64]) -> Result<SortedFiles, RecoverError> {
     let mut live: Vec<SegmentHeader> = Vec::new();
-    let mut unused: Vec<(u64, &'static str)> = Vec::new();
+    let mut unused: Vec<UnusedFile> = Vec::new();
     for &generation in generations {
         let file = files.name(generation);
         let page = files.page(generation, 0)?;
@@ -320,19 +329,19 @@ fn find_live(
             }
             Err(SegmentError::Blank) => {
                 mark(Mark::UnusedFound);
-                unused.push((generation, "its header page is blank"));
+                unused.push(UnusedFile { generation, why: "its header page is blank" });
                 continue;
             }
             Err(_) => {
                 mark(Mark::HeaderNotIntact);
-                unused.push((generation, "its header page is not intact"));
+                unused.push(UnusedFile { generation, why: "its header page is not intact" });
                 continue;
             }
         };
         check_owner(&file, &header, expect)?;
         if header.generation < generation {
             mark(Mark::HeaderOfOlder);
-            unused.push((generation, "its header page belongs to an older segment"));
+            unused.push(UnusedFile { generation, why: "its header page belongs to an older segment" });
             continue;
         }
         let damaged =
@@ -342,21 +351,23 @@ fn find_live(
             return Err(damaged(file, why));
         }
         // An intact segment follows, so the apparently unused file was live once.
-        if let Some((unused, why)) = unused.first() {
+        if let Some(UnusedFile { generation: unused, why }) = unused.first() {
             let why = format!("{why}, though segment {generation} came after it");
             return Err(damaged(files.name(*unused), why));
         }
-        if let Some(before) = live.last().filter(|before| before.generation + 1 != generation) {
+        if let Some(before) = live.last()
+            && before.generation + 1 != generation
+        {
             let why = format!("segments {} to {} are missing", before.generation + 1, generation - 1);
             return Err(damaged(file, why));
         }
         live.push(header);
     }
-    Ok((live, unused.into_iter().map(|(generation, _)| generation).collect()))
+    Ok(SortedFiles { live, unused: unused.into_iter().map(|file| file.generation).collect() })
 }
 
 fn check_owner(file: &str, header: &SegmentHeader, expect: Expect) -> Result<(), RecoverError> {
-    if (header.incarnation, header.shard) == (expect.incarnation, expect.shard) {
+    if header.incarnation == expect.incarnation && header.shard == expect.shard {
         return Ok(());
     }
     Err(RecoverError::Foreign {

@@ -5,13 +5,17 @@
 //! - generations of live segments have no gaps, and `previous.generation + 1 == generation`;
 //! - the CRC covers the whole page, so any flipped bit in it is detected.
 
+use std::mem::offset_of;
+
 use crc32c::crc32c;
 use thiserror::Error;
+use zerocopy::little_endian::{U16, U32, U64, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::{
     PAGE_BYTES,
     buf::{AlignedBuf, FRAME_BYTES_MAX},
-    codec::{is_zero, put, u16_at, u32_at, u64_at, u128_at},
+    padding::is_zero,
 };
 
 /// The default size of a segment file, in bytes.
@@ -63,6 +67,37 @@ pub struct SegmentHeader {
     pub previous: Option<End>,
 }
 
+/// The bytes of a [`SegmentHeader`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct SegmentLayout {
+    magic: U32,
+    version: U16,
+    flags: U16,
+    generation: U64,
+    segment_bytes: U64,
+    incarnation: U128,
+    first_sequence: U64,
+    shard: U32,
+    // These four fields count only with `FLAG_PREVIOUS`.
+    previous_crc: U32,
+    previous_generation: U64,
+    previous_sequence: U64,
+    previous_offset: U64,
+    /// Written as zeros, and ignored.
+    unused: [u8; 4012],
+    /// Covers the rest of the page.
+    crc: U32,
+}
+
+const _: () = assert!(size_of::<SegmentLayout>() == PAGE_BYTES);
+
+impl SegmentLayout {
+    fn compute_crc(&self) -> u32 {
+        crc32c(&self.as_bytes()[..offset_of!(Self, crc)])
+    }
+}
+
 /// Why a page is not the header of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SegmentError {
@@ -95,23 +130,24 @@ impl SegmentHeader {
         if self.recycled {
             flags |= FLAG_RECYCLED;
         }
-        put(&mut page, 0, SEGMENT_MAGIC.to_le_bytes());
-        put(&mut page, 4, SEGMENT_VERSION.to_le_bytes());
-        put(&mut page, 8, self.generation.to_le_bytes());
-        put(&mut page, 16, self.segment_bytes.to_le_bytes());
-        put(&mut page, 24, self.incarnation.to_le_bytes());
-        put(&mut page, 40, self.first_sequence.to_le_bytes());
-        put(&mut page, 48, self.shard.to_le_bytes());
+        let layout = SegmentLayout::mut_from_bytes(&mut page).expect("the layout has a page's size");
+        layout.magic.set(SEGMENT_MAGIC);
+        layout.version.set(SEGMENT_VERSION);
+        layout.generation.set(self.generation);
+        layout.segment_bytes.set(self.segment_bytes);
+        layout.incarnation.set(self.incarnation);
+        layout.first_sequence.set(self.first_sequence);
+        layout.shard.set(self.shard);
         if let Some(previous) = self.previous {
             flags |= FLAG_PREVIOUS;
-            put(&mut page, 52, previous.crc.to_le_bytes());
-            put(&mut page, 56, previous.generation.to_le_bytes());
-            put(&mut page, 64, previous.sequence.to_le_bytes());
-            put(&mut page, 72, previous.offset.to_le_bytes());
+            layout.previous_crc.set(previous.crc);
+            layout.previous_generation.set(previous.generation);
+            layout.previous_sequence.set(previous.sequence);
+            layout.previous_offset.set(previous.offset);
         }
-        put(&mut page, 6, flags.to_le_bytes());
-        let crc = crc32c(&page[..PAGE_BYTES - 4]);
-        put(&mut page, PAGE_BYTES - 4, crc.to_le_bytes());
+        layout.flags.set(flags);
+        let crc = layout.compute_crc();
+        layout.crc.set(crc);
         debug_assert_eq!(Self::decode(&page), Ok(*self), "what is written can be read");
         page
     }
@@ -128,31 +164,32 @@ impl SegmentHeader {
         if is_zero(page) {
             return Err(SegmentError::Blank);
         }
-        if u32_at(page, 0) != SEGMENT_MAGIC {
+        let layout = SegmentLayout::ref_from_bytes(page).expect("the layout has a page's size");
+        if layout.magic.get() != SEGMENT_MAGIC {
             return Err(SegmentError::Magic);
         }
         // The CRC is at the same offset in every version, so a corrupt version number is not mistaken for a new
         // version.
-        if crc32c(&page[..PAGE_BYTES - 4]) != u32_at(page, PAGE_BYTES - 4) {
+        if layout.compute_crc() != layout.crc.get() {
             return Err(SegmentError::Crc);
         }
-        let version = u16_at(page, 4);
+        let version = layout.version.get();
         if version != SEGMENT_VERSION {
             return Err(SegmentError::Version(version));
         }
-        let flags = u16_at(page, 6);
+        let flags = layout.flags.get();
         let end = End {
-            generation: u64_at(page, 56),
-            sequence: u64_at(page, 64),
-            offset: u64_at(page, 72),
-            crc: u32_at(page, 52),
+            generation: layout.previous_generation.get(),
+            sequence: layout.previous_sequence.get(),
+            offset: layout.previous_offset.get(),
+            crc: layout.previous_crc.get(),
         };
         let header = Self {
-            generation: u64_at(page, 8),
-            segment_bytes: u64_at(page, 16),
-            incarnation: u128_at(page, 24),
-            first_sequence: u64_at(page, 40),
-            shard: u32_at(page, 48),
+            generation: layout.generation.get(),
+            segment_bytes: layout.segment_bytes.get(),
+            incarnation: layout.incarnation.get(),
+            first_sequence: layout.first_sequence.get(),
+            shard: layout.shard.get(),
             recycled: flags & FLAG_RECYCLED != 0,
             previous: (flags & FLAG_PREVIOUS != 0).then_some(end),
         };
@@ -162,8 +199,8 @@ impl SegmentHeader {
 
     fn is_legal(&self) -> bool {
         let page = PAGE_BYTES as u64;
-        let sizes = SEGMENT_BYTES_MIN <= self.segment_bytes && self.segment_bytes.is_multiple_of(page);
-        let link = match self.previous {
+        let size_is_legal = SEGMENT_BYTES_MIN <= self.segment_bytes && self.segment_bytes.is_multiple_of(page);
+        let follows_previous = match self.previous {
             None => self.generation == 1 && self.first_sequence == 1,
             Some(end) => {
                 end.generation.checked_add(1) == Some(self.generation)
@@ -172,8 +209,8 @@ impl SegmentHeader {
                     && end.offset.is_multiple_of(page)
             }
         };
-        let numbers = self.generation <= NUMBER_MAX && self.first_sequence <= NUMBER_MAX;
-        sizes && link && numbers
+        let numbers_are_legal = self.generation <= NUMBER_MAX && self.first_sequence <= NUMBER_MAX;
+        size_is_legal && follows_previous && numbers_are_legal
     }
 }
 

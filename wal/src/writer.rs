@@ -217,7 +217,7 @@ impl Writer {
         }
         // Ascending, so that no rename targets a file that is itself still to be renamed.
         for generation in std::mem::take(&mut self.free) {
-            self.reuse(generation, self.surplus(), ops);
+            self.reuse(generation, self.surplus_max(), ops);
         }
         self.keep_spares(self.config.spare_segments, ops);
     }
@@ -236,7 +236,7 @@ impl Writer {
         let torn_bytes = (FRAMES_IN_FLIGHT_MAX as u64 * frame_bytes).min(segment_bytes - offset) as usize;
         let mut zeros = AlignedBuf::new(torn_bytes);
         zeros.resize(torn_bytes);
-        let ticket = self.ticket();
+        let ticket = self.next_ticket();
         self.state = State::Resuming { ticket };
         ops.push(DiskOp::Write { ticket, generation, offset, data: WriteData::Page(zeros), alone: false });
     }
@@ -332,7 +332,7 @@ impl Writer {
         if !self.in_flight.is_empty() {
             mark(Mark::SecondFrame);
         }
-        let ticket = self.ticket();
+        let ticket = self.next_ticket();
         let alone = alone && self.in_flight.is_empty() && bytes <= BLOCKING_WRITE_BYTES_MAX;
         self.in_flight.push_back(InFlight { ticket, sequence, durable: false });
         ops.push(DiskOp::Write { ticket, generation, offset, data: WriteData::Frame(frame), alone });
@@ -358,21 +358,21 @@ impl Writer {
                 panic!("read completions go to the requester, not to the writer")
             }
         };
-        match result {
-            Err(cause) if self.poison.is_none() => match done {
-                DiskDone::Prepared { generation, .. } if self.tolerate_full_disk(generation, &cause) => {
-                    self.move_spare_up(ops);
-                    self.roll(ops);
-                    self.drop_failed_surplus();
-                    return Ok(());
-                }
-                _ => {
-                    mark(Mark::Poisoned);
-                    self.poison = Some(cause);
-                }
-            },
-            _ => {}
+        if let Err(cause) = result
+            && self.poison.is_none()
+        {
+            if let DiskDone::Prepared { generation, .. } = done
+                && self.tolerate_full_disk(generation, &cause)
+            {
+                self.move_spare_up(ops);
+                self.roll(ops);
+                self.drop_failed_surplus();
+                return Ok(());
+            }
+            mark(Mark::Poisoned);
+            self.poison = Some(cause);
         }
+        // After a failure even successful completions are ignored, so no later frame is reported durable.
         if let Some(cause) = &self.poison {
             return Err(WalError::Poisoned { cause: cause.clone() });
         }
@@ -408,10 +408,12 @@ impl Writer {
         mark(Mark::NoRoom);
         spare.state = Preparation::Failed;
         self.out_of_space = Some(cause.clone());
-        let none = self.spares.values().all(|spare| spare.state == Preparation::Failed);
-        let is_survivable = self.opened || self.is_resumable || self.state != State::Rolling || !none;
-        if let Some(newest) =
-            self.segments.back().filter(|newest| !is_survivable && newest.segment_bytes != self.config.segment_bytes)
+        let all_failed = self.spares.values().all(|spare| spare.state == Preparation::Failed);
+        let start_needs_new_segment = !self.opened && !self.is_resumable && self.state == State::Rolling;
+        let is_survivable = !(start_needs_new_segment && all_failed);
+        if !is_survivable
+            && let Some(newest) = self.segments.back()
+            && newest.segment_bytes != self.config.segment_bytes
         {
             tracing::error!(mib = newest.segment_bytes >> 20, "on a full disk, start with the previous `segment_mib`");
         }
@@ -420,10 +422,10 @@ impl Writer {
 
     /// If an earlier preallocation failed and a later one succeeded, gives the later file to the earlier segment.
     fn move_spare_up(&mut self, ops: &mut Vec<DiskOp>) {
-        let of = |state| move |(_, spare): &(&u64, &Spare)| spare.state == state;
-        let failed = self.spares.iter().find(of(Preparation::Failed)).map(|(generation, _)| *generation);
-        let ready = self.spares.iter().rfind(of(Preparation::Ready)).map(|(generation, _)| *generation);
-        if let (Some(failed), Some(ready)) = (failed, ready)
+        let first_failed = self.spares.iter().find(|(_, spare)| spare.state == Preparation::Failed);
+        let last_ready = self.spares.iter().rfind(|(_, spare)| spare.state == Preparation::Ready);
+        if let Some((&failed, _)) = first_failed
+            && let Some((&ready, _)) = last_ready
             && failed < ready
         {
             self.spares.insert(ready, Spare { recycled: false, state: Preparation::Failed });
@@ -469,7 +471,7 @@ impl Writer {
     /// # Panics
     /// If it is not the oldest live segment, or no newer one is open yet.
     pub fn release(&mut self, generation: u64, ops: &mut Vec<DiskOp>) {
-        self.release_with(generation, self.surplus(), ops);
+        self.release_with(generation, self.surplus_max(), ops);
     }
 
     /// Like [`release`](Self::release), for a WAL that shrinks permanently: keeps no extra files for reuse.
@@ -519,10 +521,17 @@ impl Writer {
 
     /// Removes the last spare segment, if it is not needed and has this state.
     fn pop_surplus(&mut self, state: Preparation) -> Option<u64> {
-        let has_surplus = self.spares.len() > self.config.spare_segments + usize::from(self.state == State::Rolling);
-        self.prepare_next =
-            self.spares.last_entry().filter(|last| has_surplus && last.get().state == state)?.remove_entry().0;
-        Some(self.prepare_next)
+        if self.spares.len() <= self.files_wanted(self.config.spare_segments) {
+            return None;
+        }
+        let last = self.spares.last_entry()?;
+        if last.get().state != state {
+            return None;
+        }
+        let (generation, _) = last.remove_entry();
+        // The next preallocation takes this number again, so generations have no gaps.
+        self.prepare_next = generation;
+        Some(generation)
     }
 
     /// Gives up the failed preallocations of segments that are not needed. The disk does not count as full for them.
@@ -562,8 +571,10 @@ impl Writer {
 
     /// The segment that is open for frames, if one is.
     pub fn open_generation(&self) -> Option<u64> {
-        let open = self.state == State::Open;
-        self.segments.back().filter(|_| open).map(|segment| segment.generation)
+        if self.state != State::Open {
+            return None;
+        }
+        self.segments.back().map(|segment| segment.generation)
     }
 
     /// The disk usage of live segments: whole files, except for those that a restart sealed early.
@@ -618,7 +629,8 @@ impl Writer {
             let is_open = self.is_packing || self.segments.back().is_some_and(has_room);
             self.state = if is_open { State::Open } else { State::Rolling };
             self.opened = true;
-            return events.push(WalEvent::Rolled { generation: self.newest_generation() });
+            events.push(WalEvent::Rolled { generation: self.newest_generation() });
+            return;
         }
         let frame = self.in_flight.iter_mut().find(|frame| frame.ticket == ticket).expect("a write in flight");
         assert!(!frame.durable, "a write completes once");
@@ -627,7 +639,10 @@ impl Writer {
             mark(Mark::WrittenOutOfOrder);
         }
         let before = self.durable_through;
-        while let Some(first) = self.in_flight.front().filter(|frame| frame.durable) {
+        // A frame that completes early waits here for its predecessor, so durability is reported in order.
+        while let Some(first) = self.in_flight.front()
+            && first.durable
+        {
             assert_eq!(first.sequence, self.durable_through + 1, "durability is reported in order");
             self.durable_through = first.sequence;
             self.in_flight.pop_front();
@@ -659,10 +674,11 @@ impl Writer {
 
     /// Opens the next segment if one is needed, nothing is in flight, and its file is ready.
     fn roll(&mut self, ops: &mut Vec<DiskOp>) {
-        if self.state != State::Rolling || !self.in_flight.is_empty() {
-            if self.state == State::Rolling {
-                mark(Mark::RollWaits);
-            }
+        if self.state != State::Rolling {
+            return;
+        }
+        if !self.in_flight.is_empty() {
+            mark(Mark::RollWaits);
             return;
         }
         assert_eq!(self.durable_through, self.last_sequence, "a header refers only to durable frames");
@@ -675,9 +691,10 @@ impl Writer {
             }
             return;
         }
-        let Some(first) = self.spares.first_entry().filter(|spare| spare.get().state == Preparation::Ready) else {
+        let Some(first) = self.spares.first_entry() else { return };
+        if first.get().state != Preparation::Ready {
             return;
-        };
+        }
         let (generation, spare) = first.remove_entry();
         let previous = self.segments.back().map(|segment| End {
             generation: segment.generation,
@@ -695,18 +712,22 @@ impl Writer {
             recycled: spare.recycled,
             previous,
         };
-        let ticket = self.ticket();
+        let ticket = self.next_ticket();
         self.state = State::Opening { ticket, generation };
         ops.push(DiskOp::Write { ticket, generation, offset: 0, data: WriteData::Page(header.encode()), alone: false });
         self.keep_spares(self.config.spare_segments, ops);
     }
 
     fn keep_spares(&mut self, spares: usize, ops: &mut Vec<DiskOp>) {
-        // The segment needed now is not a spare.
-        let wanted = spares + usize::from(self.state == State::Rolling);
+        let wanted = self.files_wanted(spares);
         while self.spares.len() < wanted {
             self.prepare(None, ops);
         }
+    }
+
+    /// How many files to preallocate for this many spares. The segment that a roll needs now is not a spare.
+    fn files_wanted(&self, spares: usize) -> usize {
+        if self.state == State::Rolling { spares + 1 } else { spares }
     }
 
     fn reuse(&mut self, generation: u64, surplus: usize, ops: &mut Vec<DiskOp>) {
@@ -724,7 +745,7 @@ impl Writer {
     }
 
     /// How many released files to keep beyond the spare segments.
-    fn surplus(&self) -> usize {
+    fn surplus_max(&self) -> usize {
         let bytes = RECYCLE_POOL_BYTES.min(self.config.bytes_max / RECYCLE_POOL_DIVISOR);
         (bytes / self.config.segment_bytes).max(2) as usize
     }
@@ -736,7 +757,7 @@ impl Writer {
         ops.push(DiskOp::Prepare { generation, recycle });
     }
 
-    fn ticket(&mut self) -> u64 {
+    fn next_ticket(&mut self) -> u64 {
         self.ticket_next += 1;
         self.ticket_next - 1
     }

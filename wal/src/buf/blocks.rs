@@ -106,8 +106,10 @@ impl FreeBlocks {
                 self.give_back(block);
             }
         }
-        let block = self.large.pop_first().map(|(_, block)| block).or_else(|| self.small.pop());
-        let block = block.unwrap_or_else(|| Block::new(bytes));
+        let block = match self.large.pop_first() {
+            Some((_, block)) => block,
+            None => self.small.pop().unwrap_or_else(|| Block::new(bytes)),
+        };
         if let Some(slab) = &block.slab {
             slab.is_used.set(true);
             slab.free.set(slab.free.get() - 1);
@@ -128,8 +130,12 @@ impl FreeBlocks {
     pub(super) fn release_unused(&mut self) {
         self.large.retain(|_, block| {
             let slab = block.slab.as_ref().expect("a large block has a slab");
-            let stays = slab.is_used.get() || slab.free.get() < Rc::strong_count(slab);
-            slab.free.set(slab.free.get() - usize::from(!stays));
+            // Each block holds one reference to its slab, so the surplus references are blocks in use.
+            let has_block_in_use = slab.free.get() < Rc::strong_count(slab);
+            let stays = slab.is_used.get() || has_block_in_use;
+            if !stays {
+                slab.free.set(slab.free.get() - 1);
+            }
             stays
         });
         for slab in self.large.values().flat_map(|block| &block.slab) {

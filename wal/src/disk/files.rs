@@ -47,7 +47,9 @@ pub fn flush_tail(directory: &Path, generation: u64) -> Result<(), DiskError> {
 pub fn free_tails(directory: &Path, mut bytes: u64) -> io::Result<()> {
     // A sparse file cannot be reused, so those that are reclaimed last go first.
     let mut ends = sealed_ends(directory)?;
-    while let Some(end) = ends.pop().filter(|_| bytes > 0) {
+    while bytes > 0
+        && let Some(end) = ends.pop()
+    {
         let file = File::options().write(true).open(directory.join(segment_name(end.generation)))?;
         let before = file.metadata()?;
         make_sparse(&file, end.offset, before.len())?;
@@ -68,21 +70,34 @@ fn headers(directory: &Path) -> io::Result<Vec<SegmentHeader>> {
     let mut source = FileSource::new(directory);
     let mut generations = source.generations()?;
     generations.sort_unstable();
-    let mut header = |generation| {
+    let mut headers = Vec::new();
+    for generation in generations {
         let mut page = [0; PAGE_BYTES];
         // Unreadable files are left to recovery.
-        source.read_at(generation, 0, &mut page).ok().filter(|bytes| *bytes == PAGE_BYTES)?;
-        SegmentHeader::decode(&page).ok().filter(|header| header.generation == generation)
-    };
-    Ok(generations.into_iter().filter_map(&mut header).collect())
+        if let Ok(PAGE_BYTES) = source.read_at(generation, 0, &mut page)
+            && let Ok(header) = SegmentHeader::decode(&page)
+            && header.generation == generation
+        {
+            headers.push(header);
+        }
+    }
+    Ok(headers)
 }
 
 /// The ends that segments' headers record for their predecessors, oldest first.
 fn sealed_ends(directory: &Path) -> io::Result<Vec<End>> {
     let headers = headers(directory)?;
-    let owner = |header: &SegmentHeader| (header.incarnation, header.shard);
-    let pairs = headers.iter().zip(headers.iter().skip(1)).filter(|(sealed, next)| owner(sealed) == owner(next));
-    Ok(pairs.filter_map(|(sealed, next)| next.previous.filter(|end| end.generation == sealed.generation)).collect())
+    let mut ends = Vec::new();
+    for (sealed, next) in headers.iter().zip(headers.iter().skip(1)) {
+        let has_same_owner = sealed.incarnation == next.incarnation && sealed.shard == next.shard;
+        if has_same_owner
+            && let Some(end) = next.previous
+            && end.generation == sealed.generation
+        {
+            ends.push(end);
+        }
+    }
+    Ok(ends)
 }
 
 /// Whether a path is on an in-memory file system, where nothing survives a reboot. Always false outside Linux.
@@ -127,7 +142,7 @@ impl SegmentFiles {
             Self { directory: directory.clone(), directory_inode, segment_bytes, direct: false, kind, reserves: true };
         files.shorten_sealed().map_err(|error| failed(&error))?;
         let reserves = !kind.copies_on_write
-            || kind.has_nocow && files.probe(|path| disable_copy_on_write(&File::create(path)?)).is_ok();
+            || (kind.has_nocow && files.probe(|path| disable_copy_on_write(&File::create(path)?)).is_ok());
         let direct = !files.is_in_memory() && files.supports_direct_io().map_err(|error| failed(&error))?;
         let files = Self { direct, reserves, ..files };
         files.reserve_newest().map_err(|error| failed(&error))?;
@@ -186,11 +201,13 @@ impl SegmentFiles {
         }
         let unfinished = self.unfinished_path(generation);
         let mut copy = File::create(&unfinished)?;
-        io::copy(&mut file, &mut copy)
-            .and_then(|_| copy.sync_all())
-            .inspect_err(|_| drop(std::fs::remove_file(&unfinished)))?;
+        if let Err(error) = io::copy(&mut file, &mut copy).and_then(|_| copy.sync_all()) {
+            let _ = std::fs::remove_file(&unfinished);
+            return Err(error);
+        }
         std::fs::rename(&unfinished, self.path(generation))?;
-        sync_directory(&self.directory).map(|()| true)
+        sync_directory(&self.directory)?;
+        Ok(true)
     }
 
     /// Frees the tail of a segment that ended at `bytes`, if another frame would have fit there. Best effort: after a
@@ -287,12 +304,12 @@ impl SegmentFiles {
     }
 
     /// Tests a file system capability on a temporary file.
-    fn probe<R>(&self, tried: impl FnOnce(&Path) -> io::Result<R>) -> io::Result<R> {
+    fn probe<R>(&self, test: impl FnOnce(&Path) -> io::Result<R>) -> io::Result<R> {
         let path = self.directory.join(format!("probe{UNFINISHED}"));
-        let tried = tried(&path);
+        let result = test(&path);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => tried,
+            _ => result,
         }
     }
 
@@ -319,8 +336,10 @@ impl SegmentFiles {
 
     /// Opens a segment for direct reads, if the system has them.
     pub(crate) fn direct_reader(&self, generation: u64) -> Option<File> {
-        let open = || OpenOptions::new().read(true).custom_flags(DIRECT_FLAG).open(self.path(generation)).ok();
-        (self.direct && DIRECT_FLAG != 0).then(open).flatten()
+        if !self.direct || DIRECT_FLAG == 0 {
+            return None;
+        }
+        OpenOptions::new().read(true).custom_flags(DIRECT_FLAG).open(self.path(generation)).ok()
     }
 
     /// Opens a file for aligned writes, with direct I/O where the file system supports it.
@@ -342,12 +361,19 @@ fn copy_frames(mut source: &File, bytes: u64, header: &SegmentHeader, target: &P
     copy.sync_all()
 }
 
+/// A segment's file, open for reading.
+#[derive(Debug)]
+pub(super) struct OpenFile {
+    pub(super) generation: u64,
+    pub(super) file: File,
+}
+
 /// The segment files of a directory, for recovery and for offline tools. Uses direct I/O where the file system supports
 /// it, so that a scan does not fill the page cache.
 #[derive(Debug)]
 pub struct FileSource {
     directory: PathBuf,
-    open: Option<(u64, File)>,
+    open: Option<OpenFile>,
 }
 
 impl FileSource {
@@ -357,16 +383,16 @@ impl FileSource {
     }
 
     fn file(&mut self, generation: u64) -> io::Result<&File> {
-        if self.open.as_ref().is_none_or(|(open, _)| *open != generation) {
+        if self.open.as_ref().is_none_or(|open| open.generation != generation) {
             let path = self.directory.join(segment_name(generation));
             let direct = OpenOptions::new().read(true).custom_flags(DIRECT_FLAG).open(&path);
             let file = match direct {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => File::open(&path)?,
                 other => other?,
             };
-            self.open = Some((generation, file));
+            self.open = Some(OpenFile { generation, file });
         }
-        Ok(&self.open.as_ref().expect("opened above").1)
+        Ok(&self.open.as_ref().expect("opened above").file)
     }
 }
 
@@ -389,7 +415,7 @@ impl SegmentSource for FileSource {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 let file = File::open(self.directory.join(segment_name(generation)))?;
                 let read = file.read_at(buf, offset);
-                self.open = Some((generation, file));
+                self.open = Some(OpenFile { generation, file });
                 read
             }
             other => other,

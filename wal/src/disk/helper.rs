@@ -11,7 +11,6 @@ use std::{
     collections::VecDeque,
     fs::File,
     io,
-    ops::Range,
     os::unix::fs::FileExt,
     path::Path,
     sync::{
@@ -27,8 +26,8 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
 use crate::disk::zeros::FrameSizes;
 use crate::{
     disk::{
-        files::{SegmentFiles, sync_directory},
-        runs::{DIRECT_BYTES_MIN, RUN_BYTES_MAX, RUNS_IN_FLIGHT, is_legal, runs},
+        files::{OpenFile, SegmentFiles, sync_directory},
+        runs::{DIRECT_BYTES_MIN, RUN_BYTES_MAX, RUNS_IN_FLIGHT, Run, first_run, is_legal, runs},
         signal::Signal,
         smooth::PIECE_BYTES,
     },
@@ -225,9 +224,9 @@ struct Worker {
     done: Sender<DiskDone>,
     signal: Signal,
     /// Segments open for reads. Not memory-mapped, because a lost sector would then kill the process.
-    open: Vec<(u64, File)>,
+    open: Vec<OpenFile>,
     /// The segment that is being written. If its file is deleted, the data can still be read through this.
-    written: Option<(u64, File)>,
+    written: Option<OpenFile>,
     /// The buffer for direct reads.
     run_memory: Option<HugePages>,
     reclaim_failed: bool,
@@ -236,7 +235,7 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         while let Some(job) = self.next_job() {
-            // Reclaimed segments go even at a stop: the next start would bring their entries back.
+            // Released segments are reclaimed even during a stop: otherwise the next start would recover their entries.
             let reclaims = matches!(job, Job::Discard { .. } | Job::Prepare { recycle: Some(_), .. });
             if self.stop.load(Ordering::Relaxed) && !reclaims {
                 continue;
@@ -251,7 +250,8 @@ impl Worker {
                 Job::Shorten { generation, bytes } => self.shorten(generation, bytes),
                 Job::Open { generation } => {
                     self.restore_written();
-                    self.written = File::open(self.files.path(generation)).ok().map(|file| (generation, file));
+                    self.written =
+                        File::open(self.files.path(generation)).ok().map(|file| OpenFile { generation, file });
                 }
             }
         }
@@ -260,7 +260,7 @@ impl Worker {
 
     /// Restores the segment whose writes have ended, if its file was deleted meanwhile.
     fn restore_written(&mut self) {
-        let Some((generation, written)) = self.written.take() else { return };
+        let Some(OpenFile { generation, file: written }) = self.written.take() else { return };
         self.close(generation);
         let file = self.files.file(generation);
         match self.files.restore(generation, &written) {
@@ -274,11 +274,16 @@ impl Worker {
 
     /// Waits for the next job; `None` once the driver is dropped.
     fn next_job(&mut self) -> Option<Job> {
-        let soon = || self.run_memory.as_ref().and_then(|_| self.jobs.recv_timeout(IDLE_TIMEOUT).ok());
-        self.deferred.pop_front().or_else(soon).or_else(|| {
-            self.run_memory = None;
-            self.jobs.recv().ok()
-        })
+        if let Some(job) = self.deferred.pop_front() {
+            return Some(job);
+        }
+        if self.run_memory.is_some()
+            && let Ok(job) = self.jobs.recv_timeout(IDLE_TIMEOUT)
+        {
+            return Some(job);
+        }
+        self.run_memory = None;
+        self.jobs.recv().ok()
     }
 
     /// Sends a completion to the shard's thread. If the receiver is gone, no further jobs come either.
@@ -293,24 +298,32 @@ impl Worker {
         let is_uncached = request & UNCACHED_READ != 0;
         for window in Vec::from_iter(runs(places)).chunks(RUNS_IN_FLIGHT) {
             // Beside other groups' records, each run is short, and would wait for the WAL's writes in its turn.
-            for (run, pages) in window.iter().filter(|_| window.len() > 1 && !is_uncached) {
-                if let bytes @ 1..DIRECT_BYTES_MIN = pages.end - pages.start
-                    && let Ok(file) = self.open(run[0].generation)
-                {
-                    platform::prefetch(file, pages.start, bytes);
-                }
+            if window.len() > 1 && !is_uncached {
+                self.prefetch_short_runs(window);
             }
-            for (run, pages) in window {
-                let is_direct = is_uncached || pages.end - pages.start >= DIRECT_BYTES_MIN;
-                match is_direct.then(|| self.read_direct(run, pages.clone())).flatten() {
-                    Some(Ok(records)) => result.extend(records),
-                    // Reading the records singly shows which of them an error affects.
-                    _ if is_uncached => result.extend(run.iter().map(|place| self.read_uncached(place))),
-                    _ => result.extend(run.iter().map(|place| self.read(place))),
+            for run in window {
+                let is_direct = is_uncached || run.bytes() >= DIRECT_BYTES_MIN;
+                if is_direct && let Some(Ok(records)) = self.read_direct(run) {
+                    result.extend(records);
+                    continue;
+                }
+                // After a failed direct read, reading the records singly shows which of them the error affects.
+                for place in run.places {
+                    result.push(if is_uncached { self.read_uncached(place) } else { self.read(place) });
                 }
             }
         }
         self.complete(DiskDone::Read { request, result });
+    }
+
+    fn prefetch_short_runs(&mut self, runs: &[Run<'_>]) {
+        for run in runs {
+            if (1..DIRECT_BYTES_MIN).contains(&run.bytes())
+                && let Ok(file) = self.open(run.generation())
+            {
+                platform::prefetch(file, run.pages.start, run.bytes());
+            }
+        }
     }
 
     /// Serves queued reads until they total `bytes_max` bytes. Returns the bytes read.
@@ -337,24 +350,29 @@ impl Worker {
             }
             return Err(self.error("prepare", generation, &error));
         }
-        let recycled = match recycle.filter(|_| !self.reclaim_failed) {
-            Some(old) => self.recycle(old, generation).map_err(|error| {
-                self.reclaim_failed = true;
-                self.error(DiskError::RECYCLE, old, &error)
-            })?,
-            None => false,
-        };
-        if !recycled {
-            self.create(generation).map_err(|error| {
-                // The partial file only wastes space.
-                let _ = std::fs::remove_file(self.files.unfinished_path(generation));
-                self.error("prepare", generation, &error)
-            })?;
+        let mut recycled = false;
+        // After a failed reclamation all later files stay, so that recovery finds no gap.
+        if let Some(old) = recycle
+            && !self.reclaim_failed
+        {
+            match self.recycle(old, generation) {
+                Ok(is_reused) => recycled = is_reused,
+                Err(error) => {
+                    self.reclaim_failed = true;
+                    return Err(self.error(DiskError::RECYCLE, old, &error));
+                }
+            }
         }
-        sync_directory(self.files.directory()).map_err(|error| {
+        if !recycled && let Err(error) = self.create(generation) {
+            // The partial file only wastes space.
+            let _ = std::fs::remove_file(self.files.unfinished_path(generation));
+            return Err(self.error("prepare", generation, &error));
+        }
+        if let Err(error) = sync_directory(self.files.directory()) {
             self.reclaim_failed = true;
-            self.error("prepare", generation, &error)
-        })
+            return Err(self.error("prepare", generation, &error));
+        }
+        Ok(())
     }
 
     /// Reuses an old segment's file by renaming it; false if the file was unsuitable and has been deleted.
@@ -434,7 +452,7 @@ impl Worker {
     }
 
     fn read_uncached(&mut self, place: &RecordPlace) -> Record {
-        match runs(&[*place]).find_map(|(run, pages)| self.read_direct(run, pages)) {
+        match self.read_direct(&first_run(&[*place])) {
             Some(Ok(mut records)) => records.remove(0),
             Some(Err(error)) => Err(self.error("read", place.generation, &error)),
             None => self.read(place),
@@ -442,21 +460,22 @@ impl Worker {
     }
 
     /// Reads a run with direct I/O; `None` where that is impossible.
-    fn read_direct(&mut self, run: &[RecordPlace], pages: Range<u64>) -> Option<io::Result<Vec<Record>>> {
+    fn read_direct(&mut self, run: &Run<'_>) -> Option<io::Result<Vec<Record>>> {
+        let pages = &run.pages;
         if pages.is_empty() {
             return None;
         }
-        let file = self.files.direct_reader(run[0].generation)?;
+        let file = self.files.direct_reader(run.generation())?;
         if self.run_memory.is_none() {
             self.run_memory = HugePages::map(1).ok();
         }
-        let buffer = &mut self.run_memory.as_mut()?.bytes()[..(pages.end - pages.start) as usize];
+        let buffer = &mut self.run_memory.as_mut()?.bytes()[..run.bytes() as usize];
         let read = file.read_exact_at(buffer, pages.start);
         let record = |place: &RecordPlace| {
             let record = buffer[(place.offset - pages.start) as usize..][..place.bytes as usize].to_vec();
             place.check(|| self.files.file(place.generation), &record).map(|()| record)
         };
-        Some(read.map(|()| run.iter().map(record).collect()))
+        Some(read.map(|()| run.places.iter().map(record).collect()))
     }
 
     fn read(&mut self, place: &RecordPlace) -> Record {
@@ -475,22 +494,22 @@ impl Worker {
     }
 
     fn open(&mut self, generation: u64) -> io::Result<&File> {
-        let at = match self.open.iter().position(|(open, _)| *open == generation) {
+        let at = match self.open.iter().position(|open| open.generation == generation) {
             Some(at) => at,
             None => {
                 let file = File::open(self.files.path(generation))?;
                 if self.open.len() == OPEN_SEGMENTS_MAX {
                     self.open.remove(0);
                 }
-                self.open.push((generation, file));
+                self.open.push(OpenFile { generation, file });
                 self.open.len() - 1
             }
         };
-        Ok(&self.open[at].1)
+        Ok(&self.open[at].file)
     }
 
     fn close(&mut self, generation: u64) {
-        self.open.retain(|(open, _)| *open != generation);
+        self.open.retain(|open| open.generation != generation);
     }
 
     fn error(&self, operation: &'static str, generation: u64, error: &io::Error) -> DiskError {

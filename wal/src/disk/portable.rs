@@ -40,12 +40,15 @@ struct Write {
     data: WriteData,
 }
 
-/// The result of a write, and its latency.
-type Completion = (io::Result<()>, Duration);
+struct Completion {
+    result: io::Result<()>,
+    latency: Duration,
+}
 
 fn timed_write(call: WriteCall, file: &File, bytes: &[u8], offset: u64) -> Completion {
     let start = Instant::now();
-    (call.write(file, bytes, offset), start.elapsed())
+    let result = call.write(file, bytes, offset);
+    Completion { result, latency: start.elapsed() }
 }
 
 impl PortableDisk {
@@ -79,16 +82,17 @@ impl PortableDisk {
 
     fn write(&mut self, write: Write, offset: u64, alone: bool) {
         let completion = match self.open.file(&self.files, write.generation) {
-            Ok(file) if alone && self.thread.in_flight.is_empty() && self.blocking_policy.block() => {
+            Ok(file) if alone && self.thread.in_flight.is_empty() && self.blocking_policy.may_block() => {
                 timed_write(self.call, &file, write.data.bytes(), offset)
             }
             Ok(file) => return self.thread.submit(write, file, offset),
-            Err(error) => (Err(error), Duration::ZERO),
+            Err(error) => Completion { result: Err(error), latency: Duration::ZERO },
         };
         self.complete(&write, completion);
     }
 
-    fn complete(&mut self, write: &Write, (result, latency): Completion) {
+    fn complete(&mut self, write: &Write, completion: Completion) {
+        let Completion { result, latency } = completion;
         self.blocking_policy.record(write.data.bytes().len(), latency);
         let result = result.map_err(|error| DiskError::from_io("write", self.files.file(write.generation), &error));
         self.completed.push(DiskDone::Written { ticket: write.ticket, result });
@@ -129,7 +133,7 @@ impl Disk for PortableDisk {
     }
 
     fn lone_write(&self) -> &'static str {
-        if self.blocking_policy.block() { self.call.name() } else { "writer thread" }
+        if self.blocking_policy.may_block() { self.call.name() } else { "writer thread" }
     }
 }
 
@@ -139,7 +143,12 @@ struct WriterThread {
     in_flight: VecDeque<Write>,
     completions: Receiver<Completion>,
     /// `None` only while being dropped.
-    running: Option<(Sender<Request>, JoinHandle<()>)>,
+    running: Option<Running>,
+}
+
+struct Running {
+    requests: Sender<Request>,
+    thread: JoinHandle<()>,
 }
 
 struct Request {
@@ -167,18 +176,20 @@ impl WriterThread {
                 signal.raise();
             }
         })?;
-        Ok(Self { in_flight: VecDeque::new(), completions, running: Some((requests, thread)) })
+        Ok(Self { in_flight: VecDeque::new(), completions, running: Some(Running { requests, thread }) })
     }
 
     fn submit(&mut self, write: Write, file: Arc<File>, offset: u64) {
         let request = Request { file, bytes: write.data.bytes(), offset };
         self.in_flight.push_back(write);
-        let (requests, _) = self.running.as_ref().expect("it is not being dropped");
+        let Running { requests, .. } = self.running.as_ref().expect("it is not being dropped");
         requests.send(request).expect("the thread runs until it is dropped");
     }
 
     fn next_completion(&mut self) -> Option<(Write, Completion)> {
-        self.in_flight.front()?;
+        if self.in_flight.is_empty() {
+            return None;
+        }
         let completion = self.completions.try_recv().ok()?;
         Some((self.in_flight.pop_front().expect("each completion has a write"), completion))
     }
@@ -186,7 +197,7 @@ impl WriterThread {
 
 impl Drop for WriterThread {
     fn drop(&mut self) {
-        if let Some((requests, thread)) = self.running.take() {
+        if let Some(Running { requests, thread }) = self.running.take() {
             drop(requests);
             let _ = thread.join();
         }

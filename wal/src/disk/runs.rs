@@ -27,29 +27,54 @@ pub(super) fn is_legal(place: &RecordPlace) -> bool {
         && (PAGE_BYTES as u64..=u64::MAX - RUN_BYTES_MAX as u64).contains(&place.offset)
 }
 
-/// Each run's locations, and its pages in the file.
-pub(super) fn runs(mut places: &[RecordPlace]) -> impl Iterator<Item = (&[RecordPlace], Range<u64>)> {
+/// Records that one read can fetch together.
+pub(super) struct Run<'a> {
+    /// The records' locations: at least one, and all in one segment.
+    pub(super) places: &'a [RecordPlace],
+    /// The whole pages that hold the records, as a range of bytes in the file.
+    pub(super) pages: Range<u64>,
+}
+
+impl Run<'_> {
+    pub(super) fn generation(&self) -> u64 {
+        self.places[0].generation
+    }
+
+    /// The size of the run's pages.
+    pub(super) fn bytes(&self) -> u64 {
+        self.pages.end - self.pages.start
+    }
+}
+
+/// Splits locations into runs, keeping their order.
+pub(super) fn runs(mut places: &[RecordPlace]) -> impl Iterator<Item = Run<'_>> {
     std::iter::from_fn(move || {
-        let (count, pages) = places.first().map(|_| first_run(places))?;
-        Some((places.split_off(..count)?, pages))
+        if places.is_empty() {
+            return None;
+        }
+        let run = first_run(places);
+        places = &places[run.places.len()..];
+        Some(run)
     })
 }
 
-/// The number of locations in the first run, at least one, and the run's pages in the file. An illegal location is a
-/// run of its own, without pages.
+/// The run at the start of `places`. An illegal location is a run of its own, without pages.
 ///
 /// # Panics
 /// If `places` is empty.
-fn first_run(places: &[RecordPlace]) -> (usize, Range<u64>) {
+pub(super) fn first_run(places: &[RecordPlace]) -> Run<'_> {
     let first = places[0];
     let page = PAGE_BYTES as u64;
     if !is_legal(&first) {
-        return (1, 0..0);
+        return Run { places: &places[..1], pages: 0..0 };
     }
     let start = first.offset / page * page;
     let mut end = first.offset + u64::from(first.bytes);
     let mut count = 1;
-    while let Some(next) = places.get(count).filter(|next| next.generation == first.generation && is_legal(next)) {
+    while let Some(next) = places.get(count)
+        && next.generation == first.generation
+        && is_legal(next)
+    {
         let bytes = u64::from(next.bytes);
         // Gaps are read too, so they may take at most half of a run.
         let is_close = next.offset.checked_sub(end).is_some_and(|gap| gap <= bytes);
@@ -59,12 +84,18 @@ fn first_run(places: &[RecordPlace]) -> (usize, Range<u64>) {
         end = next.offset + bytes;
         count += 1;
     }
-    (count, start..end.next_multiple_of(page))
+    Run { places: &places[..count], pages: start..end.next_multiple_of(page) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The number of records in the first run, and its pages.
+    fn first_run(places: &[RecordPlace]) -> (usize, Range<u64>) {
+        let run = super::first_run(places);
+        (run.places.len(), run.pages)
+    }
 
     fn at(offset: u64, bytes: u32) -> RecordPlace {
         RecordPlace { generation: 1, offset, bytes }

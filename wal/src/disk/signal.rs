@@ -2,18 +2,18 @@
 
 use std::{
     io,
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::fd::{AsFd, BorrowedFd},
     sync::Arc,
 };
 
 use rustix::io::{Errno, read, write};
 
-use crate::platform::signal_ends;
+use crate::platform::{SignalEnds, signal_ends};
 
 /// A wake-up descriptor that any thread or io_uring can raise, which makes it readable. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Signal {
-    ends: Arc<(OwnedFd, Option<OwnedFd>)>,
+    ends: Arc<SignalEnds>,
 }
 
 impl Signal {
@@ -27,7 +27,7 @@ impl Signal {
 
     /// Makes the descriptor readable.
     pub fn raise(&self) {
-        let (reader, writer) = &*self.ends;
+        let SignalEnds { reader, writer } = &*self.ends;
         // Only a write to a full pipe fails, and a full pipe is readable already.
         let _ = write(writer.as_ref().unwrap_or(reader), &1u64.to_ne_bytes());
     }
@@ -43,6 +43,6 @@ impl Signal {
 
 impl AsFd for Signal {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.ends.0.as_fd()
+        self.ends.reader.as_fd()
     }
 }

@@ -40,9 +40,14 @@ impl SyncProbe {
     }
 
     fn new(credit_writes: u32, sixteenths: u32) -> Self {
-        let linked = Duration::ZERO;
-        let pause_writes = PAUSE_WRITES_MIN;
-        Self { credit_writes, sixteenths, linked, credit: None, writes: 0, pause_writes }
+        Self {
+            credit_writes,
+            sixteenths,
+            linked: Duration::ZERO,
+            credit: None,
+            writes: 0,
+            pause_writes: PAUSE_WRITES_MIN,
+        }
     }
 
     pub(super) fn prefers_flag(&self) -> bool {

@@ -148,14 +148,15 @@ impl UringDisk {
 
     /// Whether a write runs as a blocking call.
     fn blocks(&self, alone: bool) -> bool {
-        self.abandoned_at.is_some() || alone && self.blocking_policy.block()
+        self.abandoned_at.is_some() || (alone && self.blocking_policy.may_block())
     }
 
     /// The probe that chooses the sync of a write, if there is a choice.
     fn probe_for(&mut self, data: &WriteData) -> Option<&mut SyncProbe> {
         let is_small = data.bytes().len() <= BLOCKING_WRITE_BYTES_MAX;
         let probe = if is_small { &mut self.small_probe } else { &mut self.large_probe };
-        (self.sync == SyncMode::Durable && self.files.ring_writes_can_sync()).then_some(probe)
+        let has_choice = self.sync == SyncMode::Durable && self.files.ring_writes_can_sync();
+        has_choice.then_some(probe)
     }
 
     /// Submits a write to the ring.
@@ -258,9 +259,10 @@ impl UringDisk {
             let Some(at) = self.pending.iter().position(|pending| pending.ticket == entry.user_data() & !SYNC) else {
                 continue;
             };
-            let of_sync = entry.user_data() & SYNC != 0;
+            let is_from_sync = entry.user_data() & SYNC != 0;
             let is_whole = entry.result() == self.pending[at].data.bytes().len() as i32;
-            if self.pending[at].call == WriteCall::ThenSync && !of_sync && is_whole {
+            // A whole write is not durable yet: the completion of its linked sync decides.
+            if self.pending[at].call == WriteCall::ThenSync && !is_from_sync && is_whole {
                 continue;
             }
             let pending = self.pending.swap_remove(at);
@@ -269,15 +271,15 @@ impl UringDisk {
             if let Some(probe) = self.probe_for(&pending.data) {
                 probe.record(pending.call == WriteCall::Synced, latency);
             }
-            let result = self.outcome(&pending, entry.result(), of_sync);
+            let result = self.outcome(&pending, entry.result(), is_from_sync);
             done.push(DiskDone::Written { ticket: pending.ticket, result });
         }
     }
 
-    /// The outcome of a write, given the `result` of its completion or, with `of_sync`, of its sync's.
-    fn outcome(&self, pending: &Pending, result: i32, of_sync: bool) -> Result<(), DiskError> {
+    /// The outcome of a write, given the `result` of its own completion or of its sync's.
+    fn outcome(&self, pending: &Pending, result: i32, is_from_sync: bool) -> Result<(), DiskError> {
         let is_done = match pending.call {
-            WriteCall::ThenSync => of_sync && result == 0,
+            WriteCall::ThenSync => is_from_sync && result == 0,
             WriteCall::Synced | WriteCall::Unsynced => result == pending.data.bytes().len() as i32,
         };
         if is_done {
@@ -289,7 +291,7 @@ impl UringDisk {
             short_write(result as usize, pending.data.bytes())
         };
         // A failed sync may have dropped other writes' pages too, so it is never retried.
-        if error.kind() == io::ErrorKind::StorageFull && !of_sync && pending.call != WriteCall::Synced {
+        if error.kind() == io::ErrorKind::StorageFull && !is_from_sync && pending.call != WriteCall::Synced {
             // The ring first tries without blocking, and btrfs then fails instead of making space, even for allocated
             // blocks. Nothing was written, and a blocking call may succeed.
             return self.write_to(&pending.file, pending.generation, pending.offset, &pending.data);
@@ -317,15 +319,12 @@ impl Disk for UringDisk {
                     self.completed.push(DiskDone::Written { ticket, result: Err(error) });
                 }
             }
-            DiskOp::Prepare { generation, recycle } => {
+            DiskOp::Prepare { generation, recycle: Some(old) } if self.abandoned_at == Some(old) => {
                 // A partly submitted write may still land, so its file must not be recycled.
-                let unsafe_to_recycle = recycle.filter(|old| self.abandoned_at == Some(*old));
-                if let Some(generation) = unsafe_to_recycle {
-                    self.helper.submit(Job::Discard { generation });
-                }
-                self.helper
-                    .submit(Job::Prepare { generation, recycle: recycle.filter(|_| unsafe_to_recycle.is_none()) });
+                self.helper.submit(Job::Discard { generation: old });
+                self.helper.submit(Job::Prepare { generation, recycle: None });
             }
+            DiskOp::Prepare { generation, recycle } => self.helper.submit(Job::Prepare { generation, recycle }),
             DiskOp::Discard { generation } => self.helper.submit(Job::Discard { generation }),
             DiskOp::Read { request, places } => {
                 self.helper.submit(Job::Read { request, places });
@@ -370,7 +369,9 @@ impl Drop for UringDisk {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     tracing::error!(%error, "cannot wait for writes in flight");
                     // Leak the buffers: the kernel may still read from them.
-                    self.pending.drain(..).for_each(std::mem::forget);
+                    for pending in self.pending.drain(..) {
+                        std::mem::forget(pending);
+                    }
                 }
                 _ => self.reap(&mut done),
             }

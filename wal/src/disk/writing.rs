@@ -18,16 +18,21 @@ const LATENCY_AVERAGE_WRITES: u32 = 16;
 
 /// The newest segment that was written to.
 #[derive(Debug, Default)]
-pub(super) struct OpenSegment(Option<(u64, Arc<File>)>);
+pub(super) struct OpenSegment {
+    /// The segment that `file` belongs to.
+    generation: u64,
+    /// `None` before the first write.
+    file: Option<Arc<File>>,
+}
 
 impl OpenSegment {
     pub(super) fn file(&mut self, files: &SegmentFiles, generation: u64) -> io::Result<Arc<File>> {
-        if self.0.as_ref().is_none_or(|(open, _)| *open < generation) {
-            self.0 = Some((generation, Arc::new(files.writer(&files.path(generation), false)?)));
+        if self.file.is_none() || self.generation < generation {
+            self.file = Some(Arc::new(files.writer(&files.path(generation), false)?));
+            self.generation = generation;
         }
-        let (open, file) = self.0.as_ref().expect("opened above");
-        assert_eq!(*open, generation, "a sealed segment is never written");
-        Ok(Arc::clone(file))
+        assert_eq!(self.generation, generation, "a sealed segment is never written");
+        Ok(Arc::clone(self.file.as_ref().expect("opened above")))
     }
 }
 
@@ -90,7 +95,7 @@ impl BlockingPolicy {
         self.forced = blocks;
     }
 
-    pub(super) fn block(&self) -> bool {
+    pub(super) fn may_block(&self) -> bool {
         self.forced.unwrap_or(self.average < BLOCKING_TIME_MAX)
     }
 

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use memmap2::{Advice, MmapMut};
@@ -10,7 +10,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{FallocateFlags, IFlags, OFlags, fallocate, ioctl_getflags, ioctl_setflags};
 use rustix::io::{Errno, ReadWriteFlags, pwritev2, retry_on_intr};
 
-use super::FileSystem;
+use super::{FileSystem, SignalEnds};
 
 /// Opens a file for I/O that bypasses the page cache.
 pub(crate) const DIRECT_FLAG: i32 = OFlags::DIRECT.bits() as i32;
@@ -98,10 +98,10 @@ pub(crate) fn lower_thread_priority() {
     let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
 }
 
-/// Creates a wake-up descriptor: the read end and, if it is a different descriptor, the write end.
-pub(crate) fn signal_ends() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
+/// Creates a wake-up descriptor.
+pub(crate) fn signal_ends() -> io::Result<SignalEnds> {
     // Blocking on purpose: io_uring fails a read of a non-blocking eventfd immediately with EAGAIN.
-    Ok((eventfd(0, EventfdFlags::CLOEXEC)?, None))
+    Ok(SignalEnds { reader: eventfd(0, EventfdFlags::CLOEXEC)?, writer: None })
 }
 
 /// Starts to read a range into the page cache. A failure shows in the read that follows.

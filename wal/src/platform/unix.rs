@@ -2,13 +2,12 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use memmap2::MmapMut;
 use rustix::io::Errno;
 
-use super::FileSystem;
+use super::{FileSystem, SignalEnds};
 
 pub(crate) const DIRECT_FLAG: i32 = 0;
 pub(crate) const MEDIA_ERRORS: &[Errno] = &[Errno::IO];
@@ -49,8 +48,8 @@ pub(crate) fn advise_huge_pages(_: &MmapMut) {}
 /// Does nothing: outside Linux, `setpriority` would slow down the whole process.
 pub(crate) fn lower_thread_priority() {}
 
-pub(crate) fn signal_ends() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
+pub(crate) fn signal_ends() -> io::Result<SignalEnds> {
     let (reader, writer) = io::pipe()?;
     rustix::io::ioctl_fionbio(&writer, true)?;
-    Ok((reader.into(), Some(writer.into())))
+    Ok(SignalEnds { reader: reader.into(), writer: Some(writer.into()) })
 }

@@ -29,14 +29,16 @@ impl Extent {
 
     /// The oldest segment, if it is missing before the segments that were found.
     pub(super) fn missing_start(&self, found: RangeInclusive<u64>) -> Option<u64> {
-        ((1..*found.start()).contains(&self.oldest) && !self.may_be_outdated(*found.end())).then_some(self.oldest)
+        let is_missing = (1..*found.start()).contains(&self.oldest);
+        if is_missing && !self.may_be_outdated(*found.end()) { Some(self.oldest) } else { None }
     }
 
     /// The last frame of the recorded segments, if that is too early. A release that records no extent continues such a
     /// WAL in a new segment, and reuses the numbers of the lost frames.
     pub(super) fn early_end(&self, segments: &[SegmentInfo], last: u64) -> Option<u64> {
         let later = segments.iter().find(|segment| segment.generation > self.newest && segment.first_sequence > 0);
-        Some(later.map_or(last, |segment| segment.first_sequence - 1)).filter(|end| *end < self.essential)
+        let end = later.map_or(last, |segment| segment.first_sequence - 1);
+        if end < self.essential { Some(end) } else { None }
     }
 
     /// Whether these frames of a segment can be lost without harm.

@@ -80,7 +80,9 @@ impl<'a> Files<'a> {
         while offset < file_bytes {
             let tag = self.tag;
             let page = self.page(generation, offset)?;
-            if let Some(frame) = FrameHeader::decode(page, generation).ok().filter(|frame| frame.tag == tag) {
+            if let Ok(frame) = FrameHeader::decode(page, generation)
+                && frame.tag == tag
+            {
                 let uid = RecordHeader::decode(&page[FRAME_HEADER_BYTES..]).ok().map(|record| record.uid);
                 let newest = newest.map_or(0, |newest| newest.generation);
                 return Err(RecoverError::Damaged {

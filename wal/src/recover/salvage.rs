@@ -15,7 +15,7 @@ use crate::PAGE_BYTES;
 use crate::checksum::crc32c_append;
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, check_frame};
 use crate::ops::RecordPlace;
-use crate::record::{RECORD_ALIGN, RECORD_HEADER_BYTES, RecordHeader, Records};
+use crate::record::{RECORD_ALIGN, RECORD_HEADER_BYTES, RecordHeader, Records, stored_header_crc};
 use crate::segment::{End, SegmentError, SegmentHeader, wal_tag};
 
 /// A finding of [`salvage`].
@@ -63,10 +63,10 @@ pub fn salvage(
 ) -> Result<Recovery, RecoverError> {
     let mut files = Files::new(source, wal_tag(expect.incarnation, expect.shard));
     let mut recovery = Recovery::empty();
-    let (live, highest_named) = find_live(&mut files, expect, &mut recovery)?;
+    let LiveSegments { live, highest_named } = find_live(&mut files, expect, &mut recovery)?;
     let mut reader = Reader { files, visit, extent: expect.extent, sequence: None, crc: None };
     let mut is_truncated = false;
-    for (position, &(generation, header)) in live.iter().enumerate() {
+    for (position, &Live { generation, header }) in live.iter().enumerate() {
         let file_bytes = reader.files.len(generation)?;
         let first_sequence = match header {
             Some(header) => Some(header.first_sequence),
@@ -85,9 +85,9 @@ pub fn salvage(
         }
         reader.sequence = first_sequence.map(|first| first - 1);
         reader.crc = header.and_then(|header| header.previous).map(|end| end.crc).or(reader.crc);
-        let end = live.get(position + 1).and_then(|(_, next)| next.as_ref()?.previous);
+        let end = live.get(position + 1).and_then(|next| next.header.as_ref()?.previous);
         let end = end.filter(|end| end.generation == generation);
-        let (bytes_used, is_torn) = reader.read_segment(generation, file_bytes, end)?;
+        let SegmentEnd { bytes_used, is_torn } = reader.read_segment(generation, file_bytes, end)?;
         if is_torn && position + 1 == live.len() {
             recovery.verdict = Verdict::TornTail { file: reader.files.name(generation), offset: bytes_used };
         }
@@ -111,7 +111,9 @@ pub fn salvage(
         let sequence = sequence.max(expect.extent.essential);
         let crc = reader.crc.unwrap_or(0);
         recovery.end_at(End { generation, sequence, offset, crc }, &expect.extent);
-        recovery.is_resumable &= !has_lost_end;
+        if has_lost_end {
+            recovery.is_resumable = false;
+        }
     }
     Ok(recovery)
 }
@@ -147,12 +149,22 @@ pub fn find_strays(
     Ok(())
 }
 
-/// A live segment's generation, and its header unless that is damaged.
-type Live = (u64, Option<SegmentHeader>);
+/// A live segment.
+struct Live {
+    generation: u64,
+    /// `None` if the header is damaged or the file is missing.
+    header: Option<SegmentHeader>,
+}
 
-/// Lists the live segments, and enters the unused files into `recovery`. Also returns the highest generation that any
-/// header names, even in the wrong file.
-fn find_live(files: &mut Files<'_>, expect: Expect, recovery: &mut Recovery) -> Result<(Vec<Live>, u64), RecoverError> {
+struct LiveSegments {
+    /// Oldest first.
+    live: Vec<Live>,
+    /// The highest generation that any header names, even in the wrong file.
+    highest_named: u64,
+}
+
+/// Lists the live segments, and enters the unused files into `recovery`.
+fn find_live(files: &mut Files<'_>, expect: Expect, recovery: &mut Recovery) -> Result<LiveSegments, RecoverError> {
     let mut generations = files.generations()?;
     generations.sort_unstable();
     generations.dedup();
@@ -162,31 +174,55 @@ fn find_live(files: &mut Files<'_>, expect: Expect, recovery: &mut Recovery) -> 
     for generation in generations {
         let file = files.name(generation);
         let header = match SegmentHeader::decode(files.page(generation, 0)?) {
-            Ok(header) => check_owner(&file, &header, expect).map(|()| Some(header))?,
+            Ok(header) => {
+                check_owner(&file, &header, expect)?;
+                Some(header)
+            }
             Err(SegmentError::Version(version)) => return Err(RecoverError::UnknownVersion { file, version }),
             Err(_) => None,
         };
         let named = header.map_or(0, |header| header.generation);
         highest_named = highest_named.max(named);
-        live.push((generation, header.filter(|_| named == generation)));
+        let own_header = if named == generation { header } else { None };
+        live.push(Live { generation, header: own_header });
         let was_opened = generation <= named
             || match files.check_unused(generation, None) {
+                Ok(()) => false,
                 Err(RecoverError::Damaged { .. }) => true,
-                checked => checked.map(|()| false)?,
+                Err(error) => return Err(error),
             };
         if was_opened {
             used = live.len();
         }
     }
-    for (generation, _) in live.split_off(used) {
+    for Live { generation, .. } in live.split_off(used) {
         recovery.add_unused(generation, files.len(generation)? == expect.segment_bytes);
     }
-    if let Some((first, last)) = live.first().zip(live.last()) {
+    if let Some(first) = live.first()
+        && let Some(last) = live.last()
+    {
         // The missing segment stays live until it is released, so a restart during its repair finds the same gap.
-        files.missing = expect.extent.missing_start(first.0..=last.0);
-        live.splice(..0, files.missing.map(|generation| (generation, None)));
+        files.missing = expect.extent.missing_start(first.generation..=last.generation);
+        if let Some(generation) = files.missing {
+            live.insert(0, Live { generation, header: None });
+        }
     }
-    Ok((live, highest_named))
+    Ok(LiveSegments { live, highest_named })
+}
+
+/// Where the frames of a segment end.
+struct SegmentEnd {
+    /// The offset after the last frame.
+    bytes_used: u64,
+    /// Whether a torn frame follows.
+    is_torn: bool,
+}
+
+/// A frame with an intact header, behind an unreadable one.
+#[derive(Clone, Copy)]
+struct NextFrame {
+    offset: u64,
+    sequence: u64,
 }
 
 struct Reader<'a, 'b> {
@@ -229,14 +265,8 @@ impl Reader<'_, '_> {
         Ok(durable)
     }
 
-    /// Reads a segment up to the `end` that its successor records, or else up to its tail. Returns the offset after
-    /// its last frame, and whether a torn frame follows.
-    fn read_segment(
-        &mut self,
-        generation: u64,
-        file_bytes: u64,
-        end: Option<End>,
-    ) -> Result<(u64, bool), RecoverError> {
+    /// Reads a segment up to the `end` that its successor records, or else up to its tail.
+    fn read_segment(&mut self, generation: u64, file_bytes: u64, end: Option<End>) -> Result<SegmentEnd, RecoverError> {
         let (limit, durable) = match end {
             Some(end) => (end.offset, u64::MAX),
             None => (file_bytes / PAGE * PAGE, self.proven_durable(generation, file_bytes)?),
@@ -256,9 +286,9 @@ impl Reader<'_, '_> {
             });
             let Some(frame) = frame else {
                 let next = self.find_next_frame(generation, offset, limit.min(file_bytes))?;
-                let resume = next.map_or(limit, |(offset, _)| offset);
+                let resume = next.map_or(limit, |next| next.offset);
                 let before = self.sequence;
-                self.sequence = next.map(|(_, sequence)| sequence - 1).or(end.map(|end| end.sequence));
+                self.sequence = next.map(|next| next.sequence - 1).or(end.map(|end| end.sequence));
                 let lost = before.zip(self.sequence).map(|(before, last)| before + 1..=last);
                 if lost.is_some_and(|frames| self.extent.are_redundant(generation, frames)) {
                     self.crc = None;
@@ -272,30 +302,31 @@ impl Reader<'_, '_> {
             let bytes = self.files.bytes(generation, offset, frame.frame_bytes())?;
             let is_intact = intact.is_some() && check_frame(&frame, bytes).is_ok();
             if !is_intact && !is_durable {
-                return Ok((offset, true));
+                return Ok(SegmentEnd { bytes_used: offset, is_torn: true });
             }
             if !visit_frame(&frame, bytes, offset, is_intact, self.visit) {
-                (self.visit)(match self.extent.are_redundant(generation, frame.sequence..=frame.sequence) {
-                    true => Salvaged::Damage { generation, offset },
-                    false => Salvaged::Gap { generation, offset, bytes: bytes.len() as u64 },
-                });
+                if self.extent.are_redundant(generation, frame.sequence..=frame.sequence) {
+                    (self.visit)(Salvaged::Damage { generation, offset });
+                } else {
+                    (self.visit)(Salvaged::Gap { generation, offset, bytes: bytes.len() as u64 });
+                }
             }
             self.sequence = Some(frame.sequence);
             self.crc = Some(frame.crc);
             offset += frame.frame_bytes() as u64;
         }
-        Ok((offset, false))
+        Ok(SegmentEnd { bytes_used: offset, is_torn: false })
     }
 
-    /// The offset and sequence of the first frame after the unreadable one at `from`.
-    fn find_next_frame(&mut self, generation: u64, from: u64, limit: u64) -> Result<Option<(u64, u64)>, RecoverError> {
+    /// The first frame after the unreadable one at `from`.
+    fn find_next_frame(&mut self, generation: u64, from: u64, limit: u64) -> Result<Option<NextFrame>, RecoverError> {
         for pages in 1..limit.saturating_sub(from) / PAGE {
             let offset = from + pages * PAGE;
             // Each frame takes a page or more, so a frame outside this range was written to the wrong place.
             if let Some(frame) = self.frame_at(generation, offset)?
                 && self.sequence.is_none_or(|last| (last + 2..=last + 1 + pages).contains(&frame.sequence))
             {
-                return Ok(Some((offset, frame.sequence)));
+                return Ok(Some(NextFrame { offset, sequence: frame.sequence }));
             }
         }
         Ok(None)
@@ -315,7 +346,7 @@ fn visit_frame(
     if !is_intact {
         visit(Salvaged::Damage { generation, offset });
     }
-    for (start, header) in &headers {
+    for FoundRecord { start, header } in &headers {
         let record = &bytes[*start..][..header.record_bytes()];
         let place = RecordPlace { generation, offset: offset + *start as u64, bytes: record.len() as u32 };
         let body = &record[RECORD_HEADER_BYTES..][..header.body_len as usize];
@@ -325,8 +356,14 @@ fn visit_frame(
     true
 }
 
+struct FoundRecord {
+    /// The record's offset in its frame.
+    start: usize,
+    header: RecordHeader,
+}
+
 /// All record headers of a frame with their positions, if the frame's header confirms them.
-fn record_headers(frame: &FrameHeader, bytes: &[u8]) -> Option<Vec<(usize, RecordHeader)>> {
+fn record_headers(frame: &FrameHeader, bytes: &[u8]) -> Option<Vec<FoundRecord>> {
     let mut headers = Vec::new();
     let mut start = FRAME_HEADER_BYTES;
     let mut crc = 0;
@@ -334,11 +371,12 @@ fn record_headers(frame: &FrameHeader, bytes: &[u8]) -> Option<Vec<(usize, Recor
     for _ in 0..frame.records {
         let encoded = bytes.get(start..start + RECORD_HEADER_BYTES)?;
         let header = decode(encoded).or_else(|| correct_one_bit(encoded, decode))?;
-        crc = crc32c_append(crc, &header.encode()[RECORD_HEADER_BYTES - 4..]);
-        headers.push((start, header));
+        crc = crc32c_append(crc, stored_header_crc(&header.encode()));
+        headers.push(FoundRecord { start, header });
         start += header.record_bytes();
     }
-    (crc == frame.records_crc && start == FRAME_HEADER_BYTES + frame.body_len as usize).then_some(headers)
+    let is_confirmed = crc == frame.records_crc && start == FRAME_HEADER_BYTES + frame.body_len as usize;
+    is_confirmed.then_some(headers)
 }
 
 /// Decodes a header in which one bit has flipped. At this length, valid CRC32C codewords differ in at least six bits.

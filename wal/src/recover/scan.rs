@@ -5,10 +5,10 @@
 use thiserror::Error;
 
 use crate::{
-    codec::{is_zero, u32_at, u64_at},
-    frame::{FRAME_HEADER_BYTES, FRAME_MAGIC, FrameError, FrameHeader, check_frame},
+    frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, begins_like_frame, check_frame},
     marks::{Mark, mark},
     ops::RecordPlace,
+    padding::is_zero,
     record::{RecordHeader, Records},
     segment::SegmentHeader,
 };
@@ -38,11 +38,11 @@ impl Scan<'_, '_> {
         let end = successor.previous.expect("a header with generation over 1 states an end");
         assert_eq!(end.generation, self.header.generation, "checked by decoding and by the lack of gaps");
         while self.offset < end.offset {
-            if let Err(bad) = self.step(end.offset, visit)? {
+            if let Err(bad) = self.read_frame(end.offset, visit)? {
                 return self.damaged(format!("{bad}, before the end recorded in segment {}", successor.generation));
             }
         }
-        if (self.offset, self.chain.sequence, self.chain.crc) != (end.offset, end.sequence, end.crc) {
+        if self.offset != end.offset || self.chain.sequence != end.sequence || self.chain.crc != end.crc {
             return self
                 .damaged(format!("its frames do not match the end recorded in segment {}", successor.generation));
         }
@@ -56,7 +56,7 @@ impl Scan<'_, '_> {
             if self.header.segment_bytes < self.offset + PAGE {
                 return Ok(Verdict::Clean);
             }
-            match self.step(self.header.segment_bytes, visit)? {
+            match self.read_frame(self.header.segment_bytes, visit)? {
                 Ok(()) => {}
                 // A torn write never leaves an intact frame that belongs elsewhere in the chain.
                 Err(bad @ (BadFrame::Chain | BadFrame::Sequence(_))) => return self.damaged(bad.to_string()),
@@ -73,13 +73,14 @@ impl Scan<'_, '_> {
         let file_bytes = self.files.len(generation)?;
         let head = self.files.page(generation, self.offset)?;
         // The header may be torn before its checksum: magic and generation show that something was written here.
-        let mut torn =
-            matches!(bad, BadFrame::Body(_)) || (u32_at(head, 0) == FRAME_MAGIC && u64_at(head, 8) == generation);
+        let mut torn = matches!(bad, BadFrame::Body(_)) || begins_like_frame(head, generation);
         let mut at = self.offset;
         while at < file_bytes.min(self.header.segment_bytes) {
             let tag = self.files.tag;
             let page = self.files.page(generation, at)?;
-            if let Some(frame) = FrameHeader::decode(page, generation).ok().filter(|frame| frame.tag == tag) {
+            if let Ok(frame) = FrameHeader::decode(page, generation)
+                && frame.tag == tag
+            {
                 if sequence + 2 <= frame.sequence {
                     return self.damaged(format!(
                         "{bad}, but frame {} follows it, and was written only after frame {sequence} was durable",
@@ -112,7 +113,7 @@ impl Scan<'_, '_> {
     }
 
     /// Reads the frame at `offset`, which must end by `limit`, and visits its records. The inner error is a bad frame.
-    fn step(&mut self, limit: u64, visit: &mut Visit<'_>) -> Result<Result<(), BadFrame>, RecoverError> {
+    fn read_frame(&mut self, limit: u64, visit: &mut Visit<'_>) -> Result<Result<(), BadFrame>, RecoverError> {
         let generation = self.header.generation;
         let head = self.files.page(generation, self.offset)?;
         let frame = match FrameHeader::decode(head, generation) {
