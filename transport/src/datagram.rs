@@ -7,7 +7,8 @@
 //! [`lane`](crate::lane) handles loss, duplication and reordering. The checksum detects corruption; the token
 //! identifies the sender.
 
-use crate::bytes::{get_u16, get_u32, get_u64, get_u128, put_u16, put_u32, put_u64, put_u128};
+use zerocopy::little_endian::{U16, U32, U64, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// The first four bytes of every datagram, "SYND".
 pub const DATAGRAM_MAGIC: u32 = u32::from_le_bytes(*b"SYND");
@@ -23,14 +24,20 @@ pub const DATAGRAM_BODY_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - DATAGRAM_HEADER_
 /// The size of the checksum after the body.
 const CRC_BYTES: usize = 4;
 
-const AT_MAGIC: usize = 0;
-const AT_VERSION: usize = 4;
-const AT_KIND: usize = 6;
-const AT_RESERVED: usize = 7;
-const AT_SEQUENCE: usize = 8;
-const AT_TOKEN: usize = 16;
+/// The bytes before the body of a [`Datagram`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct DatagramLayout {
+    magic: U32,
+    version: U16,
+    kind: u8,
+    /// Must be zero.
+    reserved: u8,
+    sequence: U64,
+    token: U128,
+}
 
-const _: () = assert!(AT_TOKEN + 16 == DATAGRAM_HEADER_BYTES);
+const _: () = assert!(size_of::<DatagramLayout>() == DATAGRAM_HEADER_BYTES);
 
 /// Why bytes are not a datagram. They are simply dropped, since anybody can send to the port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -81,11 +88,12 @@ impl<'a> Datagram<'a> {
         assert!(self.body.len() <= DATAGRAM_BODY_BYTES_MAX, "a body of {} bytes", self.body.len());
         assert!(self.sequence > 0, "sequences begin at 1");
         let mut bytes = vec![0; DATAGRAM_HEADER_BYTES];
-        put_u32(&mut bytes, AT_MAGIC, DATAGRAM_MAGIC);
-        put_u16(&mut bytes, AT_VERSION, DATAGRAM_VERSION);
-        bytes[AT_KIND] = self.kind;
-        put_u64(&mut bytes, AT_SEQUENCE, self.sequence);
-        put_u128(&mut bytes, AT_TOKEN, self.token);
+        let layout = DatagramLayout::mut_from_bytes(&mut bytes).expect("the layout has the header's size");
+        layout.magic.set(DATAGRAM_MAGIC);
+        layout.version.set(DATAGRAM_VERSION);
+        layout.kind = self.kind;
+        layout.sequence.set(self.sequence);
+        layout.token.set(self.token);
         bytes.extend_from_slice(self.body);
         let crc = crc32c::crc32c(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
@@ -100,31 +108,27 @@ impl<'a> Datagram<'a> {
         if !(DATAGRAM_HEADER_BYTES + CRC_BYTES..=DATAGRAM_BYTES_MAX).contains(&bytes.len()) {
             return Err(DatagramError::Length(bytes.len()));
         }
-        let magic = get_u32(bytes, AT_MAGIC);
+        let (summed, crc) = bytes.split_last_chunk::<CRC_BYTES>().expect("the length was checked");
+        let (layout, body) = DatagramLayout::ref_from_prefix(summed).expect("the length was checked");
+        let magic = layout.magic.get();
         if magic != DATAGRAM_MAGIC {
             return Err(DatagramError::Magic(magic));
         }
         // Checked before the checksum, which another version may store elsewhere.
-        let version = get_u16(bytes, AT_VERSION);
+        let version = layout.version.get();
         if version != DATAGRAM_VERSION {
             return Err(DatagramError::Version(version));
         }
-        let (summed, crc) = bytes.split_at(bytes.len() - CRC_BYTES);
-        let found = get_u32(crc, 0);
+        let found = u32::from_le_bytes(*crc);
         let computed = crc32c::crc32c(summed);
         if found != computed {
             return Err(DatagramError::Crc { found, computed });
         }
-        let sequence = get_u64(bytes, AT_SEQUENCE);
-        if bytes[AT_RESERVED] != 0 || sequence == 0 {
+        let sequence = layout.sequence.get();
+        if layout.reserved != 0 || sequence == 0 {
             return Err(DatagramError::Fields);
         }
-        Ok(Self {
-            kind: bytes[AT_KIND],
-            sequence,
-            token: get_u128(bytes, AT_TOKEN),
-            body: &summed[DATAGRAM_HEADER_BYTES..],
-        })
+        Ok(Self { kind: layout.kind, sequence, token: layout.token.get(), body })
     }
 }
 
@@ -158,7 +162,7 @@ mod tests {
         bytes[at] = byte;
         let end = bytes.len() - CRC_BYTES;
         let crc = crc32c::crc32c(&bytes[..end]);
-        put_u32(&mut bytes, end, crc);
+        bytes[end..].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
 
@@ -170,10 +174,10 @@ mod tests {
         let without_sequence = Datagram { sequence: 1, ..SPECIMEN }.encode();
         assert!(Datagram::decode(&without_sequence).is_ok());
         let mut bytes = without_sequence;
-        bytes[AT_SEQUENCE] = 0;
+        bytes[std::mem::offset_of!(DatagramLayout, sequence)] = 0;
         let end = bytes.len() - CRC_BYTES;
         let crc = crc32c::crc32c(&bytes[..end]);
-        put_u32(&mut bytes, end, crc);
+        bytes[end..].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(Datagram::decode(&bytes), Err(DatagramError::Fields));
         assert_eq!(Datagram::decode(&SPECIMEN.encode()[..35]), Err(DatagramError::Length(35)));
         assert_eq!(Datagram::decode(&[0; DATAGRAM_BYTES_MAX + 1]), Err(DatagramError::Length(DATAGRAM_BYTES_MAX + 1)));

@@ -11,9 +11,11 @@ mod decoder;
 
 pub use decoder::{Decoder, Frame};
 
-use crc_fast::crc32_iscsi;
+use std::mem::offset_of;
 
-use crate::bytes::{get_u16, get_u32, get_u64, put_u16, put_u32, put_u64};
+use crc_fast::crc32_iscsi;
+use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// The first four bytes of every frame, "SYNW".
 pub const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"SYNW");
@@ -34,17 +36,6 @@ pub const KIND_HELLO_REPLY: u8 = 2;
 /// Flag for a body that carries its own checksums: `body_crc` is 0 and ignored.
 pub const FLAG_SELF_CHECKED: u8 = 1;
 
-const AT_MAGIC: usize = 0;
-const AT_VERSION: usize = 4;
-const AT_KIND: usize = 6;
-const AT_FLAGS: usize = 7;
-const AT_BODY_LEN: usize = 8;
-const AT_BODY_CRC: usize = 12;
-const AT_TAG: usize = 16;
-const AT_RESERVED: usize = 24;
-const AT_HEADER_CRC: usize = 28;
-
-const _: () = assert!(AT_HEADER_CRC + 4 == FRAME_HEADER_BYTES);
 const _: () = assert!(FRAME_HEADER_BYTES.is_multiple_of(FRAME_ALIGN));
 const _: () = assert!((FRAME_BODY_BYTES_MAX as usize).is_multiple_of(FRAME_ALIGN));
 
@@ -115,6 +106,32 @@ pub struct FrameHeader {
     pub tag: u64,
 }
 
+/// The bytes of a [`FrameHeader`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct FrameLayout {
+    magic: U32,
+    version: U16,
+    kind: u8,
+    flags: u8,
+    body_len: U32,
+    body_crc: U32,
+    tag: U64,
+    /// Must be zero.
+    reserved: U32,
+    /// Covers all the fields above.
+    header_crc: U32,
+}
+
+const _: () = assert!(size_of::<FrameLayout>() == FRAME_HEADER_BYTES);
+
+impl FrameLayout {
+    #[inline]
+    fn compute_crc(&self) -> u32 {
+        crc32_iscsi(&self.as_bytes()[..offset_of!(Self, header_crc)])
+    }
+}
+
 impl FrameHeader {
     /// The header of `body`, whose checksum is computed here.
     ///
@@ -150,16 +167,16 @@ impl FrameHeader {
         assert!(self.flags & !FLAG_SELF_CHECKED == 0, "flags {:#04x}", self.flags);
         assert!(self.flags & FLAG_SELF_CHECKED == 0 || self.body_crc == 0);
         let mut bytes = [0; FRAME_HEADER_BYTES];
-        put_u32(&mut bytes, AT_MAGIC, FRAME_MAGIC);
-        put_u16(&mut bytes, AT_VERSION, FRAME_VERSION);
-        bytes[AT_KIND] = self.kind;
-        bytes[AT_FLAGS] = self.flags;
-        put_u32(&mut bytes, AT_BODY_LEN, self.body_len);
-        put_u32(&mut bytes, AT_BODY_CRC, self.body_crc);
-        put_u64(&mut bytes, AT_TAG, self.tag);
-        put_u32(&mut bytes, AT_RESERVED, 0);
-        let crc = crc32_iscsi(&bytes[..AT_HEADER_CRC]);
-        put_u32(&mut bytes, AT_HEADER_CRC, crc);
+        let layout = FrameLayout::mut_from_bytes(&mut bytes).expect("the layout has the header's size");
+        layout.magic.set(FRAME_MAGIC);
+        layout.version.set(FRAME_VERSION);
+        layout.kind = self.kind;
+        layout.flags = self.flags;
+        layout.body_len.set(self.body_len);
+        layout.body_crc.set(self.body_crc);
+        layout.tag.set(self.tag);
+        let crc = layout.compute_crc();
+        layout.header_crc.set(crc);
         bytes
     }
 
@@ -168,34 +185,34 @@ impl FrameHeader {
     /// # Errors
     /// If `bytes` does not start with a valid header.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let Some(bytes) = bytes.get(..FRAME_HEADER_BYTES) else {
+        let Ok((layout, _)) = FrameLayout::ref_from_prefix(bytes) else {
             return Err(FrameError::TooShort(bytes.len()));
         };
-        let magic = get_u32(bytes, AT_MAGIC);
+        let magic = layout.magic.get();
         if magic != FRAME_MAGIC {
             return Err(FrameError::Magic(magic));
         }
         // Checked before the checksum, which another version may store elsewhere.
-        let version = get_u16(bytes, AT_VERSION);
+        let version = layout.version.get();
         if version != FRAME_VERSION {
             return Err(FrameError::Version(version));
         }
-        let found = get_u32(bytes, AT_HEADER_CRC);
-        let computed = crc32_iscsi(&bytes[..AT_HEADER_CRC]);
+        let found = layout.header_crc.get();
+        let computed = layout.compute_crc();
         if found != computed {
             return Err(FrameError::HeaderCrc { found, computed });
         }
         let header = Self {
-            kind: bytes[AT_KIND],
-            flags: bytes[AT_FLAGS],
-            body_len: get_u32(bytes, AT_BODY_LEN),
-            body_crc: get_u32(bytes, AT_BODY_CRC),
-            tag: get_u64(bytes, AT_TAG),
+            kind: layout.kind,
+            flags: layout.flags,
+            body_len: layout.body_len.get(),
+            body_crc: layout.body_crc.get(),
+            tag: layout.tag.get(),
         };
         if header.flags & !FLAG_SELF_CHECKED != 0 {
             return Err(FrameError::Flags(header.flags));
         }
-        if get_u32(bytes, AT_RESERVED) != 0 || (header.is_self_checked() && header.body_crc != 0) {
+        if layout.reserved.get() != 0 || (header.is_self_checked() && header.body_crc != 0) {
             return Err(FrameError::Reserved);
         }
         header.check_len(FRAME_BODY_BYTES_MAX)?;

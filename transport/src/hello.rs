@@ -9,12 +9,14 @@
 mod facts;
 mod founders;
 mod judge;
+mod layout;
 
 pub use facts::ClusterFacts;
 pub use founders::Founders;
 pub use judge::{Identity, KnownPeer, Refusal, judge, judge_reply};
 
-use crate::bytes::{get_u16, get_u32, get_u64, get_u128, put_u16, put_u32, put_u64, put_u128};
+use layout::{HelloLayout, REPLY_BYTES, RULE_BYTES, ReplyLayout, RuleLayout};
+use zerocopy::{FromBytes, IntoBytes};
 
 /// The lowest supported protocol version.
 pub const PROTOCOL_VERSION_MIN: u16 = 11;
@@ -37,55 +39,7 @@ pub const ADDRESS_BYTES_MAX: usize = 259;
 const _: () = assert!(PROTOCOL_VERSION_MIN <= PROTOCOL_VERSION_MAX);
 const RULES_BYTES_MAX: usize = REPLICA_RULES_MAX * RULE_BYTES;
 const _: () = assert!(HELLO_BYTES + RULES_BYTES_MAX + ADDRESS_BYTES_MAX <= HELLO_BYTES_MAX);
-const _: () = assert!(REPLY_AT_TEXT + REPLY_TEXT_BYTES_MAX + RULES_BYTES_MAX + facts::FACTS_BYTES <= HELLO_BYTES_MAX);
-const _: () = assert!(AT_FOUNDERS + founders::FOUNDERS_BYTES <= AT_SOUGHT_NODE);
-
-const AT_ROLE: usize = 0;
-const AT_VERSION_MIN: usize = 2;
-const AT_VERSION_MAX: usize = 4;
-const AT_FLAGS: usize = 6;
-const AT_SHARD: usize = 8;
-const AT_SHARD_COUNT: usize = 12;
-const AT_CLUSTER: usize = 16;
-const AT_INCARNATION: usize = 32;
-const AT_TARGET_INCARNATION: usize = 48;
-const AT_NODE: usize = 64;
-const AT_BOOT: usize = 72;
-const AT_TARGET_NODE: usize = 80;
-const AT_WAL_SEQUENCE_SEEN: usize = 88;
-const AT_REPLICA: usize = 96;
-const AT_TARGET_REPLICA: usize = 112;
-const AT_SEEN_REPLICA: usize = 128;
-const AT_FOUNDING: usize = 144;
-const AT_PHASE_2: usize = 148;
-const AT_RULES: usize = 150;
-const AT_FIRST_SHARDS: usize = 152;
-const AT_GROUPS: usize = 156;
-const AT_ADDRESS_LEN: usize = 160;
-const AT_TARGET_SHARD: usize = 164;
-const AT_TARGET_SHARD_COUNT: usize = 168;
-const AT_FOUNDERS: usize = 172;
-const AT_SOUGHT_NODE: usize = 240;
-
-const REPLY_AT_STATUS: usize = 0;
-const REPLY_AT_TEXT_LEN: usize = 2;
-const REPLY_AT_SHARD_COUNT: usize = 4;
-const REPLY_AT_NODE: usize = 8;
-const REPLY_AT_BOOT: usize = 16;
-const REPLY_AT_WAL_SEQUENCE_SEEN: usize = 24;
-const REPLY_AT_INCARNATION: usize = 32;
-const REPLY_AT_REPLICA: usize = 48;
-const REPLY_AT_TARGET_REPLICA: usize = 64;
-const REPLY_AT_SEEN_REPLICA: usize = 80;
-const REPLY_AT_FLAGS: usize = 96;
-const REPLY_AT_RULES: usize = 98;
-const REPLY_AT_FOUNDING: usize = 100;
-const REPLY_AT_FIRST_SHARDS: usize = 104;
-const REPLY_AT_REGISTRATIONS_LEN: usize = 108;
-const REPLY_AT_TEXT: usize = 112;
-
-/// The encoded size of a [`ReplicaRule`]: shards, shard, replica.
-const RULE_BYTES: usize = 24;
+const _: () = assert!(REPLY_BYTES + REPLY_TEXT_BYTES_MAX + RULES_BYTES_MAX + facts::FACTS_BYTES <= HELLO_BYTES_MAX);
 
 const FLAG_REPLACEMENT: u16 = 1;
 const FLAG_FOUNDER: u16 = 2;
@@ -253,28 +207,29 @@ impl Hello {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; HELLO_BYTES];
-        put_u16(&mut bytes, AT_ROLE, self.role as u16);
-        put_u16(&mut bytes, AT_VERSION_MIN, self.version_min);
-        put_u16(&mut bytes, AT_VERSION_MAX, self.version_max);
-        put_u32(&mut bytes, AT_SHARD, self.shard);
-        put_u32(&mut bytes, AT_SHARD_COUNT, self.shard_count);
-        put_u128(&mut bytes, AT_CLUSTER, self.cluster);
-        put_u128(&mut bytes, AT_INCARNATION, self.incarnation);
-        put_u128(&mut bytes, AT_TARGET_INCARNATION, self.target_incarnation);
-        put_u64(&mut bytes, AT_NODE, self.node);
-        put_u64(&mut bytes, AT_BOOT, self.boot);
-        put_u64(&mut bytes, AT_TARGET_NODE, self.target_node);
-        put_u64(&mut bytes, AT_WAL_SEQUENCE_SEEN, self.wal_sequence_seen);
-        put_u16(&mut bytes, AT_FLAGS, flags_of(self.replacement, self.founder));
-        put_u128(&mut bytes, AT_REPLICA, self.replica);
-        put_u128(&mut bytes, AT_TARGET_REPLICA, self.target_replica);
-        put_u128(&mut bytes, AT_SEEN_REPLICA, self.seen_replica);
-        put_u32(&mut bytes, AT_FOUNDING, self.founding);
-        put_u32(&mut bytes, AT_FIRST_SHARDS, self.first_shards);
-        put_u32(&mut bytes, AT_GROUPS, self.groups);
-        put_u16(&mut bytes, AT_RULES, self.rules.len() as u16);
-        put_rules(&mut bytes, &self.rules);
-        put_u16(&mut bytes, AT_PHASE_2, self.phase_2);
+        let layout = HelloLayout::mut_from_bytes(&mut bytes).expect("the layout has this size");
+        layout.role.set(self.role as u16);
+        layout.version_min.set(self.version_min);
+        layout.version_max.set(self.version_max);
+        layout.shard.set(self.shard);
+        layout.shard_count.set(self.shard_count);
+        layout.cluster.set(self.cluster);
+        layout.incarnation.set(self.incarnation);
+        layout.target_incarnation.set(self.target_incarnation);
+        layout.node.set(self.node);
+        layout.boot.set(self.boot);
+        layout.target_node.set(self.target_node);
+        layout.wal_sequence_seen.set(self.wal_sequence_seen);
+        layout.flags.set(flags_of(self.replacement, self.founder));
+        layout.replica.set(self.replica);
+        layout.target_replica.set(self.target_replica);
+        layout.seen_replica.set(self.seen_replica);
+        layout.founding.set(self.founding);
+        layout.first_shards.set(self.first_shards);
+        layout.groups.set(self.groups);
+        layout.rule_count.set(self.rules.len() as u16);
+        layout.phase_2.set(self.phase_2);
+        append_rules(&mut bytes, &self.rules);
         bytes
     }
 
@@ -283,15 +238,17 @@ impl Hello {
     /// # Panics
     /// Like [`encode`](Self::encode).
     #[must_use]
-    pub fn encode_with(&self, Extension { address, target, founders, sought_node }: Extension<'_>) -> Vec<u8> {
+    pub fn encode_with(&self, extension: Extension<'_>) -> Vec<u8> {
+        let Extension { address, target, founders, sought_node } = extension;
         let mut bytes = self.encode();
+        let (layout, _) = HelloLayout::mut_from_prefix(&mut bytes).expect("a hello starts with its layout");
         let (shard, shard_count) = target.unwrap_or_default();
-        put_u32(&mut bytes, AT_TARGET_SHARD, shard);
-        put_u32(&mut bytes, AT_TARGET_SHARD_COUNT, shard_count);
-        founders.put(&mut bytes, AT_FOUNDERS);
-        put_u64(&mut bytes, AT_SOUGHT_NODE, sought_node);
+        layout.target_shard.set(shard);
+        layout.target_shard_count.set(shard_count);
+        layout.founders = founders.encode();
+        layout.sought_node.set(sought_node);
         if address.len() <= ADDRESS_BYTES_MAX {
-            put_u16(&mut bytes, AT_ADDRESS_LEN, address.len() as u16);
+            layout.address_len.set(address.len() as u16);
             bytes.extend_from_slice(address.as_bytes());
         }
         bytes
@@ -300,16 +257,20 @@ impl Hello {
     /// The extension in the body of a valid hello. Invalid fields count as absent.
     #[must_use]
     pub fn extension_in(bytes: &[u8]) -> Extension<'_> {
-        let at = HELLO_BYTES + usize::from(get_u16(bytes, AT_RULES)) * RULE_BYTES;
-        let len = usize::from(get_u16(bytes, AT_ADDRESS_LEN));
-        let address = bytes.get(at..at + len).filter(|_| len <= ADDRESS_BYTES_MAX);
-        let shard = get_u32(bytes, AT_TARGET_SHARD);
-        let shard_count = get_u32(bytes, AT_TARGET_SHARD_COUNT);
+        let (layout, rest) = HelloLayout::ref_from_prefix(bytes).expect("the hello is valid");
+        let address_at = usize::from(layout.rule_count.get()) * RULE_BYTES;
+        let address_len = usize::from(layout.address_len.get());
+        let address = match rest.get(address_at..address_at + address_len) {
+            Some(address) if address_len <= ADDRESS_BYTES_MAX => std::str::from_utf8(address).unwrap_or(""),
+            _ => "",
+        };
+        let shard = layout.target_shard.get();
+        let shard_count = layout.target_shard_count.get();
         Extension {
-            address: address.and_then(|address| std::str::from_utf8(address).ok()).unwrap_or(""),
+            address,
             target: (shard < shard_count).then_some((shard, shard_count)),
-            founders: Founders::get(bytes, AT_FOUNDERS),
-            sought_node: get_u64(bytes, AT_SOUGHT_NODE),
+            founders: Founders::decode(&layout.founders),
+            sought_node: layout.sought_node.get(),
         }
     }
 
@@ -321,7 +282,8 @@ impl Hello {
         if bytes.len() < HELLO_BYTES || HELLO_BYTES_MAX < bytes.len() {
             return Err(HelloError::Length(bytes.len()));
         }
-        let role = match get_u16(bytes, AT_ROLE) {
+        let (layout, rest) = HelloLayout::ref_from_prefix(bytes).expect("the length was checked");
+        let role = match layout.role.get() {
             1 => Role::Peer,
             2 => Role::Client,
             3 => Role::Caller,
@@ -329,27 +291,27 @@ impl Hello {
         };
         let hello = Self {
             role,
-            version_min: get_u16(bytes, AT_VERSION_MIN),
-            version_max: get_u16(bytes, AT_VERSION_MAX),
-            cluster: get_u128(bytes, AT_CLUSTER),
-            node: get_u64(bytes, AT_NODE),
-            incarnation: get_u128(bytes, AT_INCARNATION),
-            boot: get_u64(bytes, AT_BOOT),
-            target_node: get_u64(bytes, AT_TARGET_NODE),
-            target_incarnation: get_u128(bytes, AT_TARGET_INCARNATION),
-            shard: get_u32(bytes, AT_SHARD),
-            shard_count: get_u32(bytes, AT_SHARD_COUNT),
-            phase_2: get_u16(bytes, AT_PHASE_2),
-            replacement: get_u16(bytes, AT_FLAGS) & FLAG_REPLACEMENT != 0,
-            founder: get_u16(bytes, AT_FLAGS) & FLAG_FOUNDER != 0,
-            founding: get_u32(bytes, AT_FOUNDING),
-            replica: get_u128(bytes, AT_REPLICA),
-            target_replica: get_u128(bytes, AT_TARGET_REPLICA),
-            seen_replica: get_u128(bytes, AT_SEEN_REPLICA),
-            wal_sequence_seen: get_u64(bytes, AT_WAL_SEQUENCE_SEEN),
-            first_shards: get_u32(bytes, AT_FIRST_SHARDS),
-            groups: get_u32(bytes, AT_GROUPS),
-            rules: get_rules(bytes, HELLO_BYTES, get_u16(bytes, AT_RULES))?,
+            version_min: layout.version_min.get(),
+            version_max: layout.version_max.get(),
+            cluster: layout.cluster.get(),
+            node: layout.node.get(),
+            incarnation: layout.incarnation.get(),
+            boot: layout.boot.get(),
+            target_node: layout.target_node.get(),
+            target_incarnation: layout.target_incarnation.get(),
+            shard: layout.shard.get(),
+            shard_count: layout.shard_count.get(),
+            phase_2: layout.phase_2.get(),
+            replacement: layout.flags.get() & FLAG_REPLACEMENT != 0,
+            founder: layout.flags.get() & FLAG_FOUNDER != 0,
+            founding: layout.founding.get(),
+            replica: layout.replica.get(),
+            target_replica: layout.target_replica.get(),
+            seen_replica: layout.seen_replica.get(),
+            wal_sequence_seen: layout.wal_sequence_seen.get(),
+            first_shards: layout.first_shards.get(),
+            groups: layout.groups.get(),
+            rules: decode_rules(rest, layout.rule_count.get())?,
         };
         let min = hello.version_min;
         let max = hello.version_max;
@@ -505,24 +467,25 @@ impl HelloReply {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let text = cut(&self.text, REPLY_TEXT_BYTES_MAX);
-        let mut bytes = vec![0; REPLY_AT_TEXT];
-        put_u16(&mut bytes, REPLY_AT_STATUS, self.status as u16);
-        put_u16(&mut bytes, REPLY_AT_TEXT_LEN, text.len() as u16);
-        put_u32(&mut bytes, REPLY_AT_SHARD_COUNT, self.shard_count);
-        put_u64(&mut bytes, REPLY_AT_NODE, self.node);
-        put_u64(&mut bytes, REPLY_AT_BOOT, self.boot);
-        put_u64(&mut bytes, REPLY_AT_WAL_SEQUENCE_SEEN, self.wal_sequence_seen);
-        put_u128(&mut bytes, REPLY_AT_INCARNATION, self.incarnation);
-        put_u128(&mut bytes, REPLY_AT_REPLICA, self.replica);
-        put_u128(&mut bytes, REPLY_AT_TARGET_REPLICA, self.target_replica);
-        put_u128(&mut bytes, REPLY_AT_SEEN_REPLICA, self.seen_replica);
-        put_u16(&mut bytes, REPLY_AT_FLAGS, flags_of(self.replacement, self.founder));
-        put_u32(&mut bytes, REPLY_AT_FOUNDING, self.founding);
-        put_u16(&mut bytes, REPLY_AT_RULES, self.rules.len() as u16);
-        put_u32(&mut bytes, REPLY_AT_FIRST_SHARDS, self.first_shards);
-        put_u16(&mut bytes, REPLY_AT_REGISTRATIONS_LEN, self.registrations.len() as u16);
+        let mut bytes = vec![0; REPLY_BYTES];
+        let layout = ReplyLayout::mut_from_bytes(&mut bytes).expect("the layout has this size");
+        layout.status.set(self.status as u16);
+        layout.text_len.set(text.len() as u16);
+        layout.shard_count.set(self.shard_count);
+        layout.node.set(self.node);
+        layout.boot.set(self.boot);
+        layout.wal_sequence_seen.set(self.wal_sequence_seen);
+        layout.incarnation.set(self.incarnation);
+        layout.replica.set(self.replica);
+        layout.target_replica.set(self.target_replica);
+        layout.seen_replica.set(self.seen_replica);
+        layout.flags.set(flags_of(self.replacement, self.founder));
+        layout.founding.set(self.founding);
+        layout.rule_count.set(self.rules.len() as u16);
+        layout.first_shards.set(self.first_shards);
+        layout.registrations_len.set(self.registrations.len() as u16);
         bytes.extend_from_slice(text.as_bytes());
-        put_rules(&mut bytes, &self.rules);
+        append_rules(&mut bytes, &self.rules);
         bytes.extend_from_slice(&self.registrations);
         if let Some(facts) = &self.facts {
             bytes.extend_from_slice(&facts.encode());
@@ -535,66 +498,80 @@ impl HelloReply {
     /// # Errors
     /// If the body is not a valid reply.
     pub fn decode(bytes: &[u8]) -> Result<Self, HelloError> {
-        if bytes.len() < REPLY_AT_TEXT || HELLO_BYTES_MAX < bytes.len() {
+        if bytes.len() < REPLY_BYTES || HELLO_BYTES_MAX < bytes.len() {
             return Err(HelloError::Length(bytes.len()));
         }
-        let text_len = get_u16(bytes, REPLY_AT_TEXT_LEN) as usize;
-        let text = bytes.get(REPLY_AT_TEXT..REPLY_AT_TEXT + text_len);
-        let Some(text) = text.filter(|text| text.len() <= REPLY_TEXT_BYTES_MAX) else {
+        let (layout, rest) = ReplyLayout::ref_from_prefix(bytes).expect("the length was checked");
+        let text_len = usize::from(layout.text_len.get());
+        if text_len > rest.len() || text_len > REPLY_TEXT_BYTES_MAX {
             return Err(HelloError::Length(bytes.len()));
-        };
-        let rules = get_rules(bytes, REPLY_AT_TEXT + text.len(), get_u16(bytes, REPLY_AT_RULES))?;
-        let start = rules.len() * RULE_BYTES;
-        let end = start + usize::from(get_u16(bytes, REPLY_AT_REGISTRATIONS_LEN));
-        let registrations =
-            bytes[REPLY_AT_TEXT + text.len()..].get(start..end).filter(|_| end <= REPLY_REGISTRATIONS_BYTES_MAX);
+        }
+        let (text, after_text) = rest.split_at(text_len);
+        let rules = decode_rules(after_text, layout.rule_count.get())?;
+        let status = HelloStatus::of_code(layout.status.get())?;
+        let rules_end = rules.len() * RULE_BYTES;
+        let registrations_end = rules_end + usize::from(layout.registrations_len.get());
+        if registrations_end > after_text.len() || registrations_end > REPLY_REGISTRATIONS_BYTES_MAX {
+            return Err(HelloError::Length(bytes.len()));
+        }
         Ok(Self {
-            status: HelloStatus::of_code(get_u16(bytes, REPLY_AT_STATUS))?,
-            node: get_u64(bytes, REPLY_AT_NODE),
-            incarnation: get_u128(bytes, REPLY_AT_INCARNATION),
-            boot: get_u64(bytes, REPLY_AT_BOOT),
-            shard_count: get_u32(bytes, REPLY_AT_SHARD_COUNT),
-            replacement: get_u16(bytes, REPLY_AT_FLAGS) & FLAG_REPLACEMENT != 0,
-            founder: get_u16(bytes, REPLY_AT_FLAGS) & FLAG_FOUNDER != 0,
-            founding: get_u32(bytes, REPLY_AT_FOUNDING),
-            replica: get_u128(bytes, REPLY_AT_REPLICA),
-            target_replica: get_u128(bytes, REPLY_AT_TARGET_REPLICA),
-            seen_replica: get_u128(bytes, REPLY_AT_SEEN_REPLICA),
-            wal_sequence_seen: get_u64(bytes, REPLY_AT_WAL_SEQUENCE_SEEN),
-            first_shards: get_u32(bytes, REPLY_AT_FIRST_SHARDS),
+            status,
+            node: layout.node.get(),
+            incarnation: layout.incarnation.get(),
+            boot: layout.boot.get(),
+            shard_count: layout.shard_count.get(),
+            replacement: layout.flags.get() & FLAG_REPLACEMENT != 0,
+            founder: layout.flags.get() & FLAG_FOUNDER != 0,
+            founding: layout.founding.get(),
+            replica: layout.replica.get(),
+            target_replica: layout.target_replica.get(),
+            seen_replica: layout.seen_replica.get(),
+            wal_sequence_seen: layout.wal_sequence_seen.get(),
+            first_shards: layout.first_shards.get(),
             rules,
-            registrations: registrations.ok_or(HelloError::Length(bytes.len()))?.to_vec(),
-            facts: bytes[REPLY_AT_TEXT + text.len()..].get(end..).and_then(ClusterFacts::decode),
+            registrations: after_text[rules_end..registrations_end].to_vec(),
+            facts: ClusterFacts::decode(&after_text[registrations_end..]),
             text: String::from_utf8_lossy(text).into_owned(),
         })
     }
 }
 
-fn put_rules(bytes: &mut Vec<u8>, rules: &[ReplicaRule]) {
+fn append_rules(bytes: &mut Vec<u8>, rules: &[ReplicaRule]) {
     assert!(rules.len() <= REPLICA_RULES_MAX, "{} rules do not fit into a handshake", rules.len());
     for rule in rules {
-        let at = bytes.len();
-        bytes.resize(at + RULE_BYTES, 0);
-        put_u32(bytes, at, rule.shards);
-        put_u32(bytes, at + 4, rule.shard);
-        put_u128(bytes, at + 8, rule.replica);
+        let layout = RuleLayout { shards: rule.shards.into(), shard: rule.shard.into(), replica: rule.replica.into() };
+        bytes.extend_from_slice(layout.as_bytes());
     }
 }
 
-fn get_rules(bytes: &[u8], at: usize, count: u16) -> Result<Vec<ReplicaRule>, HelloError> {
+/// Decodes `count` rules from the start of `bytes`.
+fn decode_rules(bytes: &[u8], count: u16) -> Result<Vec<ReplicaRule>, HelloError> {
     let count = usize::from(count);
-    let rules = bytes.get(at..at + count * RULE_BYTES).filter(|_| count <= REPLICA_RULES_MAX);
-    let rule = |bytes: &[u8]| {
-        let shards = get_u32(bytes, 0);
-        let shard = get_u32(bytes, 4);
-        let replica = get_u128(bytes, 8);
-        (shard < shards).then_some(ReplicaRule { shards, shard, replica })
-    };
-    rules.and_then(|rules| rules.chunks_exact(RULE_BYTES).map(rule).collect()).ok_or(HelloError::Rules)
+    if count > REPLICA_RULES_MAX {
+        return Err(HelloError::Rules);
+    }
+    let (layouts, _) = <[RuleLayout]>::ref_from_prefix_with_elems(bytes, count).map_err(|_| HelloError::Rules)?;
+    let mut rules = Vec::new();
+    for layout in layouts {
+        let rule =
+            ReplicaRule { shards: layout.shards.get(), shard: layout.shard.get(), replica: layout.replica.get() };
+        if rule.shard >= rule.shards {
+            return Err(HelloError::Rules);
+        }
+        rules.push(rule);
+    }
+    Ok(rules)
 }
 
 fn flags_of(replacement: bool, founder: bool) -> u16 {
-    (if replacement { FLAG_REPLACEMENT } else { 0 }) | (if founder { FLAG_FOUNDER } else { 0 })
+    let mut flags = 0;
+    if replacement {
+        flags |= FLAG_REPLACEMENT;
+    }
+    if founder {
+        flags |= FLAG_FOUNDER;
+    }
+    flags
 }
 
 /// The longest prefix of `text` with at most `bytes_max` bytes and only whole characters.

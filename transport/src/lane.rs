@@ -7,17 +7,15 @@
 //! - [`Lane::take`] accepts only increasing sequence numbers, so it drops duplicated and reordered datagrams.
 //! - [`Lane::ask`] relies on UDP alone only while fewer than [`UNANSWERED_MAX`] earlier requests are unanswered.
 
-use crate::bytes::{get_u16, get_u128, put_u16, put_u128};
+use zerocopy::little_endian::{U16, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
 use crate::datagram::Datagram;
 
 /// After this many consecutive unanswered UDP heartbeats, heartbeats are also sent over the TCP connection.
 pub const UNANSWERED_MAX: u32 = 2;
 /// The encoded size of a [`LaneOffer`].
 pub const LANE_OFFER_BYTES: usize = 24;
-
-const AT_TOKEN: usize = 0;
-const AT_PORT: usize = 16;
-const AT_ZEROS: usize = 18;
 
 /// The UDP port and token that one end of a connection advertises to the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,22 +26,36 @@ pub struct LaneOffer {
     pub token: u128,
 }
 
+/// The bytes of a [`LaneOffer`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct OfferLayout {
+    token: U128,
+    port: U16,
+    /// Must be zero.
+    reserved: [u8; 6],
+}
+
+const _: () = assert!(size_of::<OfferLayout>() == LANE_OFFER_BYTES);
+
 impl LaneOffer {
     /// Encodes the offer as the body of a wire frame.
     #[must_use]
     pub fn encode(&self) -> [u8; LANE_OFFER_BYTES] {
         let mut bytes = [0; LANE_OFFER_BYTES];
-        put_u128(&mut bytes, AT_TOKEN, self.token);
-        put_u16(&mut bytes, AT_PORT, self.port);
+        let layout = OfferLayout::mut_from_bytes(&mut bytes).expect("the layout has the offer's size");
+        layout.token.set(self.token);
+        layout.port.set(self.port);
         bytes
     }
 
     /// Parses a wire frame's body; `None` if it is not a valid UDP port and token.
     #[must_use]
     pub fn decode(body: &[u8]) -> Option<Self> {
-        let body: &[u8; LANE_OFFER_BYTES] = body.try_into().ok()?;
-        let offer = Self { port: get_u16(body, AT_PORT), token: get_u128(body, AT_TOKEN) };
-        (offer.port > 0 && offer.token > 0 && body[AT_ZEROS..].iter().all(|byte| *byte == 0)).then_some(offer)
+        let layout = OfferLayout::ref_from_bytes(body).ok()?;
+        let offer = Self { port: layout.port.get(), token: layout.token.get() };
+        let is_valid = offer.port > 0 && offer.token > 0 && layout.reserved == [0; 6];
+        is_valid.then_some(offer)
     }
 }
 
@@ -101,7 +113,9 @@ impl Lane {
 
     /// Counts a heartbeat sent by UDP. Returns false if it must also be sent over the TCP connection.
     pub fn ask(&mut self) -> bool {
-        self.is_working &= !self.is_silent();
+        if self.is_silent() {
+            self.is_working = false;
+        }
         self.unanswered = self.unanswered.saturating_add(1);
         self.is_working
     }

@@ -44,8 +44,6 @@ pub mod peer;
 #[cfg_attr(not(feature = "tls"), path = "tls/disabled.rs")]
 pub mod tls;
 
-mod bytes;
-
 pub use datagram::{DATAGRAM_BODY_BYTES_MAX, DATAGRAM_BYTES_MAX, DATAGRAM_HEADER_BYTES, Datagram, DatagramError};
 pub use frame::{
     Decoder, FLAG_SELF_CHECKED, FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FRAME_VERSION, Frame, FrameError,

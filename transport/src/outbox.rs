@@ -101,6 +101,12 @@ struct BulkFrame {
     bytes: usize,
 }
 
+/// The result of one vectored write, in bytes.
+struct Progress {
+    sent: usize,
+    offered: usize,
+}
+
 impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     /// An empty outbox, with a limit of `bytes_max` bytes per queue.
     #[must_use]
@@ -219,6 +225,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         assert!(n <= self.queued_bytes(), "{n} bytes sent of {}", self.queued_bytes());
         self.pinned = false;
         self.sent_bytes = self.sent_bytes.saturating_add(n);
+        // The bytes were sent in the order of `slices`: the rest of a begun bulk frame, control, then bulk.
         if self.bulk_begun {
             n -= self.advance_bulk_frame(n);
         }
@@ -243,25 +250,25 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         assert!(!self.pinned, "a pinned copy is being written: advance by what was written first");
         while !self.is_empty() {
             // Most flushes have a few slices, for which a large array would cost more to initialise than to fill.
-            let (sent, bytes) = if self.control.len() + self.bulk.len() <= 4 {
+            let Progress { sent, offered } = if self.control.len() + self.bulk.len() <= 4 {
                 self.send_slices::<4, E>(&mut send)?
             } else {
                 self.send_slices::<SLICES_MAX, E>(&mut send)?
             };
-            assert!(sent <= bytes, "{sent} bytes sent of {bytes}");
+            assert!(sent <= offered, "{sent} bytes sent of {offered}");
             self.advance(sent);
-            if sent < bytes {
+            if sent < offered {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Offers at most `N` slices. Returns the bytes that were sent, and those that were offered.
+    /// Offers at most `N` slices to `send`.
     fn send_slices<const N: usize, E>(
         &self,
         send: impl FnOnce(&[IoSlice<'_>]) -> Result<usize, E>,
-    ) -> Result<(usize, usize), E> {
+    ) -> Result<Progress, E> {
         let mut slices = [IoSlice::new(&[]); N];
         let mut count = 0;
         let mut bytes = 0;
@@ -270,7 +277,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
             count += 1;
             bytes += slice.len();
         }
-        Ok((send(&slices[..count])?, bytes))
+        Ok(Progress { sent: send(&slices[..count])?, offered: bytes })
     }
 
     /// Copies at most `bytes_max` of the next bytes, all from one queue, and pins them at the front. This is for an
@@ -317,7 +324,8 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
 
     #[inline]
     fn bulk_slice(&self, position: usize) -> &[u8] {
-        &self.bulk[position].as_slice()[if position == 0 { self.bulk_front_sent } else { 0 }..]
+        let sent = if position == 0 { self.bulk_front_sent } else { 0 };
+        &self.bulk[position].as_slice()[sent..]
     }
 
     /// The number of chunks left of a partly sent bulk frame, which must go before any control frame.

@@ -83,7 +83,11 @@ impl Tls {
             Ok(is_new)
         });
         // Independent of the certificate: a revocation must not wait for a broken one to be fixed.
-        let revoked = revoked.map(|revoked| std::mem::replace(&mut state.revoked, revoked) != state.revoked);
+        let revoked = revoked.map(|revoked| {
+            let is_new = revoked != state.revoked;
+            state.revoked = revoked;
+            is_new
+        });
         let results = [renewed, revoked];
         state.errors = results.iter().filter_map(|result| result.clone().err()).collect();
         results.contains(&Ok(true))
@@ -101,7 +105,10 @@ impl Tls {
 
     /// A warning, if the certificate has expired or soon will.
     pub fn warning(&self) -> Option<String> {
-        let expiry = Some(self.expiry()).filter(|expiry| expiry.is_near())?;
+        let expiry = self.expiry();
+        if !expiry.is_near() {
+            return None;
+        }
         Some(format!("the certificate {} {expiry}: renew it", self.settings.certificate.display()))
     }
 

@@ -50,6 +50,13 @@ enum State {
     Failed(FrameError),
 }
 
+/// A validated frame whose body is still in the buffer.
+struct TakenFrame {
+    header: FrameHeader,
+    /// The offset of the body in the buffer.
+    body_at: usize,
+}
+
 impl Default for Decoder {
     fn default() -> Self {
         Self::new()
@@ -95,7 +102,7 @@ impl Decoder {
         let capacity_wanted = (frame_bytes + SPACE_BYTES_MIN).max(BUFFER_BYTES);
         if self.buffer.capacity() < capacity_wanted {
             self.rebase(capacity_wanted);
-        } else if self.shrinks(capacity_wanted) {
+        } else if self.count_read_toward_shrink(capacity_wanted) {
             self.rebase(BUFFER_BYTES);
         } else if self.start == self.end {
             self.start = 0;
@@ -104,7 +111,8 @@ impl Decoder {
             || self.buffer.capacity() < self.end + SPACE_BYTES_MIN
         {
             self.buffer.bytes_mut().copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         let space = &mut self.buffer.bytes_mut()[self.end..];
         assert!(SPACE_BYTES_MIN <= space.len());
@@ -143,7 +151,7 @@ impl Decoder {
     pub fn next(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
         match self.take_frame() {
             Ok(None) => Ok(None),
-            Ok(Some((header, body_at))) => {
+            Ok(Some(TakenFrame { header, body_at })) => {
                 let body = &self.buffer.bytes()[body_at..body_at + header.body_len as usize];
                 Ok(Some(Frame { header, body }))
             }
@@ -165,7 +173,8 @@ impl Decoder {
     #[inline]
     pub fn long_buffer_bytes(&self) -> Option<usize> {
         let State::WantsBody(header) = self.state else { return None };
-        Some(header.frame_bytes() + SPACE_BYTES_MIN).filter(|bytes| *bytes > BUFFER_BYTES)
+        let bytes = header.frame_bytes() + SPACE_BYTES_MIN;
+        if bytes > BUFFER_BYTES { Some(bytes) } else { None }
     }
 
     /// Shrinks an enlarged buffer now, as far as the received bytes allow.
@@ -176,8 +185,8 @@ impl Decoder {
         }
     }
 
-    /// Consumes the next frame. Returns its header and the offset of its body.
-    fn take_frame(&mut self) -> Result<Option<(FrameHeader, usize)>, FrameError> {
+    /// Consumes the next frame, if it is whole.
+    fn take_frame(&mut self) -> Result<Option<TakenFrame>, FrameError> {
         if let State::Failed(error) = self.state {
             return Err(error);
         }
@@ -197,11 +206,11 @@ impl Decoder {
         self.start += header.frame_bytes();
         self.state = State::Unread;
         assert!(self.start <= self.end);
-        Ok(Some((header, body_at)))
+        Ok(Some(TakenFrame { header, body_at }))
     }
 
-    /// Whether to shrink an enlarged buffer. This is delayed, because long frames tend to come in bursts.
-    fn shrinks(&mut self, capacity_wanted: usize) -> bool {
+    /// Returns whether to shrink an enlarged buffer now. This is delayed, because long frames tend to come in bursts.
+    fn count_read_toward_shrink(&mut self, capacity_wanted: usize) -> bool {
         if self.buffer.capacity() == BUFFER_BYTES || BUFFER_BYTES < capacity_wanted {
             self.reads_small = 0;
             return false;

@@ -2,16 +2,20 @@ use proptest::prelude::*;
 
 use super::*;
 
+fn layout_in(bytes: &mut [u8]) -> &mut FrameLayout {
+    FrameLayout::mut_from_bytes(&mut bytes[..FRAME_HEADER_BYTES]).unwrap()
+}
+
 /// Corrects the checksum of a header whose other fields were changed by hand.
 fn sum_header(bytes: &mut [u8]) {
-    let crc = crc32c::crc32c(&bytes[..AT_HEADER_CRC]);
-    put_u32(bytes, AT_HEADER_CRC, crc);
+    let crc = crc32c::crc32c(&bytes[..offset_of!(FrameLayout, header_crc)]);
+    layout_in(bytes).header_crc.set(crc);
 }
 
 /// Also used by the decoder's tests: a header with any body length and a correct checksum.
 pub(crate) fn header_with_body_len(body_len: u32) -> Vec<u8> {
     let mut bytes = FrameHeader::of_body(9, 9, b"").encode().to_vec();
-    put_u32(&mut bytes, AT_BODY_LEN, body_len);
+    layout_in(&mut bytes).body_len.set(body_len);
     sum_header(&mut bytes);
     bytes
 }
@@ -42,13 +46,13 @@ fn each_broken_field_has_its_own_error() {
         let error = FrameHeader::decode(&bytes).unwrap_err();
         assert!(expected(&error), "byte {at}: {error:?}");
     };
-    check(AT_MAGIC, b'X', true, |e| matches!(e, FrameError::Magic(_)));
-    check(AT_VERSION, 2, true, |e| matches!(e, FrameError::Version(2)));
-    check(AT_KIND, 4, false, |e| matches!(e, FrameError::HeaderCrc { .. }));
-    check(AT_FLAGS, 2, true, |e| matches!(e, FrameError::Flags(2)));
-    check(AT_BODY_CRC, 1, true, |e| matches!(e, FrameError::Reserved));
-    check(AT_RESERVED, 1, true, |e| matches!(e, FrameError::Reserved));
-    check(AT_BODY_LEN + 3, 1, true, |e| matches!(e, FrameError::TooLong { .. }));
+    check(offset_of!(FrameLayout, magic), b'X', true, |e| matches!(e, FrameError::Magic(_)));
+    check(offset_of!(FrameLayout, version), 2, true, |e| matches!(e, FrameError::Version(2)));
+    check(offset_of!(FrameLayout, kind), 4, false, |e| matches!(e, FrameError::HeaderCrc { .. }));
+    check(offset_of!(FrameLayout, flags), 2, true, |e| matches!(e, FrameError::Flags(2)));
+    check(offset_of!(FrameLayout, body_crc), 1, true, |e| matches!(e, FrameError::Reserved));
+    check(offset_of!(FrameLayout, reserved), 1, true, |e| matches!(e, FrameError::Reserved));
+    check(offset_of!(FrameLayout, body_len) + 3, 1, true, |e| matches!(e, FrameError::TooLong { .. }));
     assert_eq!(FrameHeader::decode(&[0; 31]), Err(FrameError::TooShort(31)));
 }
 
@@ -84,8 +88,8 @@ proptest! {
     #[test]
     fn any_bytes_decode_without_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..64), fix: bool) {
         if fix && FRAME_HEADER_BYTES <= bytes.len() {
-            put_u32(&mut bytes, AT_MAGIC, FRAME_MAGIC);
-            put_u16(&mut bytes, AT_VERSION, FRAME_VERSION);
+            layout_in(&mut bytes).magic.set(FRAME_MAGIC);
+            layout_in(&mut bytes).version.set(FRAME_VERSION);
             sum_header(&mut bytes);
         }
         if let Ok(header) = FrameHeader::decode(&bytes) {

@@ -2,16 +2,29 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use super::founders::{FOUNDERS_BYTES, Founders};
-use crate::bytes::{get_u16, get_u32, get_u128, put_u16, put_u32, put_u128};
+use zerocopy::little_endian::{U16, U32, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-const AT_GROUPS: usize = 0;
-const AT_PHASE_2: usize = 4;
-const AT_SOUGHT_PORT: usize = 6;
-const AT_SOUGHT_IP: usize = 8;
-const AT_DIALER_IS_WITNESS: usize = 24;
-const AT_FOUNDERS: usize = 28;
-pub(super) const FACTS_BYTES: usize = AT_FOUNDERS + FOUNDERS_BYTES;
+use super::founders::{Founders, FoundersLayout};
+
+pub(super) const FACTS_BYTES: usize = 96;
+
+/// The bytes of [`ClusterFacts`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct FactsLayout {
+    groups: U32,
+    phase_2: U16,
+    /// 0 if there is no address.
+    sought_port: U16,
+    /// An IPv4 address is mapped to IPv6.
+    sought_ip: U128,
+    /// 1 for true.
+    dialer_is_witness: U32,
+    founders: FoundersLayout,
+}
+
+const _: () = assert!(size_of::<FactsLayout>() == FACTS_BYTES);
 
 /// A listener's knowledge of its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -31,30 +44,31 @@ pub struct ClusterFacts {
 impl ClusterFacts {
     pub(super) fn encode(&self) -> [u8; FACTS_BYTES] {
         let mut bytes = [0; FACTS_BYTES];
-        put_u32(&mut bytes, AT_GROUPS, self.groups);
-        put_u16(&mut bytes, AT_PHASE_2, self.phase_2);
+        let layout = FactsLayout::mut_from_bytes(&mut bytes).expect("the layout has this size");
+        layout.groups.set(self.groups);
+        layout.phase_2.set(self.phase_2);
         if let Some(address) = self.sought_at {
             let ip = match address.ip() {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
                 IpAddr::V6(ip) => ip,
             };
-            put_u16(&mut bytes, AT_SOUGHT_PORT, address.port());
-            put_u128(&mut bytes, AT_SOUGHT_IP, ip.to_bits());
+            layout.sought_port.set(address.port());
+            layout.sought_ip.set(ip.to_bits());
         }
-        put_u32(&mut bytes, AT_DIALER_IS_WITNESS, self.dialer_is_witness.into());
-        self.founders.put(&mut bytes, AT_FOUNDERS);
+        layout.dialer_is_witness.set(self.dialer_is_witness.into());
+        layout.founders = self.founders.encode();
         bytes
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes = bytes.get(..FACTS_BYTES)?;
-        let ip = Ipv6Addr::from_bits(get_u128(bytes, AT_SOUGHT_IP)).to_canonical();
-        let port = get_u16(bytes, AT_SOUGHT_PORT);
+        let (layout, _) = FactsLayout::ref_from_prefix(bytes).ok()?;
+        let ip = Ipv6Addr::from_bits(layout.sought_ip.get()).to_canonical();
+        let port = layout.sought_port.get();
         Some(Self {
-            groups: get_u32(bytes, AT_GROUPS),
-            phase_2: get_u16(bytes, AT_PHASE_2),
-            dialer_is_witness: get_u32(bytes, AT_DIALER_IS_WITNESS) == 1,
-            founders: Founders::get(bytes, AT_FOUNDERS),
+            groups: layout.groups.get(),
+            phase_2: layout.phase_2.get(),
+            dialer_is_witness: layout.dialer_is_witness.get() == 1,
+            founders: Founders::decode(&layout.founders),
             sought_at: (port > 0).then_some(SocketAddr::new(ip, port)),
         })
     }

@@ -1,11 +1,22 @@
 //! Tells apart clusters that have the same id, because all their data directories were lost and created again.
 
-use crate::bytes::{get_u32, put_u32};
+use zerocopy::little_endian::U32;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// The most fingerprints in a handshake; a cluster has fewer initial members.
 const FINGERPRINTS_MAX: usize = 16;
-/// The encoded size: a flag (4), then the fingerprints (4 each), padded with zeros.
-pub(super) const FOUNDERS_BYTES: usize = 4 + 4 * FINGERPRINTS_MAX;
+
+/// The bytes of [`Founders`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub(super) struct FoundersLayout {
+    /// 1 for true.
+    is_settled: U32,
+    /// Padded with zeros.
+    fingerprints: [U32; FINGERPRINTS_MAX],
+}
+
+const _: () = assert!(size_of::<FoundersLayout>() == 68);
 
 /// The identity of one bootstrap: fingerprints of the random ids that the initial members had then.
 ///
@@ -60,15 +71,12 @@ impl Founders {
         Self::new(self.fingerprints.iter().chain(&other.fingerprints).copied(), true)
     }
 
-    pub(super) fn put(&self, bytes: &mut [u8], at: usize) {
-        put_u32(bytes, at, self.is_settled.into());
-        for (position, fingerprint) in self.fingerprints.iter().enumerate() {
-            put_u32(bytes, at + 4 + 4 * position, *fingerprint);
-        }
+    pub(super) fn encode(&self) -> FoundersLayout {
+        FoundersLayout { is_settled: U32::new(self.is_settled.into()), fingerprints: self.fingerprints.map(U32::new) }
     }
 
-    pub(super) fn get(bytes: &[u8], at: usize) -> Self {
-        Self::new((0..FINGERPRINTS_MAX).map(|position| get_u32(bytes, at + 4 + 4 * position)), get_u32(bytes, at) == 1)
+    pub(super) fn decode(layout: &FoundersLayout) -> Self {
+        Self::new(layout.fingerprints.map(U32::get), layout.is_settled.get() == 1)
     }
 }
 

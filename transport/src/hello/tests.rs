@@ -162,7 +162,7 @@ fn broken_rules_are_refused() {
     assert!(bytes.len() <= HELLO_BYTES_MAX && Hello::decode(&bytes).is_ok());
     assert_eq!(Hello::decode(&bytes[..bytes.len() - 1]), Err(HelloError::Rules), "cut off");
     let mut many = bytes.clone();
-    many[AT_RULES] = REPLICA_RULES_MAX as u8 + 1;
+    many[std::mem::offset_of!(HelloLayout, rule_count)] = REPLICA_RULES_MAX as u8 + 1;
     many.resize(bytes.len() + RULE_BYTES, 0);
     assert_eq!(Hello::decode(&many), Err(HelloError::Rules));
     let none = Hello { rules: vec![ReplicaRule { shard: 3, ..rule }], ..hello() }.encode();
@@ -181,7 +181,7 @@ fn a_text_is_cut_between_characters_and_read_lossily() {
     reply.text = format!("x{}", "é".repeat(300));
     let mut bytes = reply.encode();
     assert_eq!(HelloReply::decode(&bytes).unwrap().text, format!("x{}", "é".repeat(255)));
-    bytes[REPLY_AT_TEXT] = 0xff;
+    bytes[REPLY_BYTES] = 0xff;
     assert!(HelloReply::decode(&bytes).unwrap().text.starts_with('\u{fffd}'));
 }
 

@@ -67,10 +67,12 @@ impl TlsStream {
             }
             total += read;
             inbox.filled(read);
-            let taken = lock(&self.session).shake_hands(&mut inbox);
+            let progress = lock(&self.session).shake_hands(&mut inbox);
             self.socket.set_write_timeout(Some(time_left(deadline)?))?;
             // Send after a failure too: the TLS alert carries the reason.
-            taken.and(self.send())?;
+            let sent = self.send();
+            progress?;
+            sent?;
         }
         Ok(())
     }
@@ -114,7 +116,8 @@ impl TlsStream {
     /// If the connection has failed.
     pub fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            bytes = &bytes[lock(&self.session).encrypt(&[IoSlice::new(bytes)])?..];
+            let encrypted = lock(&self.session).encrypt(&[IoSlice::new(bytes)])?;
+            bytes = &bytes[encrypted..];
             self.send()?;
         }
         Ok(())

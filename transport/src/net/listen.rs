@@ -345,10 +345,18 @@ struct Handshake {
     id: u64,
 }
 
+struct ReceivedHello {
+    hello: Hello,
+    /// The hello's bytes, which also hold its [`Extension`].
+    body: Vec<u8>,
+    /// With TLS, the connection to continue on.
+    encrypted: Option<Socket>,
+}
+
 impl Handshake {
     fn run(self, stream: Arc<Socket>, from: &str) {
         match self.read_hello(&stream) {
-            Ok((hello, body, encrypted)) => {
+            Ok(ReceivedHello { hello, body, encrypted }) => {
                 if let Some(stream) = self.take_socket(stream) {
                     (self.handshakes.on_hello)(hello, Hello::extension_in(&body), encrypted.unwrap_or(stream));
                 }
@@ -358,21 +366,23 @@ impl Handshake {
         }
     }
 
-    /// Reads the hello. Also returns its raw bytes and, with TLS, the encrypted connection to continue on.
-    fn read_hello(&self, plain: &Socket) -> Result<(Hello, Vec<u8>, Option<Socket>), HandshakeError> {
+    /// Reads the hello and, with TLS, checks it against the dialer's certificate.
+    fn read_hello(&self, plain: &Socket) -> Result<ReceivedHello, HandshakeError> {
         let deadline = Instant::now() + self.handshakes.limits.timeout;
         let tls = self.handshakes.admission.tls.as_deref();
         plain.configure()?;
         let mut encrypted = opening::accept(plain, tls, deadline)?;
         let body = read_frame(encrypted.as_ref().unwrap_or(plain), KIND_HELLO, deadline)?;
         let hello = Hello::decode(&body)?;
-        if let Some(Err(why)) = tls.map(|tls| opening::admit(encrypted.as_mut(), tls, &hello)) {
+        if let Some(tls) = tls
+            && let Err(why) = opening::admit(encrypted.as_mut(), tls, &hello)
+        {
             // Reject with `UnknownNode`, a status that all releases know.
             refuse(encrypted.as_ref().unwrap_or(plain), hello.target_node, HelloStatus::UnknownNode, &why);
             return Err(opening::denied(why).into());
         }
         plain.clear_timeouts()?;
-        Ok((hello, body, encrypted))
+        Ok(ReceivedHello { hello, body, encrypted })
     }
 
     /// Takes sole ownership of the socket, unless a stop has begun: a later stop no longer touches it.
@@ -495,7 +505,8 @@ pub fn dial_from(
         Some(transport) => transport.dial(hello.target_node, addr, timeout).map(Socket::Own),
         None => TcpStream::connect_timeout(&addr, timeout).map(Socket::Tcp),
     };
-    greet(dialled.map_err(|source| DialError::Connect { addr, source })?, addr, hello, extension, deadline)
+    let socket = dialled.map_err(|source| DialError::Connect { addr, source })?;
+    greet(socket, addr, hello, extension, deadline)
 }
 
 /// Like [`dial_from`], with TLS. The hello is sent only after the other end has authenticated as the target node.

@@ -61,7 +61,9 @@ impl MessageStream {
     pub fn send(&self, messages: impl IntoIterator<Item = Message>) -> io::Result<()> {
         let mut frames = Vec::new();
         for Message { kind, tag, body } in messages {
-            let (parts, last) = body.split_at(body.len().saturating_sub(1) / PART_BYTES * PART_BYTES);
+            // The last frame carries the message's kind. It is empty only if the whole body is.
+            let last_at = body.len().saturating_sub(1) / PART_BYTES * PART_BYTES;
+            let (parts, last) = body.split_at(last_at);
             for (kind, part) in parts.chunks(PART_BYTES).map(|part| (KIND_PART, part)).chain([(kind, last)]) {
                 if frames.len() >= PART_BYTES {
                     self.socket.write_all_by(&frames, Instant::now() + self.timeout)?;

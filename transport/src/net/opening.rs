@@ -53,7 +53,10 @@ pub(super) fn accept(socket: &Socket, tls: Option<&Tls>, deadline: Instant) -> i
 fn linger(socket: &TcpStream, deadline: Instant) {
     let _ = socket.shutdown(Shutdown::Write);
     for _ in 0..LINGER_READS {
-        let Ok(1..) = read_tcp_by(socket, deadline, |mut socket| socket.read(&mut [0; 4096])) else { return };
+        let read = read_tcp_by(socket, deadline, |mut socket| socket.read(&mut [0; 4096]));
+        if matches!(read, Ok(0) | Err(_)) {
+            return;
+        }
     }
 }
 

@@ -102,7 +102,9 @@ impl Backend for Poller {
     }
 
     fn wake(&self) {
-        self.0.borrow_mut().ready.drain(..).for_each(Waker::wake);
+        for waker in self.0.borrow_mut().ready.drain(..) {
+            waker.wake();
+        }
     }
 
     fn readiness(self: Rc<Self>, fd: RawFd, direction: Direction) -> Box<dyn Readiness> {

@@ -64,7 +64,9 @@ impl Socket {
 
     /// Sets the TCP options of every connection.
     pub(super) fn configure(&self) -> io::Result<()> {
-        self.tcp().map_or(Ok(()), |stream| stream.set_nodelay(true).and_then(|()| keepalive::enable(stream)))
+        let Some(stream) = self.tcp() else { return Ok(()) };
+        stream.set_nodelay(true)?;
+        keepalive::enable(stream)
     }
 
     /// Reads some bytes before the deadline; 0 at the end.
@@ -126,7 +128,11 @@ impl Socket {
                 let _ = stream.set_nonblocking(true);
                 let _ = socket.write(bytes);
             }
-            Self::Tls(stream) => drop(stream.socket().set_nonblocking(true).and_then(|()| stream.write_all(bytes))),
+            Self::Tls(stream) => {
+                if stream.socket().set_nonblocking(true).is_ok() {
+                    let _ = stream.write_all(bytes);
+                }
+            }
             Self::Own(stream) => {
                 let _ = stream.poll_write(&mut Context::from_waker(Waker::noop()), &[IoSlice::new(bytes)]);
             }

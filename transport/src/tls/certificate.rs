@@ -23,12 +23,12 @@ pub struct Expiry {
 impl Expiry {
     /// webpki exposes the dates only in its errors, so verify at the earliest and the latest possible time.
     fn of(certificate: &EndEntityCert<'_>) -> Option<Self> {
-        let at = |seconds| {
+        let error_at = |seconds| {
             let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
             certificate.verify_for_usage(&[], &[], &[], time, KeyUsage::client_auth(), None, None).err()
         };
-        let Some(webpki::Error::CertExpired { not_after, .. }) = at(u64::MAX) else { return None };
-        let not_before = match at(0) {
+        let Some(webpki::Error::CertExpired { not_after, .. }) = error_at(u64::MAX) else { return None };
+        let not_before = match error_at(0) {
             Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
             _ => 0,
         };
@@ -81,7 +81,8 @@ impl Proof {
         let chain = chain.map_err(|error| format!("is not an X.509 v3 certificate ({error})"))?;
         let certificate = chain.first().ok_or("is missing")?;
         let principal = principal(certificate, settings)?;
-        let expiry = chain.iter().filter_map(Expiry::of).min_by_key(|of| of.not_after).ok_or("has no valid dates")?;
+        let expiry =
+            chain.iter().filter_map(Expiry::of).min_by_key(|expiry| expiry.not_after).ok_or("has no valid dates")?;
         if expiry.seconds_left() < 0 {
             if Expiry::of(certificate) != Some(expiry) {
                 return Err(format!("of {principal} comes with a CA certificate that {expiry}: replace or remove it"));
@@ -96,15 +97,19 @@ impl Proof {
 fn principal(certificate: &EndEntityCert<'_>, settings: &Settings) -> Result<Principal, String> {
     let cluster = format!("{:032x}", settings.cluster);
     let uris = certificate.valid_uri_names().filter_map(|uri| uri.strip_prefix("synod://")?.split_once('/'));
-    let (ours, foreign): (Vec<_>, Vec<_>) = uris.partition(|(of, _)| of.eq_ignore_ascii_case(&cluster));
+    let (ours, foreign): (Vec<_>, Vec<_>) =
+        uris.partition(|(named_cluster, _)| named_cluster.eq_ignore_ascii_case(&cluster));
     let named: Result<Vec<Principal>, _> = ours.iter().map(|(_, name)| name.parse()).collect();
     let mut named = named.map_err(|why| format!("has a wrong name: {why}"))?;
     if named.is_empty() {
         if let Some((other, _)) = foreign.first() {
             return Err(format!("is for cluster {:.40}, not {cluster}", other.escape_default().to_string()));
         }
-        let listed = |dns: &str| settings.names.iter().find(|(name, _)| name.eq_ignore_ascii_case(dns)).map(|of| *of.1);
-        named.extend(certificate.valid_dns_names().filter_map(listed));
+        for dns_name in certificate.valid_dns_names() {
+            if let Some((_, principal)) = settings.names.iter().find(|(name, _)| name.eq_ignore_ascii_case(dns_name)) {
+                named.push(*principal);
+            }
+        }
     }
     named.dedup();
     match named[..] {

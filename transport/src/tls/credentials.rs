@@ -46,10 +46,14 @@ fn read(file: &Path) -> Result<String, TlsError> {
 pub(super) fn read_revoked(settings: &Settings) -> Result<Vec<Revoked>, TlsError> {
     let Some(file) = &settings.revoked else { return Ok(Vec::new()) };
     let text = read(file)?.replace('\r', "\n");
-    let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).zip(1..);
-    let parse =
-        |(line, number): (&str, u32)| line.parse().map_err(|why| file_error(file, format!("line {number}: {why}")));
-    lines.filter(|(line, _)| !line.is_empty()).map(parse).collect()
+    let mut revoked = Vec::new();
+    for (index, line) in text.lines().enumerate() {
+        let entry = line.split('#').next().unwrap_or_default().trim();
+        if !entry.is_empty() {
+            revoked.push(entry.parse().map_err(|why| file_error(file, format!("line {}: {why}", index + 1)))?);
+        }
+    }
+    Ok(revoked)
 }
 
 #[derive(PartialEq, Eq)]
@@ -102,9 +106,12 @@ impl Credentials {
         let own = &chain[0];
         let intermediates = &chain[1..];
         let now = UnixTime::now();
-        let signed = dialers.verify_client_cert(own, intermediates, now);
-        let signed = signed.and_then(|_| settings.node.map_or(Ok(()), |_| nodes.verify(own, intermediates, now)));
-        signed.map_err(|error| file_error(&settings.certificate, explain("this", &error)))?;
+        let rejected = |error: Error| file_error(&settings.certificate, explain("this", &error));
+        dialers.verify_client_cert(own, intermediates, now).map_err(rejected)?;
+        // A node also listens, so its certificate must pass as a server's too.
+        if settings.node.is_some() {
+            nodes.verify(own, intermediates, now).map_err(rejected)?;
+        }
 
         let key = PrivateKeyDer::from_pem_slice(contents.key.as_bytes());
         let key = key.map_err(|_| {

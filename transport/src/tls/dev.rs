@@ -85,7 +85,9 @@ impl DevAuthority {
         let mut params = params(&principal.to_string(), valid);
         params.subject_alt_names = names;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        params.extended_key_usages.extend(principal.access().is_none().then_some(ExtendedKeyUsagePurpose::ServerAuth));
+        if matches!(principal, Principal::Node(_)) {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
         let key = KeyPair::generate().map_err(|error| file_error(&file, error))?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(|error| file_error(&file, error))?;
         write(&file.with_extension("key"), &key.serialize_pem(), 0o600)?;

@@ -70,7 +70,9 @@ impl FromStr for Principal {
     fn from_str(text: &str) -> Result<Self, String> {
         let principal = match text.split_once('/') {
             Some(("node", node)) => node.parse().ok().filter(|node| *node > 0).map(Self::Node),
-            Some(("client", role)) => Access::ALL.iter().copied().find(|of| of.to_string() == role).map(Self::Client),
+            Some(("client", role)) => {
+                Access::ALL.iter().copied().find(|access| access.to_string() == role).map(Self::Client)
+            }
             _ => None,
         };
         principal.ok_or_else(|| format!("{text:?} is none of node/NUMBER, client/read, client/write and client/admin"))

@@ -59,7 +59,10 @@ impl Session {
     }
 
     pub(super) fn certificates(&self) -> &[CertificateDer<'static>] {
-        self.0.peer_certificates().filter(|_| !self.is_handshaking()).unwrap_or_default()
+        if self.is_handshaking() {
+            return &[];
+        }
+        self.0.peer_certificates().unwrap_or_default()
     }
 
     /// Whether the handshake is still in progress.
@@ -78,18 +81,20 @@ impl Session {
     /// If the handshake fails; [`Session::send`] then sends the alert.
     pub fn shake_hands(&mut self, inbox: &mut Inbox) -> io::Result<()> {
         while self.is_handshaking() && !inbox.left.is_empty() {
-            self.take(inbox)?;
+            self.consume_ciphertext(inbox)?;
         }
         Ok(())
     }
 
-    fn take(&mut self, inbox: &mut Inbox) -> io::Result<()> {
+    fn consume_ciphertext(&mut self, inbox: &mut Inbox) -> io::Result<()> {
         match self.0.read_tls(&mut &inbox.bytes[inbox.left.clone()])? {
             0 => return Err(ErrorKind::UnexpectedEof.into()),
             taken => inbox.left.start += taken,
         }
-        let taken = self.0.process_new_packets();
-        taken.map(drop).map_err(|error| io::Error::new(ErrorKind::PermissionDenied, explain("its", &error)))
+        match self.0.process_new_packets() {
+            Ok(_) => Ok(()),
+            Err(error) => Err(io::Error::new(ErrorKind::PermissionDenied, explain("its", &error))),
+        }
     }
 
     /// Decrypts into `out`, which is not empty. Returns the byte count: 0 at the end, `None` if more input is needed.
@@ -104,7 +109,7 @@ impl Session {
                 Ok(bytes) => filled += bytes,
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
                 Err(_) if inbox.left.is_empty() => return Ok((filled > 0).then_some(filled)),
-                Err(_) => self.take(inbox)?,
+                Err(_) => self.consume_ciphertext(inbox)?,
             }
         }
         Ok(Some(filled))

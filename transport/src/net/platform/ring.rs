@@ -64,10 +64,7 @@ struct Waits {
 /// The state of waiting for one file descriptor, in one direction.
 #[derive(Default)]
 struct Wait {
-    /// A poll or receive is active in the kernel.
-    is_armed: bool,
-    /// Cancellation of the active poll or receive was requested.
-    is_cancelled: bool,
+    request: Request,
     has_fired: bool,
     /// The socket, while the kernel receives from it.
     socket: Option<Rc<TcpStream>>,
@@ -79,6 +76,17 @@ struct Wait {
     waker: Option<Waker>,
 }
 
+/// The state of a wait's poll or receive in the kernel.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Request {
+    /// There is none, or its final completion has arrived.
+    #[default]
+    Idle,
+    Active,
+    /// Still active, but its cancellation is queued.
+    Cancelling,
+}
+
 /// Creates the io_uring backend. Without `may_receive`, it only polls, and needs only Linux 5.15.
 pub(in crate::net) fn open(may_receive: bool) -> io::Result<Rc<dyn Backend>> {
     let mut plain = IoUring::builder();
@@ -86,13 +94,15 @@ pub(in crate::net) fn open(may_receive: bool) -> io::Result<Rc<dyn Backend>> {
     // From Linux 6.1 on, a ready descriptor need not interrupt the thread: the kernel defers its work to the next call.
     let mut deferring = plain.clone();
     deferring.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
-    let (buffers, ring) = match may_receive.then(|| deferring.build(RING_ENTRIES)) {
-        Some(Ok(ring)) => {
-            let warn =
-                |error: &_| tracing::warn!(%error, "io_uring has no receive buffers: each message costs one more call");
-            (Buffers::register(&ring).inspect_err(warn).ok(), ring)
+    let mut buffers = None;
+    let ring = if may_receive && let Ok(ring) = deferring.build(RING_ENTRIES) {
+        match Buffers::register(&ring) {
+            Ok(registered) => buffers = Some(registered),
+            Err(error) => tracing::warn!(%error, "io_uring has no receive buffers: each message costs one more call"),
         }
-        _ => (None, plain.build(RING_ENTRIES)?),
+        ring
+    } else {
+        plain.build(RING_ENTRIES)?
     };
     Ok(Rc::new(Ring { ring: RefCell::new(ring), waits: RefCell::new(Waits { buffers, ..Waits::default() }) }))
 }
@@ -104,7 +114,7 @@ impl Ring {
         // Otherwise `top` shows an idle shard as waiting for the disk.
         flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
         let time = wait.into();
-        let wanted = u32::from(!wait.is_zero());
+        let wanted = if wait.is_zero() { 0 } else { 1 };
         let args = types::SubmitArgs::new().timespec(&time);
         // SAFETY: `args` is the argument that `EXT_ARG` announces; it and the time that it points to outlive the call.
         let entered = unsafe { ring.submitter().enter(queued, wanted, flags.bits(), Some(&args)) };
@@ -171,18 +181,22 @@ impl Backend for Ring {
                 }
             }
             if !cqueue::more(entry.flags()) {
-                wait.is_armed = false;
-                wait.is_cancelled = false;
+                wait.request = Request::Idle;
                 if wait.socket.take().is_some() && entry.result() < 0 {
-                    let error = Errno::from_raw_os_error(-entry.result());
-                    wait.error = Some(error).filter(|error| !matches!(*error, Errno::NOBUFS | Errno::CANCELED));
+                    wait.error = match Errno::from_raw_os_error(-entry.result()) {
+                        // These end only the receive, and not the connection.
+                        Errno::NOBUFS | Errno::CANCELED => None,
+                        error => Some(error),
+                    };
                 }
                 if wait.is_dropped {
                     free.push(index);
                 }
             }
             // The end of a receive or an error also counts as ready: the next read reports the details.
-            wait.has_fired |= wait.socket.is_none();
+            if wait.socket.is_none() {
+                wait.has_fired = true;
+            }
             if let Some(waker) = wait.waker.take() {
                 waker.wake();
             }
@@ -229,10 +243,11 @@ impl Registration {
         if !wait.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             wait.waker = Some(context.waker().clone());
         }
-        if !wait.is_armed {
+        if wait.request == Request::Idle {
             wait.socket = None;
-            wait.is_armed = self.reactor.push(&entry(wait).user_data(self.at as u64));
-            if !wait.is_armed {
+            if self.reactor.push(&entry(wait).user_data(self.at as u64)) {
+                wait.request = Request::Active;
+            } else {
                 // The submission queue is full: retry.
                 context.waker().wake_by_ref();
             }
@@ -241,9 +256,12 @@ impl Registration {
     }
 
     fn cancel(&self, wait: &mut Wait) {
-        if wait.is_armed && !wait.is_cancelled {
-            // If the cancellation cannot be queued, the request ends with the connection.
-            wait.is_cancelled = self.reactor.push(&opcode::AsyncCancel::new(self.at as u64).build().user_data(IGNORED));
+        if wait.request != Request::Active {
+            return;
+        }
+        // If the cancellation cannot be queued, the request ends with the connection.
+        if self.reactor.push(&opcode::AsyncCancel::new(self.at as u64).build().user_data(IGNORED)) {
+            wait.request = Request::Cancelling;
         }
     }
 }
@@ -260,7 +278,7 @@ impl Readiness for Registration {
         ready!(self.poll_with(wait, context, |_| self.poll_entry().multi(true).build()));
         // The kernel ends the poll if another ring signals the eventfd. Reset its counter, or the next poll fires
         // immediately.
-        if !wait.is_armed {
+        if wait.request == Request::Idle {
             let mut counter = [0; 8];
             let mut parts = [io::IoSliceMut::new(&mut counter)];
             // Non-blocking, in case another reader was faster.
@@ -282,7 +300,8 @@ impl Readiness for Registration {
         let Waits { all, buffers, .. } = &mut *waits;
         let wait = &mut all[self.at];
         let mut bytes = 0;
-        while let (Some(buffers), Some(filled)) = (buffers.as_mut(), wait.received.front_mut())
+        while let Some(buffers) = buffers.as_mut()
+            && let Some(filled) = wait.received.front_mut()
             && bytes < buf.len()
         {
             let is_long = filled.len() == BUFFER_BYTES;
@@ -324,7 +343,7 @@ impl Drop for Registration {
             }
         }
         self.cancel(wait);
-        if !wait.is_armed {
+        if wait.request == Request::Idle {
             free.push(self.at);
         }
     }
