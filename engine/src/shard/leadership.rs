@@ -36,6 +36,13 @@ use refusals::Refusals;
 use resignations::Resignations;
 use transfer::{LeaderTransfer, LeaderTransfers, Preference};
 
+/// A group's entry in a queue of timed work. Entries sort by time first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Wakeup {
+    due_ns: u64,
+    idx: GroupIdx,
+}
+
 /// A shard's state for elections, leases, transfers and membership changes.
 #[derive(Default)]
 pub(crate) struct Leadership {
@@ -48,7 +55,7 @@ pub(crate) struct Leadership {
     /// Groups that are not [quiescent](announcements) (idle and silent): checked on every maintenance tick.
     active_groups: Vec<GroupIdx>,
     /// Non-quiescent groups that send their commit index round-robin, each with its earliest next time.
-    lingering: VecDeque<(u64, GroupIdx)>,
+    lingering: VecDeque<Wakeup>,
     /// Above this many non-quiescent groups, [`announcements`] uses its policy for many groups.
     active_groups_max: usize,
     changes: BTreeMap<GroupIdx, PendingChange>,
@@ -87,9 +94,9 @@ impl Leadership {
         self.announcers.prefetch(idx, 0);
     }
 
-    /// The timer that is armed.
+    /// The kind of the timer that was armed last, even if that timer has fired since.
     pub(crate) fn timer(&self, idx: GroupIdx) -> Timer {
-        self.timers[idx].timer()
+        self.timers[idx].timer.kind
     }
 
     pub(crate) fn has_change(&self, idx: GroupIdx) -> bool {
@@ -107,7 +114,7 @@ impl Leadership {
 
     /// The next election timer or commit announcement. The latter waits for the maintenance tick at `tick_due_ns`.
     pub(crate) fn next_deadline_ns(&self, tick_due_ns: u64) -> u64 {
-        let lingering_ns = self.lingering.front().map_or(u64::MAX, |(due_ns, _)| tick_due_ns.max(*due_ns));
+        let lingering_ns = self.lingering.front().map_or(u64::MAX, |next| tick_due_ns.max(next.due_ns));
         self.elections.next_ns().unwrap_or(u64::MAX).min(lingering_ns)
     }
 
@@ -152,7 +159,9 @@ impl Leadership {
         listener(&Event::LeaderChanged { group: group.ids.id, leader, epoch: epoch.map(Epoch) });
         self.timers[group.idx].reported_leader = epoch;
         self.new_leaders.on_leader_changed(group);
-        cx.counters.leader_changes += u64::from(leader.is_some());
+        if leader.is_some() {
+            cx.counters.leader_changes += 1;
+        }
     }
 }
 

@@ -101,7 +101,7 @@ impl Peers {
             shard: cx.shard,
             shards: cx.shards,
         };
-        for node in nodes.iter() {
+        for node in nodes {
             peers.add_node(*node, IssuedGrant::starting_at(seed));
         }
         peers
@@ -137,10 +137,12 @@ impl Peers {
         }
     }
 
+    /// Marks a peer as up, and reports its node as connected once none of the node's peers is down.
     pub(crate) fn mark_peer_up(&mut self, peer: PeerIdx, cx: &Context) {
         let peer = &mut self[peer];
         let node = peer.node;
-        let was_down = std::mem::take(&mut peer.lost) || !peer.has_connected;
+        let was_down = peer.lost || !peer.has_connected;
+        peer.lost = false;
         if was_down && self.peers_on(node).all(|peer| !peer.lost) {
             cx.emit_event(Event::PeerConnected { shard: self.shard, node });
         }
@@ -150,27 +152,28 @@ impl Peers {
     pub(crate) fn push_wire_frame(&mut self, peer: PeerIdx, kind: u8, body: &[u8]) {
         let peer = &mut self[peer];
         if peer.connection.is_some() {
-            peer.send_stalled |= peer.outbox.push_control(encode_frame(kind, 0, body)).is_err();
+            peer.push_control_frame(encode_frame(kind, 0, body));
         }
     }
 
     /// Queues a Paxos message for the peer that runs replica `to`, if any.
     pub(crate) fn send_message(&mut self, group: &Group, to: MemberId, message: &Message<Payload>) {
         let uid = group.ids.uid;
-        if let Some(peer) =
-            self.peer_of(group, to).filter(|peer| to.learner_peer().is_none() || self.peer_has_replica(group, *peer))
-        {
-            let peer = &mut self[peer];
-            // A Commit that overtook its Accepts would make the follower request their values a second time.
-            if matches!(message, Message::Commit { stalled: false, .. }) && peer.has_long_backlog() {
-                let mut record = Vec::new();
-                wire::append_message(&mut record, uid, message);
-                if peer.push_bulk(RecordChunk::Owned(record)) {
-                    return;
-                }
-            }
-            peer.push_control(|out| wire::append_message(out, uid, message));
+        let Some(peer) = self.peer_of(group, to) else { return };
+        let is_learner = to.learner_peer().is_some();
+        if is_learner && !self.peer_has_replica(group, peer) {
+            return;
         }
+        let peer = &mut self[peer];
+        // A Commit that overtook its Accepts would make the follower request their values a second time.
+        if matches!(message, Message::Commit { stalled: false, .. }) && peer.has_long_backlog() {
+            let mut record = Vec::new();
+            wire::append_message(&mut record, uid, message);
+            if peer.push_bulk(RecordChunk::Owned(record)) {
+                return;
+            }
+        }
+        peer.push_control(|out| wire::append_message(out, uid, message));
     }
 
     pub(crate) fn watermarks(&self) -> Vec<Watermark> {
@@ -188,9 +191,10 @@ impl Peers {
     /// Records that a peer's votes depend on its WAL up to frame `log_end`: that WAL must never come back shorter.
     pub(crate) fn record_peer_log_end(&mut self, peer: PeerIdx, log_end: u64) {
         let peer = &mut self.all[peer.position()];
-        if let Some(shard) = peer.shard.filter(|_| log_end > peer.log_end) {
-            peer.log_end = log_end;
-            self.seen.record((peer.node, shard), peer.log, log_end);
+        if let Some(shard) = peer.shard
+            && peer.process.advance_log_end(log_end)
+        {
+            self.seen.record((peer.node, shard), peer.process.log(), log_end);
         }
     }
 
@@ -207,7 +211,8 @@ impl Peers {
     /// Records whether this shard needs a connection to a node, and notifies that node and the driver of a change.
     pub(crate) fn set_needed(&mut self, node_idx: usize, needed: bool) {
         for peer in self.nodes.peers(node_idx).to_vec() {
-            if std::mem::replace(&mut self[peer].needed, needed) != needed {
+            if self[peer].needed != needed {
+                self[peer].needed = needed;
                 self.needed_changes.push((self[peer].node, needed));
                 self.send_placement(peer, &PlacementMessage::Needs(needed));
             }
@@ -226,7 +231,7 @@ impl Peers {
 
     /// The boot id of a peer's process; 0 if unknown.
     pub(crate) fn boot_of(&self, node: NodeId) -> u64 {
-        self.peers_on(node).next().map_or(0, |peer| peer.boot)
+        self.peers_on(node).next().map_or(0, |peer| peer.process.boot())
     }
 
     pub(crate) fn nodes(&self) -> &NodeTable {

@@ -8,8 +8,8 @@
 //! While a node is down, none of its groups can quiesce. If there are many, they *linger*: they repeat their
 //! announcements round-robin, so the cost does not grow with their number.
 
-use super::Leadership;
 use super::heartbeats::MAINTENANCE_TICK_NS;
+use super::{Leadership, Wakeup};
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
 use crate::shard::catch_up::learners::notify_learners;
@@ -52,9 +52,12 @@ impl Leadership {
 
     /// Queues the group's next round-robin commit index announcement.
     pub(super) fn linger(&mut self, idx: GroupIdx, cx: &Context) {
-        if !std::mem::replace(&mut self.announcers[idx].lingers, true) {
-            self.lingering.push_back((cx.now_ns + u64::from(REANNOUNCE_TICKS) * MAINTENANCE_TICK_NS, idx));
+        if self.announcers[idx].lingers {
+            return;
         }
+        self.announcers[idx].lingers = true;
+        let due_ns = cx.now_ns + u64::from(REANNOUNCE_TICKS) * MAINTENANCE_TICK_NS;
+        self.lingering.push_back(Wakeup { due_ns, idx });
     }
 
     /// Called on a voter's response: a group that can now quiesce skips the round-robin announcement queue.
@@ -71,7 +74,10 @@ impl Leadership {
 
 /// Sends the commit index as a hint, which followers do not persist.
 pub(super) fn send_hint(group: &Group, peers: &mut Peers) {
-    let Some(hint) = group.replica.hint().filter(|_| !group.frozen) else { return };
+    let Some(hint) = group.replica.hint() else { return };
+    if group.frozen {
+        return;
+    }
     mark(Mark::HintSent);
     let uid = group.ids.uid;
     for member in group.replica.members() {

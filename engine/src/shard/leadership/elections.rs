@@ -5,6 +5,10 @@
 //! messages. So at most [`ELECTIONS_MAX`] run at a time, and the rest are queued. On a host that is too slow even for
 //! that, [timeouts grow](Leadership::grace_ns) with the response time.
 //!
+//! Timers decide only when a replica campaigns. Ballots keep the log safe whenever that happens, and
+//! [`leases`](super::leases) keep local reads safe. An election ends because its timeout is random, which separates
+//! rival candidates, and grows with the round trips and disk syncs that the election needs.
+//!
 //! Invariants:
 //! - An election counts towards the limit until its group has a leader that accepts proposals, or its timer fires. A
 //!   stuck election therefore yields to queued groups after one timeout.
@@ -14,8 +18,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use synod_core::{Ballot, Timer, Vote};
 
-use super::Leadership;
 use super::heartbeats::HEARTBEAT_NS;
+use super::{Leadership, Wakeup};
 use crate::api::limits::WINDOW_BYTES;
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
@@ -68,7 +72,7 @@ pub(crate) enum ElectionState {
 /// The timers and elections of a shard's groups.
 #[derive(Debug)]
 pub(crate) struct Elections {
-    pub(super) timers: BTreeSet<(u64, GroupIdx)>,
+    pub(super) timers: BTreeSet<Wakeup>,
     /// A FIFO queue of the [`ElectionState::Due`] groups, plus stale entries.
     pub(super) due: VecDeque<GroupIdx>,
     /// The number of running elections, which `max` limits.
@@ -76,15 +80,28 @@ pub(crate) struct Elections {
     pub(crate) max: usize,
     /// How long the last WAL frame took to become durable.
     pub(super) sync_ns: u64,
-    /// The unresponsive peers at the last quorum check, and when to repeat the check.
-    pub(super) silent_peers: (Vec<PeerIdx>, u64),
+    pub(super) quorum_check: QuorumCheck,
+}
+
+/// The last check that this shard's leaders still reach their quorums.
+#[derive(Debug, Default)]
+pub(super) struct QuorumCheck {
+    /// The peers that were unresponsive.
+    pub(super) silent_peers: Vec<PeerIdx>,
+    /// When to repeat the check if the same peers stay unresponsive.
+    pub(super) repeat_ns: u64,
 }
 
 impl Default for Elections {
     fn default() -> Self {
-        let timers = BTreeSet::new();
-        let due = VecDeque::new();
-        Self { timers, due, running: 0, max: ELECTIONS_MAX, sync_ns: 0, silent_peers: Default::default() }
+        Self {
+            timers: BTreeSet::new(),
+            due: VecDeque::new(),
+            running: 0,
+            max: ELECTIONS_MAX,
+            sync_ns: 0,
+            quorum_check: QuorumCheck::default(),
+        }
     }
 }
 
@@ -102,7 +119,7 @@ impl Elections {
 
     /// When the next timer fires.
     pub(crate) fn next_ns(&self) -> Option<u64> {
-        self.timers.first().map(|(deadline, _)| *deadline)
+        self.timers.first().map(|wakeup| wakeup.due_ns)
     }
 
     pub(super) fn has_due(&self) -> bool {
@@ -114,8 +131,7 @@ impl Elections {
 #[derive(Default)]
 pub(crate) struct GroupElection {
     pub(super) state: ElectionState,
-    /// The armed timer and its deadline; no deadline once it has fired.
-    pub(super) timer: (Timer, Option<u64>),
+    pub(super) timer: ArmedTimer,
     /// The time of the group's entry in the shard's timer queue: at or before its deadline.
     pub(super) timer_queued: Option<u64>,
     /// The leader last reported to the event listener.
@@ -124,9 +140,18 @@ pub(crate) struct GroupElection {
     pub(super) early_tries: u32,
 }
 
-impl GroupElection {
-    pub(crate) fn timer(&self) -> Timer {
-        self.timer.0
+/// The timer that a group armed last.
+#[derive(Default)]
+pub(super) struct ArmedTimer {
+    pub(super) kind: Timer,
+    /// `None` if the timer is off, has fired or was cancelled.
+    pub(super) deadline_ns: Option<u64>,
+}
+
+impl ArmedTimer {
+    /// Whether this is an election timer that no longer runs, and that nothing has restarted or replaced.
+    pub(super) fn is_expired_election(&self) -> bool {
+        self.kind == Timer::Election && self.deadline_ns.is_none()
     }
 }
 
@@ -144,7 +169,7 @@ pub(crate) struct LeaderHistory {
 impl Group {
     /// Whether this replica's election is unfinished: no other leader is known, and it does not accept proposals yet.
     fn is_electing(&self) -> bool {
-        self.replica.timer() == Timer::Election || self.replica.leads() && self.replica.epoch().is_none()
+        self.replica.timer() == Timer::Election || (self.replica.leads() && self.replica.epoch().is_none())
     }
 }
 
@@ -200,16 +225,16 @@ impl Leadership {
         catch_up: &CatchUp,
     ) {
         let idx = group.idx;
-        let armed = self.timers[group.idx].timer.0;
+        let armed = self.timer(idx);
         let wanted = group.replica.timer();
         if rearm || wanted != armed {
-            let deadline = match wanted {
+            let deadline_ns = match wanted {
                 Timer::Off => None,
                 Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
                 Timer::Election => Some(self.election_deadline(group, cx, peers)),
                 Timer::Learn => Some(cx.now_ns + learn_timeout_ns(group, armed, cx, peers, catch_up)),
             };
-            self.timers[group.idx].timer = (wanted, deadline);
+            self.timers[idx].timer = ArmedTimer { kind: wanted, deadline_ns };
             self.queue_timer(idx);
         }
     }
@@ -217,7 +242,7 @@ impl Leadership {
     #[inline(never)]
     #[cold]
     fn election_deadline(&self, group: &Group, cx: &mut Context, peers: &Peers) -> u64 {
-        let armed = self.timers[group.idx].timer.0;
+        let armed = self.timer(group.idx);
         let election = self.timers[group.idx].state;
         let is_new = group.replica.promised() == Ballot::ZERO;
         // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
@@ -236,23 +261,24 @@ impl Leadership {
         // A first timer only starts an election. A later one would restart the election, and its reports.
         let reports_ns = if armed == Timer::Election { reports_ns(group, round_trip_ns) } else { 0 };
         // No replica campaigns before it may promise.
-        let from = cx.now_ns.max(self.promises_from(group));
+        let from_ns = cx.now_ns.max(self.promises_from(group));
         // An election that restarts before the disks have synced would never finish.
         let sync_ns = self.election_sync_ns(group, peers);
-        from + reports_ns + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns)
+        // The random part keeps rival candidates from pre-empting each other again and again.
+        from_ns + reports_ns + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns)
     }
 
     /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a timer may restart
     /// for every slot.
     #[inline]
     pub(super) fn queue_timer(&mut self, idx: GroupIdx) {
-        let Some(deadline) = self.timers[idx].timer.1 else { return };
+        let Some(deadline) = self.timers[idx].timer.deadline_ns else { return };
         if self.timers[idx].timer_queued.is_none_or(|queued| deadline < queued) {
             if let Some(queued) = self.timers[idx].timer_queued.replace(deadline) {
-                let was_queued = self.elections.timers.remove(&(queued, idx));
+                let was_queued = self.elections.timers.remove(&Wakeup { due_ns: queued, idx });
                 debug_assert!(was_queued, "`timer_queued` names the group's entry");
             }
-            self.elections.timers.insert((deadline, idx));
+            self.elections.timers.insert(Wakeup { due_ns: deadline, idx });
         }
     }
 
@@ -262,13 +288,13 @@ impl Leadership {
         if self.elections.running < STORM_ELECTIONS {
             return 0;
         }
-        let delay = |peer: &Peer| {
+        let response_delay_ns = |peer: &Peer| {
             let overdue = cx.now_ns.saturating_sub(peer.acked_ns + HEARTBEAT_NS);
             overdue.max(peer.round_trip_ns.unwrap_or(0))
         };
-        let delay = peers.iter().filter(|peer| peer.is_up()).map(delay).max().unwrap_or(0);
+        let delay_ns = peers.iter().filter(|peer| peer.is_up()).map(response_delay_ns).max().unwrap_or(0);
         // Phase 1 needs one WAL write at the candidate and one at the voter.
-        (4 * (delay + 2 * self.elections.sync_ns)).min(GRACE_NS_MAX)
+        (4 * (delay_ns + 2 * self.elections.sync_ns)).min(GRACE_NS_MAX)
     }
 
     /// Ends the group's election if it has a leader now. Called after each replica event.
@@ -294,24 +320,29 @@ impl Leadership {
     /// Stops counting the group's election towards the limit on concurrent elections.
     pub(super) fn end_election(&mut self, idx: GroupIdx) {
         let election = &mut self.timers[idx].state;
-        self.elections.running -= usize::from(*election == ElectionState::Running);
-        if *election != ElectionState::Due {
-            *election = ElectionState::None;
+        match *election {
+            ElectionState::Running => {
+                self.elections.running -= 1;
+                *election = ElectionState::None;
+            }
+            ElectionState::Transferring => *election = ElectionState::None,
+            // A due group still has its entry in the election queue. Its state keeps it from getting a second one.
+            ElectionState::Due | ElectionState::None => {}
         }
     }
 
     /// Cancels the election and timer of a removed or migrating group.
     pub(crate) fn cancel_election(&mut self, idx: GroupIdx) {
         self.end_election(idx);
-        self.timers[idx].timer.1 = None;
+        self.timers[idx].timer.deadline_ns = None;
         if let Some(deadline) = self.timers[idx].timer_queued.take() {
-            self.elections.timers.remove(&(deadline, idx));
+            self.elections.timers.remove(&Wakeup { due_ns: deadline, idx });
         }
     }
 
     #[cfg(test)]
     pub(crate) fn silent_peers(&self) -> &[PeerIdx] {
-        &self.elections.silent_peers.0
+        &self.elections.quorum_check.silent_peers
     }
 }
 
@@ -333,7 +364,7 @@ fn is_learn_peer_unreachable(group: &Group, peers: &Peers) -> bool {
     let votes = group.replica.votes();
     let is_unreachable = peers.peer_of(group, source).is_none_or(|peer| {
         // A witness stores no entries to send to a learner.
-        !peers[peer].is_up() || !votes && peers.replica_of(group, peer).is_witness()
+        !peers[peer].is_up() || (!votes && peers.replica_of(group, peer).is_witness())
     });
     is_unreachable && peers.indexes().any(|peer| peers[peer].is_up() && peers.peer_has_replica(group, peer))
 }

@@ -29,13 +29,12 @@ impl Leadership {
         peers: &mut Peers,
     ) {
         let peer = &mut peers[peer_idx];
-        if heartbeat.sent_ns < peer.heartbeat_sent_ns {
+        if !peer.fitness.accept_heartbeat(heartbeat.sent_ns) {
             return;
         }
-        peer.heartbeat_sent_ns = heartbeat.sent_ns;
         peer.disk_full = heartbeat.full;
         if heartbeat.full {
-            peer.healthy_since_ns = peer.healthy_since_ns.max(cx.now_ns);
+            peer.fitness.on_disk_full(cx.now_ns);
         }
         self.on_condition(peer_idx, heartbeat.condition, cx, peers);
         peers.record_release(peer_idx, heartbeat.condition.unwrap_or_default());

@@ -9,6 +9,10 @@
 //! grant from when it sent the last acknowledged heartbeat, which is before the voter starts timing, and subtracts the
 //! maximum clock drift.
 //!
+//! So no other node is elected while a lease holds: a candidate needs a phase-1 quorum, every phase-1 quorum includes a
+//! member of the lease's phase-2 quorum, and that member [withholds](Leadership::withholds_vote) the candidate's
+//! Prepare. The exception is a leadership transfer, before which the leader gives up its lease.
+//!
 //! Invariants:
 //! - Grants and lease promises expire at the leader before they expire at the voter, whatever times the clocks show.
 //! - A lease promise ends with its ballot, when the grant id changes, or after [`LEASE_PROMISE_NS`], whichever is first.
@@ -122,24 +126,34 @@ impl Leadership {
     fn lease_end(&self, group: &Group, peers: &Peers) -> u64 {
         let Some(ballot) = group.replica.epoch() else { return 0 };
         let needed = group.others_needed();
-        let state = Some(&self.leases[group.idx].state).filter(|state| state.ballot == ballot);
-        if state.is_some_and(|state| state.given_up) || needed > 0 && state.is_none() {
+        let state = &self.leases[group.idx].state;
+        let is_current = state.ballot == ballot;
+        if is_current && state.given_up {
             return 0;
         }
         if needed == 0 {
             return u64::MAX;
         }
+        if !is_current {
+            // Lease promises for an earlier ballot do not count.
+            return 0;
+        }
+        // The lease lasts until fewer than `needed` other voters are certainly bound.
         self.quorum_value(group, needed, peers, |peer, confirmed| {
             let grant = &peers[peer].received_grant;
             // A lease promise counts only under the id of the peer's latest grant.
             if confirmed.grant_id == 0 || confirmed.grant_id != grant.id {
                 return 0;
             }
+            // Both durations count from when this leader sent its request, which is before the voter started to
+            // count. They are shortened in case the voter's clock runs faster.
             let grant_end_ns = grant.sent_ns + self.drift.shortened(LEASE_GRANT_NS);
-            grant_end_ns.min(confirmed.requested_ns + self.drift.shortened(LEASE_PROMISE_NS))
+            let promise_end_ns = confirmed.requested_ns + self.drift.shortened(LEASE_PROMISE_NS);
+            grant_end_ns.min(promise_end_ns)
         })
     }
 
+    /// Whether this replica leads, and no other replica can have been elected.
     pub(crate) fn holds_lease(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         cx.now_ns < self.lease_end(group, peers)
     }
@@ -147,11 +161,11 @@ impl Leadership {
     /// Whether this replica must not campaign now: it has a lease promise, may have had one before a restart, or lacks
     /// the state to lead.
     pub(super) fn must_not_campaign(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
-        let election = self.timers[group.idx].timer.0 == Timer::Election;
-        election
-            && (!self.may_promise(group, cx)
-                || self.lease_promised_to(group, cx, peers).is_some()
-                || group.lacks_state())
+        if self.timer(group.idx) != Timer::Election {
+            return false;
+        }
+        // A candidate votes for itself, which would break a lease promise like a vote for any other node.
+        !self.may_promise(group, cx) || self.active_promise(group, cx, peers).is_some() || group.lacks_state()
     }
 
     /// When this voter may start to promise ballots. After a restart it waits out any forgotten lease promise; after a
@@ -170,15 +184,16 @@ impl Leadership {
 
     /// Until when this voter may be bound by a lease promise; 0 if it is not.
     pub(crate) fn lease_promised_until(&self, group: &Group, cx: &Context, peers: &Peers) -> u64 {
-        let promise =
-            self.leases[group.idx].promise.as_ref().filter(|_| self.lease_promised_to(group, cx, peers).is_some());
-        promise.map_or(0, |promise| promise.until_ns).max(self.promises_from(group))
+        let until_ns = self.active_promise(group, cx, peers).map_or(0, |promise| promise.until_ns);
+        until_ns.max(self.promises_from(group))
     }
 
     /// At startup: waits out the lease promises that the restart has erased.
     pub(crate) fn wait_before_promising(&mut self, cx: &Context, peers: &Peers, storage: &Storage) {
         // An empty WAL has cast no votes.
         if storage.recovered_end() > 0 && !peers.is_empty() {
+            // A leader counts a lease promise only while the grant lasts, and the last grant began before the restart.
+            // The wait is stretched in case this clock runs faster than the leader's.
             self.promises_from_ns = cx.now_ns + self.drift.stretched(LEASE_GRANT_NS);
         }
     }
@@ -197,8 +212,8 @@ impl Leadership {
             // A peer that resigns, or campaigns above its ballot, no longer leads.
             Message::Resign { ballot } | Message::PreVote { ballot, .. }
                 if self
-                    .lease_promised_to(group, cx, peers)
-                    .is_some_and(|(to, promised)| to == peer && promised <= *ballot) =>
+                    .active_promise(group, cx, peers)
+                    .is_some_and(|promise| promise.peer == peer && promise.ballot <= *ballot) =>
             {
                 mark(Mark::BindingReleased);
                 self.leases[group.idx].promise = None;
@@ -209,7 +224,7 @@ impl Leadership {
             // A stalled WAL cannot persist a promise, so candidates that won this pre-vote would fail again and again.
             Message::PreVote { .. }
                 if !self.may_promise(group, cx)
-                    || self.lease_promised_to(group, cx, peers).is_some()
+                    || self.active_promise(group, cx, peers).is_some()
                     || storage.wal_stuck(cx) =>
             {
                 mark(Mark::PreVoteWithheld);
@@ -230,12 +245,14 @@ impl Leadership {
         peers: &Peers,
     ) -> bool {
         let Vote::Prepare { order: transferred_from, .. } = vote else { return false };
-        let is_promised = self
-            .lease_promised_to(group, cx, peers)
-            .is_some_and(|(to, ballot)| to != peer && ballot != *transferred_from);
+        // The promised leader may campaign again. The target of its transfer names the promised ballot, whose lease the
+        // leader gave up before it told the target to campaign.
+        let breaks_promise = self
+            .active_promise(group, cx, peers)
+            .is_some_and(|promise| promise.peer != peer && promise.ballot != *transferred_from);
         // A leader's own vote is part of its lease.
         let withholds =
-            !self.may_promise(group, cx) || is_promised || !peers.is_empty() && self.holds_lease(group, cx, peers);
+            !self.may_promise(group, cx) || breaks_promise || (!peers.is_empty() && self.holds_lease(group, cx, peers));
         if withholds {
             mark(Mark::PrepareWithheld);
         }
@@ -247,6 +264,7 @@ impl Leadership {
         let ballot = group.replica.epoch()?;
         let state = &mut self.leases[group.idx].state;
         if state.ballot != ballot {
+            // Confirmations and lease promises are for one ballot, so a new ballot starts with none.
             *state = LeaseState { ballot, ..LeaseState::default() };
         }
         // Nodes can be registered during a ballot.
@@ -269,7 +287,7 @@ impl Leadership {
             .zip(confirmations)
             .filter(|(peer, _)| peers.member_id_of(group, *peer).learner_peer().is_none());
         let mut values: Vec<u64> = voters.map(|(peer, confirmed)| value(peer, confirmed)).collect();
-        values.sort_unstable_by(|a, b| b.cmp(a));
+        values.sort_unstable_by(|left, right| right.cmp(left));
         values.get(needed - 1).copied().unwrap_or(0)
     }
 
@@ -312,8 +330,8 @@ impl Leadership {
         if !is_current || !group.replica.votes() || storage.has_lost_votes() {
             return None;
         }
-        // A restarted voter waits out its lease promises only if its WAL is not empty.
         let granted = peers[peer].issued_grant;
+        // A restarted voter waits out its lease promises only if its WAL is not empty, so an empty WAL makes none.
         let promises = wants_promise && granted.holds(granted.id, cx.now_ns) && storage.writer().durable_through() > 0;
         if promises {
             let until_ns = cx.now_ns + LEASE_PROMISE_NS;
@@ -334,6 +352,7 @@ impl Leadership {
         peers: &Peers,
     ) {
         let Some(state) = self.lease_state(group, peers) else { return };
+        // A late response for another ballot proves nothing, and a send time in the future is not from this process.
         if state.ballot != ballot || sent_ns > cx.now_ns {
             return;
         }
@@ -346,12 +365,12 @@ impl Leadership {
         }
     }
 
-    /// The peer and ballot of this voter's lease promise, while it holds.
-    fn lease_promised_to(&self, group: &Group, cx: &Context, peers: &Peers) -> Option<(PeerIdx, Ballot)> {
+    /// This voter's lease promise, while its ballot, its duration and its lease grant all last.
+    fn active_promise(&self, group: &Group, cx: &Context, peers: &Peers) -> Option<&LeasePromise> {
         let promise = self.leases[group.idx].promise.as_ref()?;
         let lasts = promise.ballot == group.replica.promised()
             && cx.now_ns < promise.until_ns
             && peers[promise.peer].issued_grant.holds(promise.grant_id, cx.now_ns);
-        lasts.then_some((promise.peer, promise.ballot))
+        lasts.then_some(promise)
     }
 }

@@ -107,11 +107,12 @@ pub(super) fn check_change(
     if has_change {
         return Err(MembershipError::Busy);
     }
-    let unknown = |node: &u64| {
-        *node != cx.node && peers.peers_on(*node).next().is_none() && configuration.voter_on(*node).is_none()
-    };
-    if let Some(node) = change.node().filter(unknown) {
-        return Err(MembershipError::UnknownNode(node));
+    if let Some(node) = change.node() {
+        let is_known =
+            node == cx.node || peers.peers_on(node).next().is_some() || configuration.voter_on(node).is_some();
+        if !is_known {
+            return Err(MembershipError::UnknownNode(node));
+        }
     }
     let votes = change.node().is_some_and(|node| configuration.voter_on(node).is_some());
     let is_witness = |node| cx.config.is_witness(node);
@@ -155,7 +156,10 @@ pub(super) fn check_change(
         MembershipChange::Remove(node) if !votes => Err(MembershipError::DoesNotVote(node)),
         MembershipChange::Remove(node) => match configuration.remove(node) {
             None if configuration.voters.len() > 1 => {
-                let witnesses = configuration.witnesses() - usize::from(is_witness(node));
+                let mut witnesses = configuration.witnesses();
+                if is_witness(node) {
+                    witnesses -= 1;
+                }
                 Err(quorum_error(configuration.phase_2, configuration.voters.len() - 1, witnesses))
             }
             None => Err(MembershipError::LastVoter(node)),
@@ -184,7 +188,7 @@ fn move_outcome(
     let membership = Membership { learners: Vec::new(), ..membership(group, cx, peers) };
     let is_known =
         membership.voters.len() == request.nodes.len() && membership.voters.iter().all(|node| assignment.wants(*node));
-    (assignment.stage == placements::Stage::Settled && is_known).then_some(Ok(membership))
+    if assignment.stage == placements::Stage::Settled && is_known { Some(Ok(membership)) } else { None }
 }
 
 fn too_few_reachable(group: &Group, next: &Configuration, cx: &Context, peers: &Peers) -> MembershipError {
@@ -220,9 +224,10 @@ pub(super) fn change_outcome(
         ChangeStage::InEffect(next) if chosen > group.replica.configured_at() || current != next => {
             Some(Ok(membership_under(group, next, cx, peers)))
         }
-        ChangeStage::MoveRequested(request) => {
-            move_outcome(group, request, cx, groups, peers).or(is_late.then_some(Err(MembershipError::Unknown)))
-        }
+        ChangeStage::MoveRequested(request) => match move_outcome(group, request, cx, groups, peers) {
+            None if is_late => Some(Err(MembershipError::Unknown)),
+            outcome => outcome,
+        },
         // A new leader has started without the change, so waiting would only use up the caller's timeout.
         ChangeStage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
         ChangeStage::Waiting if !leads => Some(Err(Rejection::NotLeader { leader: group.leader_node() }.into())),
@@ -243,8 +248,12 @@ fn timeout_error(group: &Group, change: MembershipChange, cx: &Context, peers: &
         MembershipChange::Add(node) | MembershipChange::AddWitness(node) => {
             let peer = peers.peer_on(group, node).map(|peer| &peers[peer]);
             let next = peer.and_then(|peer| current.add(node, peers.replica_on(group, peer)));
-            match next.filter(|next| peers.reachable(group, next, cx) > peers.reachable(group, current, cx)) {
-                Some(next) if !peers.has_quorums(group, &next, cx) => too_few_reachable(group, &next, cx, peers),
+            let adds_reachable_voter =
+                |next: &Configuration| peers.reachable(group, next, cx) > peers.reachable(group, current, cx);
+            match next {
+                Some(next) if adds_reachable_voter(&next) && !peers.has_quorums(group, &next, cx) => {
+                    too_few_reachable(group, &next, cx, peers)
+                }
                 _ => MembershipError::NotCaughtUp(node),
             }
         }

@@ -21,18 +21,24 @@ pub(crate) struct NewLeaders(Vec<NewLeader>);
 
 impl NewLeaders {
     pub(super) fn on_leader_changed(&mut self, group: &Group) {
-        self.0.extend(group.epoch().map(|epoch| NewLeader { uid: group.ids.uid, epoch, next_index: None }));
+        if let Some(epoch) = group.epoch() {
+            self.0.push(NewLeader { uid: group.ids.uid, epoch, next_index: None });
+        }
     }
 
     /// Emits the events that are due. Called once per event loop turn.
     pub(crate) fn report_ready(&mut self, cx: &Context, groups: &Groups) {
         self.0.retain_mut(|NewLeader { uid, epoch, next_index }| {
-            let group = groups.find_uid(*uid).map(|idx| &groups[idx]);
-            let Some(group) = group.filter(|group| group.epoch() == Some(*epoch)) else { return false };
+            let Some(idx) = groups.find_uid(*uid) else { return false };
+            let group = &groups[idx];
+            if group.epoch() != Some(*epoch) {
+                return false;
+            }
             if group.has_chosen_slots {
                 return true;
             }
-            let is_behind = group.applied_next() < *next_index.get_or_insert(group.apply.next_index);
+            let ready_at = *next_index.get_or_insert(group.apply.next_index);
+            let is_behind = group.applied_next() < ready_at;
             let waits = group.has_machine() && (is_behind || group.checkpoints.restoring || group.lacks_state());
             if !waits {
                 cx.emit_event(Event::LeaderReady { group: group.ids.id, epoch: *epoch });

@@ -17,7 +17,10 @@ use crate::shard::writes::Writes;
 
 /// The cached out-of-space flags for heartbeats, and their expiry time. Computing them scans all groups.
 #[derive(Default)]
-pub(crate) struct Refusals(Cell<(u8, u64)>);
+pub(crate) struct Refusals {
+    flags: Cell<u8>,
+    expires_ns: Cell<u64>,
+}
 
 impl Leadership {
     /// Out-of-space flags for heartbeats: the retention classes of the groups led here that have no space.
@@ -25,17 +28,18 @@ impl Leadership {
         if storage.full_for_ns(cx) == 0 {
             return 0;
         }
-        let Refusals(cached) = &self.refusals;
-        if cx.now_ns >= cached.get().1 {
+        let cached = &self.refusals;
+        if cx.now_ns >= cached.expires_ns.get() {
             let is_refused = |group: &&Group| {
                 group.kind.is_user_group()
                     && group.replica.leads()
                     && storage.overload_for(group, writes.queued_bytes(), cx).is_some()
             };
             let flags = groups.iter().filter(is_refused).fold(0, |flags, group| flags | refusal_flag(group, cx));
-            cached.set((flags, groups.next_sweep_ns(HEARTBEAT_NS, cx)));
+            cached.flags.set(flags);
+            cached.expires_ns.set(groups.next_sweep_ns(HEARTBEAT_NS, cx));
         }
-        cached.get().0
+        cached.flags.get()
     }
 }
 

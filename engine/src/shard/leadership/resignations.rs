@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use synod_core::{Ballot, Message};
 
-use super::Leadership;
+use super::{Leadership, Wakeup};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -23,21 +23,23 @@ const DELAY_NS: u64 = 200_000_000;
 
 /// The groups with a resignation to send, in the order of their due times.
 #[derive(Default)]
-pub(super) struct Resignations(VecDeque<(u64, GroupIdx)>);
+pub(super) struct Resignations {
+    queue: VecDeque<Wakeup>,
+}
 
 impl Leadership {
     /// Records that this node no longer leads at `ballot`, for whatever reason.
     pub(crate) fn on_stepped_down(&mut self, idx: GroupIdx, ballot: Ballot, cx: &Context) {
         self.histories[idx].resigned = Some(ballot);
-        self.resignations.0.push_back((cx.now_ns + cx.timeouts.scaled(DELAY_NS), idx));
+        self.resignations.queue.push_back(Wakeup { due_ns: cx.now_ns + cx.timeouts.scaled(DELAY_NS), idx });
     }
 
     /// Sends the resignations that are due. Called on each maintenance tick.
     pub(crate) fn send_resignations(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        while let Some(&(due_ns, idx)) = self.resignations.0.front()
+        while let Some(&Wakeup { due_ns, idx }) = self.resignations.queue.front()
             && due_ns <= cx.now_ns
         {
-            self.resignations.0.pop_front();
+            self.resignations.queue.pop_front();
             for peer in peers.indexes() {
                 self.send_resignation(&groups[idx], peer, peers);
             }

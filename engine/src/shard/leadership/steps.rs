@@ -5,13 +5,14 @@ use std::collections::btree_map::Entry;
 
 use synod_core::{MemberId, Timer};
 
+use super::Wakeup;
 use super::announcements::{IDLE_TICKS, LINGERING_PER_TICK, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
-use super::elections::{ElectionState, QUORUM_RECHECK_NS};
+use super::elections::{ElectionState, QUORUM_RECHECK_NS, QuorumCheck};
 use super::heartbeats::HEARTBEAT_NS;
 use super::membership::{ChangeStage, POLL_NS, PendingChange, change_outcome, check_change};
 use super::transfer::evacuation::TRANSFER_TIMEOUT_NS;
 use super::transfer::shutdown::OnLeft;
-use super::transfer::{CAMPAIGN_RETRY_NS, LeaderTransfer, TAKE_OVER_NS, pauses_proposals};
+use super::transfer::{CAMPAIGN_RETRY_NS, LeaderTransfer, TAKE_OVER_NS, TransferStage};
 use crate::api::membership::{MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{GroupId, NodeId, Overload, Rejection, TransferError};
 use crate::api::placement::{Move, NodeLayout};
@@ -31,7 +32,7 @@ use crate::shard::writes::forwarding::locator;
 use crate::shard::{SHUTDOWN_TIMEOUT_NS, Shard};
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
-use crate::state::placements::{self, Assignment};
+use crate::state::placements;
 
 impl Shard {
     #[inline]
@@ -42,8 +43,8 @@ impl Shard {
     /// Restarts a candidate's timer when a promise reports a value. On a narrow link, another attempt would only queue
     /// the same reports behind those in flight.
     pub(crate) fn on_report(&mut self, idx: GroupIdx) {
-        let election = &self.leadership.timers[idx];
-        if election.state == ElectionState::Running && election.timer() == Timer::Election {
+        if self.leadership.timers[idx].state == ElectionState::Running && self.leadership.timer(idx) == Timer::Election
+        {
             self.arm_timer(idx, true);
         }
     }
@@ -52,81 +53,87 @@ impl Shard {
     pub(crate) fn announce_commits(&mut self) {
         let are_many =
             self.leadership.active_groups.len() + self.leadership.lingering.len() > self.leadership.active_groups_max;
-        let quiesce_ticks = if are_many { QUIESCE_TICKS } else { IDLE_TICKS };
         let rolled = self.storage.take_rolled();
         let mut active = std::mem::take(&mut self.leadership.active_groups);
-        active.retain(|idx| {
-            let group = &mut self.groups[*idx];
-            let Some(ticks) = &mut self.leadership.announcers[*idx].idle_ticks else { return false };
-            *ticks += 1;
-            let (ticks, became_idle) = (*ticks, *ticks == IDLE_TICKS);
-            if ticks >= IDLE_TICKS && !group.replica.leads() {
-                self.leadership.announcers[*idx].idle_ticks = None;
-                return false;
-            }
-            if ticks < quiesce_ticks {
-                // A busy group's Accepts carry the commit index, but not the watermark that all voters have persisted.
-                // The voters need that watermark to trim their logs.
-                self.leadership.announcers[*idx].busy_ticks += 1;
-                // Staggered by group: announcing all at once would delay commits.
-                let phase = self.leadership.announcers[*idx].busy_ticks.wrapping_add(if are_many {
-                    idx.position() as u32
-                } else {
-                    0
-                });
-                let due = rolled || phase.is_multiple_of(REANNOUNCE_TICKS);
-                if due {
-                    self.step_replica(*idx, &[], |r, out| {
-                        r.heartbeat(false, out);
-                    });
-                    notify_learners(&self.groups[*idx], &mut self.peers);
-                } else if became_idle && self.writes[*idx].open().is_empty() {
-                    send_hint(&self.groups[*idx], &mut self.peers);
-                }
-                return true;
-            }
-            let is_repeat = ticks.is_multiple_of(REANNOUNCE_TICKS);
-            let is_drained = group.replica.log().last() == group.replica.log().chosen();
-            if is_repeat && are_many && is_drained {
-                self.leadership.announcers[*idx].idle_ticks = None;
-                self.leadership.linger(*idx, &self.cx);
-                return false;
-            }
-            let mut is_quiescent = false;
-            self.step_replica(*idx, &[], |r, out| is_quiescent = r.heartbeat(is_repeat, out));
-            if became_idle || ticks == quiesce_ticks {
-                notify_learners(&self.groups[*idx], &mut self.peers);
-            }
-            if is_quiescent {
-                self.leadership.announcers[*idx].idle_ticks = None;
-                self.catch_up.broadcast_final_checksum(&self.groups[*idx], &mut self.peers);
-            }
-            !is_quiescent
-        });
+        active.retain(|idx| self.tick_active_group(*idx, are_many, rolled));
+        // Keep the groups that became active meanwhile.
         active.append(&mut self.leadership.active_groups);
         self.leadership.active_groups = active;
         self.announce_lingering();
     }
 
+    /// Counts a maintenance tick for an active group, and sends its commit index if that is due. Returns whether the
+    /// group stays active.
+    #[inline]
+    fn tick_active_group(&mut self, idx: GroupIdx, are_many: bool, rolled: bool) -> bool {
+        let group = &self.groups[idx];
+        let announcer = &mut self.leadership.announcers[idx];
+        let Some(earlier_ticks) = announcer.idle_ticks else { return false };
+        let ticks = earlier_ticks + 1;
+        announcer.idle_ticks = Some(ticks);
+        let became_idle = ticks == IDLE_TICKS;
+        if ticks >= IDLE_TICKS && !group.replica.leads() {
+            announcer.idle_ticks = None;
+            return false;
+        }
+        let quiesce_ticks = if are_many { QUIESCE_TICKS } else { IDLE_TICKS };
+        if ticks < quiesce_ticks {
+            // A busy group's Accepts carry the commit index, but not the watermark that all voters have persisted.
+            // The voters need that watermark to trim their logs.
+            announcer.busy_ticks += 1;
+            // Staggered by group: announcing all at once would delay commits.
+            let stagger = if are_many { idx.position() as u32 } else { 0 };
+            let is_watermark_due =
+                rolled || announcer.busy_ticks.wrapping_add(stagger).is_multiple_of(REANNOUNCE_TICKS);
+            if is_watermark_due {
+                self.step_replica(idx, &[], |replica, out| {
+                    replica.heartbeat(false, out);
+                });
+                notify_learners(&self.groups[idx], &mut self.peers);
+            } else if became_idle && self.writes[idx].open().is_empty() {
+                send_hint(&self.groups[idx], &mut self.peers);
+            }
+            return true;
+        }
+        let is_repeat = ticks.is_multiple_of(REANNOUNCE_TICKS);
+        let is_drained = group.replica.log().last() == group.replica.log().chosen();
+        if is_repeat && are_many && is_drained {
+            announcer.idle_ticks = None;
+            self.leadership.linger(idx, &self.cx);
+            return false;
+        }
+        let mut is_quiescent = false;
+        self.step_replica(idx, &[], |replica, out| is_quiescent = replica.heartbeat(is_repeat, out));
+        if became_idle || ticks == quiesce_ticks {
+            notify_learners(&self.groups[idx], &mut self.peers);
+        }
+        if is_quiescent {
+            self.leadership.announcers[idx].idle_ticks = None;
+            self.catch_up.broadcast_final_checksum(&self.groups[idx], &mut self.peers);
+        }
+        !is_quiescent
+    }
+
+    /// Repeats the commit indexes of a bounded number of lingering groups.
     fn announce_lingering(&mut self) {
         for _ in 0..LINGERING_PER_TICK {
-            let Some(&(_, idx)) = self.leadership.lingering.front().filter(|(due_ns, _)| *due_ns <= self.cx.now_ns)
-            else {
+            let Some(&Wakeup { due_ns, idx }) = self.leadership.lingering.front() else { return };
+            if due_ns > self.cx.now_ns {
                 return;
-            };
+            }
             self.leadership.lingering.pop_front();
+            let announcer = &mut self.leadership.announcers[idx];
+            let was_lingering = std::mem::take(&mut announcer.lingers);
             // The group was removed or is active again.
-            if !std::mem::take(&mut self.leadership.announcers[idx].lingers)
-                || self.leadership.announcers[idx].idle_ticks.is_some()
-            {
+            if !was_lingering || announcer.idle_ticks.is_some() {
                 continue;
             }
             let mut is_quiescent = false;
-            self.step_replica(idx, &[], |r, out| is_quiescent = r.heartbeat(true, out));
+            self.step_replica(idx, &[], |replica, out| is_quiescent = replica.heartbeat(true, out));
             if is_quiescent {
-                self.catch_up.broadcast_final_checksum(&self.groups[idx], &mut self.peers)
+                self.catch_up.broadcast_final_checksum(&self.groups[idx], &mut self.peers);
             } else {
-                self.leadership.linger(idx, &self.cx)
+                self.leadership.linger(idx, &self.cx);
             }
         }
     }
@@ -134,51 +141,61 @@ impl Shard {
     /// Fires expired timers and starts elections.
     pub(crate) fn fire_timers(&mut self) {
         let grace_ns = self.leadership.grace_ns(&self.cx, &self.peers);
-        while let Some((deadline, idx)) = self.leadership.elections.timers.first().copied()
-            && deadline + grace_ns <= self.cx.now_ns
+        while let Some(&Wakeup { due_ns, idx }) = self.leadership.elections.timers.first()
+            && due_ns + grace_ns <= self.cx.now_ns
         {
             self.leadership.elections.timers.pop_first();
-            debug_assert_eq!(
-                self.leadership.timers[idx].timer_queued,
-                Some(deadline),
-                "a group has one entry in the timer set"
-            );
-            self.leadership.timers[idx].timer_queued = None;
-            if self.leadership.timers[idx].timer.1.take_if(|due| *due == deadline).is_none() {
-                self.leadership.queue_timer(idx);
-                continue;
-            }
-            if self.leadership.timer(idx) == Timer::Progress && self.groups[idx].replica.timer() == Timer::Off {
-                self.arm_timer(idx, false);
-                continue;
-            }
-            self.leadership.end_election(idx);
-            let is_election = self.leadership.timer(idx) == Timer::Election;
-            // The preferred leader is queued even while votes are blocked, so that it goes first.
-            let is_early = is_election && self.leadership.timers[idx].early_tries > 0;
-            if self.storage.wal_stuck(&self.cx)
-                || !self.storage.may_vote(&self.cx, &self.peers) && !is_early
-                || self.catch_up.is_learn_queued(idx, self.leadership.timer(idx))
-            {
-                mark(Mark::TimerPutOff);
-                self.arm_timer(idx, true);
-            } else if is_election {
-                if self.leadership.timers[idx].state != ElectionState::Due {
-                    self.leadership.timers[idx].state = ElectionState::Due;
-                    self.leadership.elections.due.push_back(idx);
-                }
+            let election = &mut self.leadership.timers[idx];
+            debug_assert_eq!(election.timer_queued, Some(due_ns), "a group has one entry in the timer set");
+            election.timer_queued = None;
+            if election.timer.deadline_ns == Some(due_ns) {
+                election.timer.deadline_ns = None;
+                self.on_timer_expired(idx);
             } else {
-                if self.leadership.timer(idx) == Timer::Learn {
-                    self.catch_up.count_timeout(idx);
-                    locator::ask_for_leader(&self.groups[idx], &mut self.peers);
-                }
-                self.step_replica(idx, &[], |r, out| r.timeout(out));
-                if self.leadership.timers[idx].timer.1.is_none() {
-                    self.arm_timer(idx, true);
-                }
+                // The timer was restarted or turned off after this wake-up was queued.
+                self.leadership.queue_timer(idx);
             }
         }
         self.begin_elections();
+    }
+
+    /// Handles a timer that has reached its deadline. An election is only queued here, so that the limit applies.
+    #[inline]
+    fn on_timer_expired(&mut self, idx: GroupIdx) {
+        let timer = self.leadership.timer(idx);
+        // The fast path for votes (`on_tally`) leaves the progress timer armed when the last slot is chosen, because the
+        // next slot usually follows soon. If none has, the leader is idle and nothing has timed out. The timer is turned
+        // off, so that the next proposal arms it again.
+        if timer == Timer::Progress && self.groups[idx].replica.timer() == Timer::Off {
+            self.arm_timer(idx, false);
+            return;
+        }
+        // An election that has timed out makes room for the queued ones.
+        self.leadership.end_election(idx);
+        let is_election = timer == Timer::Election;
+        // The preferred leader is queued even while votes are blocked, so that it goes first.
+        let is_early = is_election && self.leadership.timers[idx].early_tries > 0;
+        let must_wait = self.storage.wal_stuck(&self.cx)
+            || (!self.storage.may_vote(&self.cx, &self.peers) && !is_early)
+            || self.catch_up.is_learn_queued(idx, timer);
+        if must_wait {
+            mark(Mark::TimerPutOff);
+            self.arm_timer(idx, true);
+        } else if is_election {
+            if self.leadership.timers[idx].state != ElectionState::Due {
+                self.leadership.timers[idx].state = ElectionState::Due;
+                self.leadership.elections.due.push_back(idx);
+            }
+        } else {
+            if timer == Timer::Learn {
+                self.catch_up.count_timeout(idx);
+                locator::ask_for_leader(&self.groups[idx], &mut self.peers);
+            }
+            self.step_replica(idx, &[], |replica, out| replica.timeout(out));
+            if self.leadership.timers[idx].timer.deadline_ns.is_none() {
+                self.arm_timer(idx, true);
+            }
+        }
     }
 
     /// Starts queued elections, up to the limit on concurrent elections.
@@ -191,7 +208,7 @@ impl Shard {
         }
         while let Some(idx) = self.leadership.elections.due.front().copied() {
             let group = &mut self.groups[idx];
-            if self.leadership.timers[idx].timer != (Timer::Election, None) {
+            if !self.leadership.timers[idx].timer.is_expired_election() {
                 // Stale entry: the replica has since heard from a leader or a candidate. A leadership transfer can leave
                 // a group with two entries, and the first may have started an election.
                 self.leadership.elections.due.pop_front();
@@ -206,6 +223,7 @@ impl Shard {
             }
             self.leadership.elections.due.pop_front();
             self.leadership.timers[idx].state = ElectionState::None;
+            // Lease promises are checked only now, since one may have been made while the group was queued.
             if self.leadership.must_not_campaign(group, &self.cx, &self.peers)
                 || self.storage.yields_leadership(group, &self.cx, &self.peers)
                 || self.leadership.is_leaving()
@@ -217,9 +235,10 @@ impl Shard {
             self.leadership.timers[idx].state = ElectionState::Running;
             self.leadership.timers[idx].early_tries = self.leadership.timers[idx].early_tries.saturating_sub(1);
             self.leadership.elections.running += 1;
+            // The new ballot must exceed the log's last epoch: the batches of a lower epoch would be void.
             group.replica.campaign_above(group.apply.epoch());
-            self.step_replica(idx, &[], |r, out| r.timeout(out));
-            if self.leadership.timers[idx].timer == (Timer::Election, None) {
+            self.step_replica(idx, &[], |replica, out| replica.timeout(out));
+            if self.leadership.timers[idx].timer.is_expired_election() {
                 self.arm_timer(idx, true);
             }
         }
@@ -233,21 +252,25 @@ impl Shard {
         };
         let silent: Vec<PeerIdx> = self.peers.indexes().filter(|peer| is_silent(&self.peers[*peer])).collect();
         // Do not rescan all groups on every maintenance tick while the same peers stay down.
-        let is_checked = silent == self.leadership.elections.silent_peers.0
-            && self.cx.now_ns < self.leadership.elections.silent_peers.1;
-        if !is_wal_stuck && self.storage.writer().out_of_space().is_none() && (silent.is_empty() || is_checked) {
+        let last_check = &self.leadership.elections.quorum_check;
+        let is_checked = silent == last_check.silent_peers && self.cx.now_ns < last_check.repeat_ns;
+        let is_wal_usable = !is_wal_stuck && self.storage.writer().out_of_space().is_none();
+        if is_wal_usable && (silent.is_empty() || is_checked) {
             return;
         }
-        self.leadership.elections.silent_peers = (silent, self.groups.next_sweep_ns(QUORUM_RECHECK_NS, &self.cx));
+        let repeat_ns = self.groups.next_sweep_ns(QUORUM_RECHECK_NS, &self.cx);
+        self.leadership.elections.quorum_check = QuorumCheck { silent_peers: silent, repeat_ns };
         for idx in self.groups.indexes() {
             let group = &self.groups[idx];
             let replica = &group.replica;
-            if replica.leads()
-                && (is_wal_stuck
-                    || self.storage.yields_leadership(group, &self.cx, &self.peers)
-                    || self.peers.reachable(group, replica.configuration(), &self.cx) < replica.quorums().phase_2)
-            {
-                self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
+            if !replica.leads() {
+                continue;
+            }
+            let must_step_down = is_wal_stuck
+                || self.storage.yields_leadership(group, &self.cx, &self.peers)
+                || self.peers.reachable(group, replica.configuration(), &self.cx) < replica.quorums().phase_2;
+            if must_step_down {
+                self.step_replica(idx, &[], |replica, out| replica.quorum_lost(out));
             }
         }
     }
@@ -255,9 +278,8 @@ impl Shard {
     /// Promotes a learner that has caught up with this leader. It replaces its node's previous replica, which no longer
     /// exists.
     pub(crate) fn promote_learner(&mut self, idx: GroupIdx, learner: MemberId) {
-        let Some(peer) = learner.learner_peer().and_then(|node| self.peers.counterpart(&self.groups[idx], node)) else {
-            return;
-        };
+        let Some(node_idx) = learner.learner_peer() else { return };
+        let Some(peer) = self.peers.counterpart(&self.groups[idx], node_idx) else { return };
         if !self.peers.is_current_incarnation(&self.groups[idx], peer) {
             return;
         }
@@ -270,11 +292,12 @@ impl Shard {
         let replica = self.peers.replica_of(&self.groups[idx], peer);
         let group = &self.groups[idx];
         // Wait until enough voters of the new configuration are reachable: otherwise it could not elect a leader.
-        let next = group.replica.configuration().replace(node, replica);
-        if let Some(next) = next.filter(|next| self.peers.has_quorums(group, next, &self.cx)) {
+        if let Some(next) = group.replica.configuration().replace(node, replica)
+            && self.peers.has_quorums(group, &next, &self.cx)
+        {
             tracing::info!(group = group.ids.id, node, %replica, "a new replica has caught up: promoting it to voter");
-            self.step_replica(idx, &[], |r, out| {
-                r.reconfigure(next, out);
+            self.step_replica(idx, &[], |replica, out| {
+                replica.reconfigure(next, out);
             });
         }
     }
@@ -288,18 +311,19 @@ impl Shard {
         deadline_ns: u64,
         reply: ReplyTo<MembershipOutcome>,
     ) {
-        let checked = match self.groups.find_group_or_catalog(id) {
-            None => Err(self.catalog.absent_rejection(id, &self.cx, &self.groups, &self.peers).into()),
-            Some(idx) => {
-                check_change(&self.groups[idx], self.leadership.has_change(idx), version, change, &self.cx, &self.peers)
-                    .and_then(|()| Ok((idx, self.first_stage(idx, change)?)))
-            }
+        let Some(idx) = self.groups.find_group_or_catalog(id) else {
+            let rejection = self.catalog.absent_rejection(id, &self.cx, &self.groups, &self.peers);
+            self.clients.send_response(reply, Err(rejection.into()), &mut self.cx);
+            return;
         };
-        match checked {
+        let has_change = self.leadership.has_change(idx);
+        let checked = check_change(&self.groups[idx], has_change, version, change, &self.cx, &self.peers);
+        match checked.and_then(|()| self.first_stage(idx, change)) {
             Err(error) => self.clients.send_response(reply, Err(error), &mut self.cx),
-            Ok((idx, stage)) => {
+            Ok(stage) => {
                 let pending = PendingChange { change, version, stage, deadline_ns, poll_ns: 0, reply };
                 self.leadership.changes.insert(idx, pending);
+                // These changes add no voter that would have to catch up first.
                 if let MembershipChange::Remove(_) | MembershipChange::Quorum(_) = change {
                     self.propose_change(idx, None);
                 }
@@ -313,11 +337,13 @@ impl Shard {
         if !group.is_placed() && !is_on_roster(group, &self.cx) {
             return Ok(ChangeStage::Waiting);
         }
-        let assignment = group.placed.as_ref().map(|placed| &placed.assignment);
-        let is_stable = |current: &&Assignment| {
-            current.stage == placements::Stage::Settled && current.version >= group.apply.catalog.followed()
-        };
-        let assignment = assignment.filter(is_stable).ok_or(MembershipError::Busy)?;
+        let Some(placed) = &group.placed else { return Err(MembershipError::Busy) };
+        let assignment = &placed.assignment;
+        let is_stable =
+            assignment.stage == placements::Stage::Settled && assignment.version >= group.apply.catalog.followed();
+        if !is_stable {
+            return Err(MembershipError::Busy);
+        }
         let id = group.ids.id;
         let mut nodes = assignment.nodes();
         match change {
@@ -325,8 +351,10 @@ impl Shard {
             MembershipChange::Add(node) | MembershipChange::AddWitness(node) => nodes.push(node),
             MembershipChange::Remove(node) => nodes.retain(|other| *other != node),
             MembershipChange::Replace(old, node) => {
-                for id in nodes.iter_mut().filter(|id| **id == old) {
-                    *id = node;
+                for listed in &mut nodes {
+                    if *listed == old {
+                        *listed = node;
+                    }
                 }
             }
         }
@@ -354,8 +382,11 @@ impl Shard {
     fn propose_change(&mut self, idx: GroupIdx, caught_up: Option<PeerIdx>) {
         let group = &self.groups[idx];
         let Some(pending) = self.leadership.changes.get(&idx) else { return };
+        if !matches!(pending.stage, ChangeStage::Waiting) {
+            return;
+        }
         // The group may have been placed on specific nodes while the change waited.
-        if !matches!(pending.stage, ChangeStage::Waiting) || group.is_placed() && pending.change.node().is_some() {
+        if group.is_placed() && pending.change.node().is_some() {
             return;
         }
         let configuration = group.replica.configuration();
@@ -365,8 +396,8 @@ impl Shard {
         let next = match (pending.change, caught_up.map(|peer| &self.peers[peer])) {
             (MembershipChange::Add(node) | MembershipChange::AddWitness(node), Some(peer)) if peer.node == node => {
                 let replica = self.peers.replica_on(group, peer);
-                let witness = pending.change == MembershipChange::AddWitness(node);
-                configuration.add(node, replica).filter(|_| replica.is_witness() == witness)
+                let wants_witness = pending.change == MembershipChange::AddWitness(node);
+                if replica.is_witness() == wants_witness { configuration.add(node, replica) } else { None }
             }
             (MembershipChange::Replace(old, node), Some(peer)) if peer.node == node => {
                 configuration.exchange(old, node, self.peers.replica_on(group, peer))
@@ -376,12 +407,14 @@ impl Shard {
             _ => None,
         };
         let is_banned = caught_up.is_some_and(|peer| self.peers.is_banned(self.peers[peer].node, &self.cx));
-        let Some(next) = next.filter(|next| self.peers.has_quorums(group, next, &self.cx) && !is_banned) else {
+        let Some(next) = next else { return };
+        // A configuration without reachable quorums would stop the group. A banned node is about to be removed.
+        if !self.peers.has_quorums(group, &next, &self.cx) || is_banned {
             return;
-        };
+        }
         let Some(epoch) = group.replica.epoch() else { return };
         let mut proposed = false;
-        self.step_replica(idx, &[], |r, out| proposed = r.reconfigure(next.clone(), out));
+        self.step_replica(idx, &[], |replica, out| proposed = replica.reconfigure(next.clone(), out));
         let group = &mut self.groups[idx];
         if proposed && let Some(pending) = self.leadership.changes.get_mut(&idx) {
             tracing::info!(group = group.ids.id, change = ?pending.change, "proposed a membership change");
@@ -435,6 +468,7 @@ impl Shard {
             return;
         }
         let mut heartbeat = self.heartbeat_for(peer, self.cx.now_ns);
+        // In a heartbeat this field advertises UDP. Only in an acknowledgement does it carry a lease grant.
         heartbeat.support = self.peers.udp.advertisement();
         self.peers.push_heartbeat(peer, &heartbeat.encode(), &self.cx);
     }
@@ -506,7 +540,7 @@ impl Shard {
             // Let the other voters campaign first.
             self.leadership.timers[idx].early_tries = 0;
             self.leadership.preferences[idx].transferred_here = None;
-            self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
+            self.step_replica(idx, &[], |replica, out| replica.quorum_lost(out));
         }
         leads
     }
@@ -532,7 +566,11 @@ impl Shard {
     fn step_transfer(&mut self, idx: GroupIdx) -> Option<Result<(), TransferError>> {
         let now_ns = self.cx.now_ns;
         let group = &mut self.groups[idx];
-        let &LeaderTransfer { peer, ballot, deadline_ns, campaign_sent_ns, .. } = self.leadership.transfer(idx)?;
+        let &LeaderTransfer { peer, ballot, deadline_ns, stage, .. } = self.leadership.transfer(idx)?;
+        let campaign_sent_ns = match stage {
+            TransferStage::CampaignRequested { sent_ns } => Some(sent_ns),
+            TransferStage::Probing { .. } | TransferStage::Paused => None,
+        };
         let expired = deadline_ns <= now_ns;
         if group.replica.epoch() != Some(ballot) {
             return match group.leader_node() {
@@ -549,20 +587,25 @@ impl Shard {
             return Some(Err(TransferError::NotReady(self.peers[peer].node)));
         }
         let member = self.peers.member_id_of(group, peer);
-        let due = campaign_sent_ns.is_none_or(|sent_ns| sent_ns + CAMPAIGN_RETRY_NS <= now_ns);
+        let is_request_due = campaign_sent_ns.is_none_or(|sent_ns| sent_ns + CAMPAIGN_RETRY_NS <= now_ns);
         // Finish a partly proposed large entry first.
         let is_mid_entry = self.writes[idx].open().front().is_some_and(OpenBatch::has_begun);
-        let lag = group.replica.lag_of(member);
-        let is_paused = pauses_proposals(self.leadership.transfers.groups.get_mut(&idx)?, group, lag, &self.cx);
-        if is_paused && is_mid_entry && self.leadership.avoids_leadership() {
+        let lag = group.replica.lag_of(member)?;
+        let transfer = self.leadership.transfers.groups.get_mut(&idx)?;
+        transfer.pause_if_target_keeps_up(group, lag, now_ns);
+        if !transfer.pauses_proposals() {
+            return None;
+        }
+        if is_mid_entry && self.leadership.avoids_leadership() {
             // Extend the timeout: a large entry is slow on a slow disk, and later proposals would wait anyway.
             let transfer = self.leadership.transfers.groups.get_mut(&idx)?;
             if transfer.reply.is_none() {
                 transfer.deadline_ns = transfer.deadline_ns.max(now_ns + TRANSFER_TIMEOUT_NS);
             }
         }
-        if is_paused && due && !is_mid_entry && lag == Some(0) {
-            // From here on, the transfer's target may become leader at any time.
+        if is_request_due && !is_mid_entry && lag == 0 {
+            // From here on, the transfer's target may become leader at any time: voters let its Prepare override their
+            // lease promises. So the lease must end before the request to campaign is sent.
             self.leadership.give_up_lease(group, &self.peers);
             debug_assert!(!self.leadership.holds_lease(group, &self.cx, &self.peers));
             // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
@@ -571,12 +614,13 @@ impl Shard {
             let taken_over_ns =
                 now_ns + self.cx.timeouts.scaled(TAKE_OVER_NS) + self.leadership.election_sync_ns(group, &self.peers);
             let transfer = self.leadership.transfers.groups.get_mut(&idx)?;
-            if transfer.campaign_sent_ns.replace(now_ns).is_none() && transfer.reply.is_none() {
+            transfer.stage = TransferStage::CampaignRequested { sent_ns: now_ns };
+            if campaign_sent_ns.is_none() && transfer.reply.is_none() {
                 // The request to campaign cannot be withdrawn: proposals that resumed now would get unknown outcomes.
                 transfer.deadline_ns = transfer.deadline_ns.max(taken_over_ns);
             }
             let pins_leadership = transfer.reply.is_some() || awaits_restart;
-            self.step_replica(idx, &[], |r, out| r.transfer_leadership(member, pins_leadership, out));
+            self.step_replica(idx, &[], |replica, out| replica.transfer_leadership(member, pins_leadership, out));
         }
         None
     }
@@ -637,8 +681,9 @@ impl Shard {
     pub(crate) fn withholds_attempts(&self, idx: Option<GroupIdx>, leader: Option<PeerIdx>) -> bool {
         let Some(peer) = leader else { return self.cx.stopping };
         let quorum_is_leaving = |idx| self.leadership.quorum_is_leaving(&self.groups[idx], &self.cx, &self.peers);
-        self.is_stop_half_over()
-            || self.peers[peer].fitness.is_leaving()
-                && (self.leadership.is_leaving() || idx.is_some_and(quorum_is_leaving))
+        if self.is_stop_half_over() {
+            return true;
+        }
+        self.peers[peer].fitness.is_leaving() && (self.leadership.is_leaving() || idx.is_some_and(quorum_is_leaving))
     }
 }

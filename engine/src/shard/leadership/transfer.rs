@@ -68,18 +68,43 @@ pub(crate) struct LeaderTransfer {
     pub(super) peer: PeerIdx,
     pub(super) ballot: Ballot,
     pub(super) deadline_ns: u64,
-    /// The last proposed slot at the start of the current check that the target keeps up, and that start time.
-    round: (Slot, u64),
-    pauses_proposals: bool,
-    pub(super) campaign_sent_ns: Option<u64>,
+    pub(super) stage: TransferStage,
     /// Where to report the result; `None` for an automatic transfer.
     pub(super) reply: Option<ReplyTo<Result<(), TransferError>>>,
+}
+
+/// The progress of a [`LeaderTransfer`]. A transfer never returns to an earlier stage.
+#[derive(Clone, Copy)]
+pub(super) enum TransferStage {
+    /// Proposals continue. The target keeps up if it acknowledges `slot` within [`KEEPS_UP_NS`] of `since_ns`.
+    Probing { slot: Slot, since_ns: u64 },
+    /// Proposals are paused, so that the target can acknowledge every slot.
+    Paused,
+    /// The leader has given up its lease, and last told the target to campaign at `sent_ns`. Proposals stay paused.
+    CampaignRequested { sent_ns: u64 },
 }
 
 impl LeaderTransfer {
     /// Whether proposals are paused.
     pub(crate) fn pauses_proposals(&self) -> bool {
-        self.pauses_proposals
+        !matches!(self.stage, TransferStage::Probing { .. })
+    }
+
+    /// Pauses proposals only once the target keeps up, so that a lagging or unreachable target cannot stall the group.
+    /// `lag` is the target's, in slots.
+    pub(super) fn pause_if_target_keeps_up(&mut self, group: &Group, lag: u64, now_ns: u64) {
+        let last = group.replica.log().last();
+        let TransferStage::Probing { slot, since_ns } = self.stage else { return };
+        let acknowledged = last.0 - lag;
+        if acknowledged < slot.0 {
+            return;
+        }
+        if now_ns < since_ns + KEEPS_UP_NS {
+            self.stage = TransferStage::Paused;
+            self.deadline_ns = self.deadline_ns.min(now_ns + PAUSE_NS_MAX);
+        } else {
+            self.stage = TransferStage::Probing { slot: last, since_ns: now_ns };
+        }
     }
 }
 
@@ -185,9 +210,7 @@ impl Leadership {
             peer,
             ballot,
             deadline_ns: cx.now_ns.saturating_add(timeout_ns),
-            round: (group.replica.log().last(), cx.now_ns),
-            pauses_proposals: false,
-            campaign_sent_ns: None,
+            stage: TransferStage::Probing { slot: group.replica.log().last(), since_ns: cx.now_ns },
             reply: None,
         };
         self.transfers.groups.insert(idx, transfer);
@@ -239,7 +262,7 @@ impl Leadership {
         let Some(LeaderTransfer { peer, reply, .. }) = self.transfers.groups.remove(&group.idx) else { return };
         if result.is_ok() {
             mark(Mark::Transferred);
-            for leaving in self.transfers.leaving.iter_mut() {
+            if let Some(leaving) = &mut self.transfers.leaving {
                 leaving.count_transfer(cx.now_ns);
             }
         } else {
@@ -248,7 +271,8 @@ impl Leadership {
             }
             self.transfers.failback_limit = FAILBACK_GROUPS_MIN;
             self.transfers.failback_full = false;
-            peers[peer].healthy_since_ns = cx.now_ns + FAILBACK_BACKOFF_NS - HEALTHY_NS;
+            // The target counts as healthy `HEALTHY_NS` after this time, which is when the backoff ends.
+            peers[peer].fitness.set_healthy_since(cx.now_ns + FAILBACK_BACKOFF_NS - HEALTHY_NS);
         }
         tracing::debug!(group = group.ids.id, to = peers[peer].node, ?result, "leadership transfer ended");
         if let Some(reply) = reply {
@@ -327,24 +351,6 @@ impl Leadership {
     }
 }
 
-/// Whether proposals are paused. They pause only once the target keeps up, so that a lagging or unreachable target
-/// cannot stall the group.
-pub(super) fn pauses_proposals(transfer: &mut LeaderTransfer, group: &Group, lag: Option<u64>, cx: &Context) -> bool {
-    let now_ns = cx.now_ns;
-    let Some(lag) = lag else { return false };
-    let last = group.replica.log().last();
-    let (proposed, since_ns) = transfer.round;
-    if !transfer.pauses_proposals && last.0 - lag >= proposed.0 {
-        if now_ns < since_ns + KEEPS_UP_NS {
-            transfer.pauses_proposals = true;
-            transfer.deadline_ns = transfer.deadline_ns.min(now_ns + PAUSE_NS_MAX);
-        } else {
-            transfer.round = (last, now_ns);
-        }
-    }
-    transfer.pauses_proposals
-}
-
 /// Whether a node is healthy, connected and caught up enough to take over the group at once.
 fn can_take_over(group: &Group, node: NodeId, cx: &Context, peers: &Peers) -> bool {
     let Some(peer) = peers.peer_on(group, node) else { return false };
@@ -360,11 +366,10 @@ fn is_peer_healthy(peer: PeerIdx, cx: &Context, peers: &Peers) -> bool {
     let peer = &peers[peer];
     let has_good_disk = peer.fitness.disk() == DiskSpeed::Normal
         && cx.now_ns > peer.fitness.distrusted_until_ns().saturating_add(HEALTHY_NS);
-    peer.connection.is_some()
-        && !peer.lost
+    peer.is_up()
         && !peer.fitness.is_leaving()
         && has_good_disk
         && !peer.disk_full
-        && cx.now_ns > peer.healthy_since_ns.saturating_add(HEALTHY_NS)
+        && cx.now_ns > peer.fitness.healthy_since_ns().saturating_add(HEALTHY_NS)
         && cx.now_ns < peer.acked_ns + peer.timeouts(cx).scaled(PEER_LOST_NS)
 }

@@ -89,7 +89,8 @@ impl Peers {
         }
         let key = keys.get(&id).copied().unwrap_or_else(|| self.shard_map.home(id));
         // A replica that has yet to migrate needs some way to each node, for a repair.
-        shard.has_key(if self.own_shard().has_key(key) { key } else { self.shard as u64 })
+        let routing_key = if self.own_shard().has_key(key) { key } else { self.shard as u64 };
+        shard.has_key(routing_key)
     }
 
     pub(crate) fn keys(&self) -> &Arc<ShardingKeys> {

@@ -113,8 +113,8 @@ impl Peers {
             sent.sample(round_trip_ns, cx.now_ns);
             // Replication and catch-up may both release a whole window at once, and those windows may be growing.
             let extra = if has_memory { 4 * sent.window(round_trip_ns, cx.now_ns) } else { 0 };
-            peer.outbox
-                .set_extra_bytes(extra.min(OUTBOX_EXTRA_BYTES_MAX).min(cx.config.buffer_share(OUTBOX_EXTRA_BYTES_MAX)));
+            let extra_max = OUTBOX_EXTRA_BYTES_MAX.min(cx.config.buffer_share(OUTBOX_EXTRA_BYTES_MAX));
+            peer.outbox.set_extra_bytes(extra.min(extra_max));
         }
         cx.timeouts = cx.timeouts.over(self.longest_round_trip_ns);
     }
@@ -136,6 +136,7 @@ impl Peers {
             *time_ns = peer.link.round_trip_ns;
         }
         times_ns.sort_unstable();
+        // This node is one of the quorum, which the farthest of the nearest `quorum - 1` peers completes.
         times_ns.into_iter().take(quorum.saturating_sub(1)).next_back().unwrap_or(0)
     }
 

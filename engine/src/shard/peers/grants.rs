@@ -24,6 +24,8 @@ impl IssuedGrant {
     /// Extends the lease grant on a heartbeat. Returns its id, which is never 0.
     fn renew(&mut self, now_ns: u64) -> u64 {
         if now_ns >= self.until_ns {
+            // The grant has lapsed, so this shard may have voted for another node. A new id keeps the lease promises
+            // from before the lapse from counting again.
             self.revoke();
         }
         self.until_ns = now_ns + LEASE_GRANT_NS;
@@ -41,11 +43,12 @@ impl IssuedGrant {
     }
 }
 
-/// The lease grant in a peer's latest heartbeat response.
+/// The lease grant in a peer's latest heartbeat response. Id 0 stands for no grant.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReceivedGrant {
     pub(crate) id: u64,
-    /// When the heartbeat was sent.
+    /// When the heartbeat was sent, on this shard's clock. The peer started to time the grant later, on receipt, so a
+    /// lease that counts from this time ends first, however long the messages took.
     pub(crate) sent_ns: u64,
 }
 
@@ -66,6 +69,7 @@ impl Peers {
     /// have expired unnoticed.
     pub(crate) fn discard_lease_grants(&mut self, cx: &Context) {
         for peer in &mut self.all {
+            // With this send time, late responses to earlier heartbeats cannot bring a grant back.
             peer.received_grant = ReceivedGrant { id: 0, sent_ns: cx.now_ns };
         }
     }

@@ -14,6 +14,10 @@ const FORGET_NS: u64 = 3_600_000_000_000;
 pub(crate) struct Fitness {
     /// `None` before the first heartbeat of a connection, and from releases that send no report.
     condition: Option<Condition>,
+    /// When the newest heartbeat of this connection was sent, on the peer's clock; 0 before the first.
+    heartbeat_sent_ns: u64,
+    /// Since when the peer has appeared healthy; in the future after a failed leadership transfer to the peer.
+    healthy_since_ns: u64,
     /// When the peer last reported a slow disk.
     slow_ns: Option<u64>,
     relapses: u64,
@@ -22,10 +26,50 @@ pub(crate) struct Fitness {
 }
 
 impl Fitness {
+    /// Forgets the report of the previous connection. The peer must prove healthy again.
+    pub(super) fn on_connected(&mut self, now_ns: u64) {
+        self.healthy_since_ns = now_ns;
+        self.update(None, now_ns);
+    }
+
+    /// The next connection may be to another process, whose clock is unrelated.
+    pub(super) fn on_disconnected(&mut self) {
+        self.heartbeat_sent_ns = 0;
+    }
+
+    /// Records the send time of a heartbeat. Returns false if a later heartbeat has overtaken this one.
+    pub(crate) fn accept_heartbeat(&mut self, sent_ns: u64) -> bool {
+        if sent_ns < self.heartbeat_sent_ns {
+            return false;
+        }
+        self.heartbeat_sent_ns = sent_ns;
+        true
+    }
+
+    /// Whether a heartbeat has arrived since the peer connected.
+    pub(super) fn has_heartbeat(&self) -> bool {
+        self.heartbeat_sent_ns > 0
+    }
+
+    pub(crate) fn healthy_since_ns(&self) -> u64 {
+        self.healthy_since_ns
+    }
+
+    pub(crate) fn set_healthy_since(&mut self, since_ns: u64) {
+        self.healthy_since_ns = since_ns;
+    }
+
+    /// Restarts the peer's healthy time, unless that time starts in the future anyway.
+    pub(crate) fn on_disk_full(&mut self, now_ns: u64) {
+        self.healthy_since_ns = self.healthy_since_ns.max(now_ns);
+    }
+
     pub(crate) fn update(&mut self, condition: Option<Condition>, now_ns: u64) {
         let was_slow = self.disk() == DiskSpeed::Slow;
         self.condition = condition;
-        self.has_our_consent &= self.is_leaving();
+        if !self.is_leaving() {
+            self.has_our_consent = false;
+        }
         if self.disk() == DiskSpeed::Slow {
             if !was_slow {
                 let is_relapse = self.slow_ns.is_some_and(|slow_ns| now_ns < slow_ns + FORGET_NS);

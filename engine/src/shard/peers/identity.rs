@@ -29,7 +29,7 @@ pub(crate) struct Identity {
 }
 
 impl Peers {
-    /// Outdates all groups' routes.
+    /// Gives write access to a peer's identity, and invalidates the cached routes of all groups.
     pub(crate) fn identity_mut(&mut self, peer: PeerIdx) -> &mut Identity {
         self.revision += 1;
         &mut self[peer].identity
@@ -52,7 +52,7 @@ impl Peers {
     }
 
     fn cached_routes<'a>(&self, group: &'a Group) -> Option<&'a VoterRoutes> {
-        Some(&group.routes).filter(|routes| routes.revision() == self.revision_for(group))
+        if group.routes.revision() == self.revision_for(group) { Some(&group.routes) } else { None }
     }
 
     #[cold]
@@ -68,10 +68,15 @@ impl Peers {
 
     /// The member id by which a group addresses a peer's replica.
     pub(crate) fn member_id_of(&self, group: &Group, peer: PeerIdx) -> MemberId {
-        let cached =
-            self.cached_routes(group).and_then(|routes| Some(group.replica.members()[routes.position_of(peer)?]));
-        let found = || group.replica.configuration().member_of(self.replica_of(group, peer));
-        cached.or_else(found).unwrap_or_else(|| MemberId::learner(self[peer].node_idx))
+        if let Some(routes) = self.cached_routes(group)
+            && let Some(position) = routes.position_of(peer)
+        {
+            return group.replica.members()[position];
+        }
+        match group.replica.configuration().member_of(self.replica_of(group, peer)) {
+            Some(voter) => voter,
+            None => MemberId::learner(self[peer].node_idx),
+        }
     }
 
     /// The id of a group's replica on a peer.
@@ -86,20 +91,23 @@ impl Peers {
             return ReplicaId(0);
         }
         let GroupIds { uid, home, .. } = group.ids;
-        let is_at_home = || peer.shard.is_some_and(|shard| shard.has_key(home));
-        let by_rule = || if is_at_home() { peer.identity.replica_ids.of(home) } else { 0 };
-        replica_in(
-            ReplicaId(peer.identity.replica_ids.override_of(uid).unwrap_or_else(by_rule)),
-            peer.incarnation_of(uid),
-        )
+        let replica_ids = &peer.identity.replica_ids;
+        let id = match replica_ids.override_of(uid) {
+            Some(announced) => announced,
+            None if peer.shard.is_some_and(|shard| shard.has_key(home)) => replica_ids.of(home),
+            None => 0,
+        };
+        replica_in(ReplicaId(id), peer.incarnation_of(uid))
     }
 
     /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.
     pub(crate) fn peer_of(&self, group: &Group, member: MemberId) -> Option<PeerIdx> {
-        match self.cached_routes(group).zip(group.replica.members().iter().position(|voter| *voter == member)) {
-            Some((routes, position)) => routes.peer_at(position),
-            None => self.find_peer(group, member),
+        if let Some(routes) = self.cached_routes(group)
+            && let Some(position) = group.replica.members().iter().position(|voter| *voter == member)
+        {
+            return routes.peer_at(position);
         }
+        self.find_peer(group, member)
     }
 
     fn find_peer(&self, group: &Group, member: MemberId) -> Option<PeerIdx> {
@@ -107,6 +115,7 @@ impl Peers {
             return self.counterpart(group, node_idx);
         }
         let voter = group.replica.voter(member)?;
+        // Another replica on the voter's node lacks the voter's promises and votes, so it must not stand in.
         self.peer_on(group, voter.node).filter(|peer| self.replica_of(group, *peer) == voter.replica)
     }
 
@@ -149,11 +158,10 @@ impl Peers {
     pub(crate) fn is_current_incarnation(&self, group: &Group, peer: PeerIdx) -> bool {
         let peer = &self[peer];
         let followed = group.apply.catalog.followed();
-        group.placed.as_ref().map_or(followed == 0, |placed| {
-            let assignment = &placed.assignment;
-            followed <= assignment.version
-                && assignment.incarnation_of(peer.node) == Some(peer.incarnation_of(group.ids.uid))
-        })
+        let Some(placed) = &group.placed else { return followed == 0 };
+        let assignment = &placed.assignment;
+        followed <= assignment.version
+            && assignment.incarnation_of(peer.node) == Some(peer.incarnation_of(group.ids.uid))
     }
 
     /// The value to send to a peer: a witness gets no payload.

@@ -21,8 +21,8 @@ impl Peers {
             let voters = group.replica.configuration().voters.iter().map(|voter| voter.node);
             voters.filter(|node| ![cx.node, peer.node].contains(node) && unreachable.may_contain(*node)).count()
         };
-        let theirs = missed(peer.fitness.unreachable());
-        theirs > 0 && theirs > missed(self.unreachable(cx))
+        let missed_by_peer = missed(peer.fitness.unreachable());
+        missed_by_peer > 0 && missed_by_peer > missed(self.unreachable(cx))
     }
 
     /// Sends a follower's commit index to a candidate that cannot reach the leader. The candidate then knows its lag,

@@ -3,13 +3,15 @@
 //! Invariants:
 //! - Nothing is queued for a peer without a connection.
 //! - Bulk records are sent in order; control records and acknowledgements may overtake them.
-//! - `bulk_bytes` is the total length of `bulk`.
+
+mod process;
+mod send_queues;
 
 use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
-use synod_transport::frame::{FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader, append_frame_with, padded_len};
-use synod_transport::outbox::{Chunk, Outbox};
+use synod_transport::frame::FRAME_BODY_BYTES_MAX;
+use synod_transport::outbox::Outbox;
 use synod_wal::frame::SharedFrame;
 
 use super::flow::Link;
@@ -20,10 +22,12 @@ use super::udp_heartbeats::UdpChannel;
 use crate::api::limits::{PEER_OUTBOX_BYTES_MAX, SHARD_WINDOW_BYTES};
 use crate::api::outcome::Overload;
 use crate::api::shard_map::{ReplicaIds, ShardOf};
+use crate::codec::wire::Ack;
 use crate::codec::wire::placement::Profile;
-use crate::codec::wire::{ACKS, Ack, RECORDS};
 use crate::shard::context::Context;
 use crate::shard::context::timeouts::{QUORUM_LOST_NS, Timeouts};
+use process::PeerProcess;
+use send_queues::SendQueues;
 
 /// The limit of an outbox's control queue. A promise reports all unchosen values, which may be a leader's whole window.
 pub(crate) const CONTROL_BYTES_MAX: usize = PEER_OUTBOX_BYTES_MAX + SHARD_WINDOW_BYTES;
@@ -104,8 +108,7 @@ pub(crate) struct Peer {
     pub(crate) node_idx: usize,
     /// The peer's shard number and count; `None` if retired because its node was resharded or removed.
     pub(crate) shard: Option<ShardOf>,
-    /// The id of the peer's WAL; 0 before the first connection.
-    pub(crate) log: u128,
+    pub(super) process: PeerProcess,
     pub(super) identity: Identity,
     /// Whether the peer runs placed groups apart from their catalogs; `None` until its greeting.
     pub(crate) has_roster: Option<bool>,
@@ -124,11 +127,7 @@ pub(crate) struct Peer {
     pub(crate) has_connected: bool,
     /// The peer reports a full disk.
     pub(crate) disk_full: bool,
-    /// The last frame of the peer's WAL that its votes depend on.
-    pub(crate) log_end: u64,
     pub(crate) connection: Option<u64>,
-    /// Identifies the peer's process: changes when the peer restarts.
-    pub(crate) boot: u64,
     pub(crate) outbox: PeerOutbox,
     /// The UDP heartbeat channel, if both ends support one.
     pub(crate) udp: Option<UdpChannel>,
@@ -137,8 +136,6 @@ pub(crate) struct Peer {
     /// When a heartbeat last arrived. Only heartbeats prove that the peer's clock, timers and WAL work, so that it can
     /// lead.
     pub(crate) heartbeat_ns: u64,
-    /// When the newest heartbeat was sent, on the peer's clock.
-    pub(crate) heartbeat_sent_ns: u64,
     /// When to send the next heartbeat, which renews the peer's lease grant.
     pub(crate) heartbeat_due_ns: u64,
     /// When the peer last acknowledged a heartbeat.
@@ -158,13 +155,9 @@ pub(crate) struct Peer {
     pub(crate) issued_grant: IssuedGrant,
     /// The peer's lease grant to this shard's leaders.
     pub(crate) received_grant: ReceivedGrant,
-    /// Since when the peer has appeared healthy; may be in the future.
-    pub(crate) healthy_since_ns: u64,
     pub(crate) fitness: Fitness,
-    control: Vec<u8>,
-    acks: Vec<u8>,
-    bulk: Vec<RecordChunk>,
-    bulk_bytes: usize,
+    /// The records that are not yet in the outbox.
+    queues: SendQueues,
 }
 
 /// A peer's handshake.
@@ -187,7 +180,13 @@ pub(crate) struct PeerHello {
 impl Peer {
     /// The limit at which the peer stops accepting entries, if it has reached one.
     pub(crate) fn lacks_room(&self) -> Option<Overload> {
-        if self.disk_full { Some(Overload::Disk) } else { self.fitness.is_wal_full().then_some(Overload::Log) }
+        if self.disk_full {
+            Some(Overload::Disk)
+        } else if self.fitness.is_wal_full() {
+            Some(Overload::Log)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn new(node: u64, node_idx: usize, shard: ShardOf, issued_grant: IssuedGrant) -> Self {
@@ -195,7 +194,7 @@ impl Peer {
             node,
             node_idx,
             shard: Some(shard),
-            log: 0,
+            process: PeerProcess::default(),
             identity: Identity { replica_ids: ReplicaIds::all(0), incarnations: FxHashMap::default() },
             has_roster: None,
             lacks_initial_members: false,
@@ -206,14 +205,11 @@ impl Peer {
             needed_ns: 0,
             has_connected: false,
             disk_full: false,
-            log_end: 0,
             connection: None,
-            boot: 0,
             outbox: PeerOutbox::with_limits(CONTROL_BYTES_MAX, PEER_OUTBOX_BYTES_MAX),
             udp: None,
             received_ns: 0,
             heartbeat_ns: 0,
-            heartbeat_sent_ns: 0,
             heartbeat_due_ns: 0,
             acked_ns: 0,
             round_trip_ns: None,
@@ -224,12 +220,8 @@ impl Peer {
             close_reason: None,
             issued_grant,
             received_grant: ReceivedGrant::default(),
-            healthy_since_ns: 0,
             fitness: Fitness::default(),
-            control: Vec::new(),
-            acks: Vec::new(),
-            bulk: Vec::new(),
-            bulk_bytes: 0,
+            queues: SendQueues::default(),
         }
     }
 
@@ -259,22 +251,19 @@ impl Peer {
     pub(crate) fn disconnect(&mut self) {
         self.connection = None;
         self.udp = None;
-        self.heartbeat_sent_ns = 0;
+        self.fitness.on_disconnected();
         self.outbox_full = false;
         self.send_stalled = false;
         self.close_reason = None;
         self.outbox.clear();
-        self.control.clear();
-        self.acks.clear();
-        self.bulk.clear();
-        self.bulk_bytes = 0;
+        self.queues.clear();
     }
 
     /// Queues a control record, which may overtake the queued replication traffic. Dropped if there is no connection.
     pub(crate) fn push_control(&mut self, append: impl FnOnce(&mut Vec<u8>)) {
         if self.connection.is_some() {
-            append(&mut self.control);
-            if self.control.len() > FRAME_BODY_BYTES_MAX as usize / 4 {
+            self.queues.push_control(append);
+            if self.queues.must_pack_control() {
                 self.flush_control();
             }
         }
@@ -284,8 +273,8 @@ impl Peer {
     #[inline]
     pub(crate) fn push_ack(&mut self, ack: &Ack, log_end: u64) {
         if self.connection.is_some() {
-            ack.append(&mut self.acks);
-            if self.acks.len() > FRAME_BODY_BYTES_MAX as usize / 4 {
+            self.queues.push_ack(ack);
+            if self.queues.must_pack_acks() {
                 self.flush_acks(log_end);
             }
         }
@@ -296,13 +285,10 @@ impl Peer {
         if self.connection.is_none() || self.outbox_full {
             return false;
         }
-        if self.bulk_bytes + chunk.len() > FRAME_BODY_BYTES_MAX as usize && !self.flush_bulk() {
+        if self.queues.must_pack_bulk_before(&chunk) && !self.flush_bulk() {
             return false;
         }
-        self.bulk_bytes += chunk.len();
-        if !self.bulk.last_mut().is_some_and(|last| last.extend(&chunk)) {
-            self.bulk.push(chunk);
-        }
+        self.queues.push_bulk(chunk);
         true
     }
 
@@ -314,47 +300,39 @@ impl Peer {
     /// Queued bytes that are not yet in a wire frame.
     #[cfg(feature = "simulation")]
     pub(crate) fn unsent_bytes(&self) -> usize {
-        self.control.len() + self.acks.len() + self.bulk_bytes
+        self.queues.bytes()
+    }
+
+    /// Queues a wire frame ahead of the replication traffic in the outbox.
+    #[inline(always)]
+    pub(super) fn push_control_frame(&mut self, frame: Vec<u8>) {
+        if self.outbox.push_control(frame).is_err() {
+            self.send_stalled = true;
+        }
     }
 
     fn flush_acks(&mut self, log_end: u64) {
-        if !self.acks.is_empty() {
-            let mut frame =
-                Vec::with_capacity(FRAME_HEADER_BYTES + padded_len(size_of_val(&log_end) + self.acks.len()));
-            append_frame_with(&mut frame, ACKS, 0, |body| {
-                body.extend_from_slice(&log_end.to_le_bytes());
-                body.append(&mut self.acks);
-            });
-            self.send_stalled |= self.outbox.push_control(frame).is_err();
+        if let Some(frame) = self.queues.pack_acks(log_end) {
+            self.push_control_frame(frame);
         }
     }
 
     fn flush_control(&mut self) {
-        if !self.control.is_empty() {
-            let header = records_frame_header(self.control.len());
-            let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + self.control.len());
-            frame.extend_from_slice(&header);
-            frame.append(&mut self.control);
-            self.send_stalled |= self.outbox.push_control(frame).is_err();
+        if let Some(frame) = self.queues.pack_control() {
+            self.push_control_frame(frame);
         }
     }
 
+    /// Moves the bulk records to the outbox. Returns false if they did not fit, and were dropped.
     fn flush_bulk(&mut self) -> bool {
-        debug_assert_eq!(self.bulk_bytes, self.bulk.iter().map(RecordChunk::len).sum::<usize>());
-        if self.bulk.is_empty() {
+        if !self.queues.has_bulk() {
             return true;
         }
-        let header = Chunk::Header(records_frame_header(self.bulk_bytes));
-        // Behind a backlog, a few records could keep their whole WAL frame in memory for as long as the peer hangs.
         let has_backlog = self.outbox.queued_bytes() > BACKLOG_BYTES;
-        let detach = |chunk: RecordChunk| if has_backlog && chunk.is_sliver() { chunk.into_owned() } else { chunk };
-        let chunks = std::iter::once(header).chain(self.bulk.drain(..).map(detach).map(|chunk| match chunk {
-            RecordChunk::Shared(frame, start, end) => Chunk::Shared { bytes: FrameRef(frame), start, end },
-            RecordChunk::Owned(bytes) => Chunk::Owned(bytes),
-        }));
-        self.bulk_bytes = 0;
-        let fits = self.outbox.push_bulk(chunks).is_ok();
-        self.outbox_full |= !fits;
+        let fits = self.outbox.push_bulk(self.queues.pack_bulk(has_backlog)).is_ok();
+        if !fits {
+            self.outbox_full = true;
+        }
         fits
     }
 
@@ -362,7 +340,7 @@ impl Peer {
     ///
     /// `log_end` is this shard's last durable WAL frame, which covers all queued acknowledgements.
     pub(crate) fn flush(&mut self, log_end: u64) -> bool {
-        if self.control.is_empty() && self.acks.is_empty() && self.bulk.is_empty() {
+        if self.queues.is_empty() {
             return true;
         }
         assert!(self.connection.is_some(), "nothing is queued without a connection");
@@ -371,11 +349,6 @@ impl Peer {
         let was_full = self.outbox_full;
         self.flush_bulk() || was_full
     }
-}
-
-/// The header of a wire frame of records, which carry their own checksums.
-fn records_frame_header(body_len: usize) -> [u8; FRAME_HEADER_BYTES] {
-    FrameHeader::of_self_checked(RECORDS, 0, body_len).encode()
 }
 
 #[cfg(test)]

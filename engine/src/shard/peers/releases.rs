@@ -13,13 +13,18 @@ impl Peers {
     /// Whether a peer runs `release` or a later one. `None` until its first heartbeat on the connection.
     pub(crate) fn runs(&self, peer: PeerIdx, release: Release) -> Option<bool> {
         let peer = &self[peer];
-        let is_known = peer.fitness.running_release() > Release::Early || peer.is_up() && peer.heartbeat_sent_ns > 0;
-        is_known.then(|| peer.fitness.running_release() >= release)
+        let running = peer.fitness.running_release();
+        // `Early` is also the default, so it counts only after a heartbeat.
+        let is_known = running > Release::Early || (peer.is_up() && peer.fitness.has_heartbeat());
+        if is_known { Some(running >= release) } else { None }
     }
 
     /// Like [`Self::runs`], but also true of a peer that is down and had reached `release`.
     pub(crate) fn has_reached(&self, peer: PeerIdx, release: Release) -> Option<bool> {
-        self.runs(peer, release).or_else(|| (self.last_release(self[peer].node) >= release).then_some(true))
+        match self.runs(peer, release) {
+            None if self.last_release(self[peer].node) >= release => Some(true),
+            reported => reported,
+        }
     }
 
     /// Whether this shard and a peer can use the messages of a release.
@@ -62,6 +67,7 @@ impl Peers {
             return Some(false);
         }
         let connected = self.indexes().filter(|peer| self[*peer].connection.is_some());
+        // The maximum is true if any peer lacks the keys, and `None` if no peer's release is known.
         connected.filter_map(|peer| self.runs(peer, Release::SHARDING_KEYS)).map(|has_keys| !has_keys).max()
     }
 

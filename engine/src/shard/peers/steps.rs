@@ -21,11 +21,23 @@ use crate::shard::context::events::Event;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
 
+/// What became of a received datagram.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DatagramVerdict {
+    Accepted,
+    /// The UDP channel has rejected the sequence number.
+    Stale,
+    /// The token is unknown, or the datagram is malformed.
+    Refused,
+}
+
 impl Shard {
     /// The peer index for a shard that has just connected.
     fn peer_for(&mut self, node: NodeId, shard: ShardOf) -> Option<PeerIdx> {
         let node_idx = self.peers.nodes.index_of(node)?;
-        if self.peers.peers_on(node).any(|peer| peer.shard.is_some_and(|known| known.shards != shard.shards)) {
+        let is_resharded =
+            self.peers.peers_on(node).any(|peer| peer.shard.is_some_and(|known| known.shards != shard.shards));
+        if is_resharded {
             if self.peers.len() + shard.shards > PEERS_MAX {
                 tracing::error!(node, "too many connections: use shard counts that divide each other");
                 return None;
@@ -65,13 +77,15 @@ impl Shard {
         let others: Vec<NodeRegistration> =
             list.iter().filter(|entry| !configured(entry) && !entry.is_tombstone()).copied().collect();
         self.peers.registry.list = list;
-        let peers = self.peers.len();
+        let peers_before = self.peers.len();
         for entry in others {
             self.peers.register_node(entry, &mut self.cx);
         }
-        let mut has_changed = self.peers.len() > peers;
+        let mut has_changed = self.peers.len() > peers_before;
         for node in self.peers.forgotten_nodes().collect::<Vec<_>>() {
-            has_changed |= self.forget_node(node);
+            if self.forget_node(node) {
+                has_changed = true;
+            }
         }
         if has_changed {
             self.on_nodes_changed();
@@ -139,45 +153,57 @@ impl Shard {
 
     /// Handles a datagram from an untrusted source. Returns whether it was accepted.
     pub(crate) fn on_datagram(&mut self, bytes: &[u8]) -> bool {
-        let accepted = Datagram::decode(bytes).ok().and_then(|datagram| self.accept_datagram(&datagram));
-        if accepted.is_none() {
-            mark(Mark::DatagramRefused);
-            self.peers.udp.counts.refused += 1;
+        let verdict = match Datagram::decode(bytes) {
+            Ok(datagram) => self.receive_datagram(&datagram),
+            Err(_) => DatagramVerdict::Refused,
+        };
+        match verdict {
+            DatagramVerdict::Accepted => self.peers.udp.counts.taken += 1,
+            DatagramVerdict::Stale => {
+                mark(Mark::DatagramStale);
+                self.peers.udp.counts.stale += 1;
+            }
+            DatagramVerdict::Refused => {
+                mark(Mark::DatagramRefused);
+                self.peers.udp.counts.refused += 1;
+            }
         }
-        accepted == Some(true)
+        verdict == DatagramVerdict::Accepted
     }
 
-    /// Returns `None` if the token is unknown or the datagram is malformed, and `Some(false)` if it is stale.
-    fn accept_datagram(&mut self, datagram: &Datagram<'_>) -> Option<bool> {
+    fn receive_datagram(&mut self, datagram: &Datagram<'_>) -> DatagramVerdict {
         let has_token = |peer: &Peer| peer.udp.as_ref().is_some_and(|udp| udp.lane.token() == datagram.token);
-        let peer = self.peers.indexes().find(|peer| has_token(&self.peers[*peer]))?;
+        let Some(peer) = self.peers.indexes().find(|peer| has_token(&self.peers[*peer])) else {
+            return DatagramVerdict::Refused;
+        };
         debug_assert!(self.peers[peer].connection.is_some(), "a UDP channel ends with its connection");
         let udp = self.peers[peer].udp.as_mut().expect("the peer was found by its token");
         if !udp.lane.take(datagram.sequence) {
-            mark(Mark::DatagramStale);
-            self.peers.udp.counts.stale += 1;
-            return Some(false);
+            return DatagramVerdict::Stale;
         }
         match datagram.kind {
-            HEARTBEAT => self.on_heartbeat(peer, datagram.body, HeartbeatPath::Datagram).ok()?,
+            HEARTBEAT => match self.on_heartbeat(peer, datagram.body, HeartbeatPath::Datagram) {
+                Ok(()) => DatagramVerdict::Accepted,
+                Err(_) => DatagramVerdict::Refused,
+            },
             HEARTBEAT_ACK => {
-                let ack = Heartbeat::decode(datagram.body).ok()?;
+                let Ok(ack) = Heartbeat::decode(datagram.body) else { return DatagramVerdict::Refused };
                 udp.lane.on_response();
                 self.peers.on_heartbeat_response(peer, ack.support, ack.sent_ns, &self.cx);
+                DatagramVerdict::Accepted
             }
-            _ => return None,
+            _ => DatagramVerdict::Refused,
         }
-        self.peers.udp.counts.taken += 1;
-        Some(true)
     }
 
     /// Handles a completed handshake with a peer.
     pub(crate) fn peer_connected(&mut self, node: u64, connection: u64, hello: PeerHello) {
         let PeerHello { shard, boot, log, replica_ids, seen, lost } = hello;
-        let Some(peer) = self.peer_for(node, shard) else { return self.cx.notices.push(Notice::Close(connection)) };
-        // Compare the WAL id too: a replacement data directory restarts the boot count, which may then coincide.
-        let is_known = self.peers[peer].boot != 0;
-        if is_known && (self.peers[peer].boot, self.peers[peer].log) != (boot, log) {
+        let Some(peer) = self.peer_for(node, shard) else {
+            self.cx.notices.push(Notice::Close(connection));
+            return;
+        };
+        if self.peers[peer].process.has_restarted(boot, log) {
             mark(Mark::PeerRestarted);
             // A restarted peer has lost its leaderships.
             self.on_leader_peer_lost(peer);
@@ -193,19 +219,13 @@ impl Shard {
         }
         state.disconnect();
         state.connection = Some(connection);
-        state.boot = boot;
-        if state.log != log {
-            // A different WAL has its own sequence numbers.
-            state.log = log;
-            state.log_end = 0;
-        }
+        state.process.on_handshake(boot, log);
         state.has_connected = true;
         let now_ns = self.cx.now_ns;
         state.received_ns = now_ns;
         state.heartbeat_ns = now_ns;
         state.acked_ns = now_ns;
-        state.healthy_since_ns = now_ns;
-        state.fitness.update(None, now_ns);
+        state.fitness.on_connected(now_ns);
         // Send a heartbeat at once: this shard's leaders need the peer's lease grant.
         state.heartbeat_due_ns = now_ns;
         self.catalog.greet(peer, &self.cx, &self.groups, &mut self.peers);
@@ -220,7 +240,7 @@ impl Shard {
     pub(crate) fn notify_connected(&mut self, idx: GroupIdx, peer: PeerIdx) {
         if self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
-            self.step_replica(idx, &[], |r, out| r.connected(member, out));
+            self.step_replica(idx, &[], |replica, out| replica.connected(member, out));
             self.leadership.send_resignation(&self.groups[idx], peer, &mut self.peers);
         }
     }
@@ -243,8 +263,9 @@ impl Shard {
         self.peers[peer].disconnect();
         self.writes.forwarding.forget_connection(connection);
         // Backdate the last heartbeat, so that the peer times out within `PEER_BROKEN_NS` unless it reconnects.
-        let [broken_ns, lost_ns] =
-            [PEER_BROKEN_NS, PEER_LOST_NS].map(|ns| self.peers[peer].timeouts(&self.cx).scaled(ns));
+        let timeouts = self.peers[peer].timeouts(&self.cx);
+        let broken_ns = timeouts.scaled(PEER_BROKEN_NS);
+        let lost_ns = timeouts.scaled(PEER_LOST_NS);
         let heartbeat_ns = &mut self.peers[peer].heartbeat_ns;
         *heartbeat_ns = (*heartbeat_ns).min((self.cx.now_ns + broken_ns).saturating_sub(lost_ns));
         self.peers.pause_peer(peer, &mut self.groups);
@@ -256,7 +277,7 @@ impl Shard {
         mark(Mark::PeerLost);
         let node_was_up = self.peers.peers_on(self.peers[peer].node).all(|peer| !peer.lost);
         self.peers[peer].lost = true;
-        self.peers[peer].healthy_since_ns = self.cx.now_ns;
+        self.peers[peer].fitness.set_healthy_since(self.cx.now_ns);
         if node_was_up && self.peers[peer].has_connected && self.peers[peer].needed {
             self.cx.emit_event(Event::PeerLost { shard: self.cx.shard, node: self.peers[peer].node });
         }

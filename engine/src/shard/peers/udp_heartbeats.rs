@@ -53,11 +53,17 @@ pub(crate) struct UdpChannel {
     warned: bool,
 }
 
+/// The driver's UDP socket.
+struct Socket {
+    port: u16,
+    new_token: TokenGenerator,
+}
+
 /// The state shared by a shard's UDP channels.
 #[derive(Default)]
 pub(crate) struct UdpHeartbeats {
-    /// The port of the driver's UDP socket, if any, and the token generator.
-    socket: Option<(u16, TokenGenerator)>,
+    /// `None` if the driver has no UDP socket.
+    socket: Option<Socket>,
     /// Datagrams to send in this event loop turn.
     pub(crate) outgoing: Vec<OutgoingDatagram>,
     pub(super) counts: Datagrams,
@@ -66,7 +72,7 @@ pub(crate) struct UdpHeartbeats {
 impl UdpHeartbeats {
     /// Enables UDP heartbeats. The driver receives datagrams on `port`.
     pub(crate) fn open(&mut self, port: u16, new_token: TokenGenerator) {
-        self.socket = Some((port, new_token));
+        self.socket = Some(Socket { port, new_token });
     }
 
     /// The value by which heartbeats advertise UDP support.
@@ -85,7 +91,7 @@ impl Peers {
     /// Sends a peer this shard's UDP port and a token, once per connection.
     pub(crate) fn offer_udp(&mut self, peer: PeerIdx) {
         if self[peer].udp.is_none()
-            && let Some((port, new_token)) = &mut self.udp.socket
+            && let Some(Socket { port, new_token }) = &mut self.udp.socket
         {
             let offer = LaneOffer { port: *port, token: new_token() };
             assert!(self[peer].connection.is_some(), "a UDP channel needs a connection");
@@ -145,8 +151,9 @@ impl Peers {
         let peer = &mut self[peer];
         if let Some(udp) = &mut peer.udp
             && udp.lane.is_silent()
-            && !std::mem::replace(&mut udp.warned, true)
+            && !udp.warned
         {
+            udp.warned = true;
             tracing::warn!(peer = peer.node, "UDP heartbeats are not acknowledged: also sending them over TCP");
         }
     }

@@ -42,6 +42,23 @@ impl Evacuation {
     }
 }
 
+/// How unsuitable a peer is as a group's next leader. The lowest rank wins, and earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SuccessorRank {
+    is_disk_full: bool,
+    /// The peer has not acknowledged the last few heartbeats.
+    is_quiet: bool,
+    reaches_fewer_voters: bool,
+    has_slower_machine: bool,
+    /// 0 if the peer has been healthy for a while; otherwise since when it counts as healthy.
+    penalty_ns: u64,
+    lags: bool,
+    has_slow_disk: bool,
+    is_not_preferred: bool,
+    /// Spreads the groups over peers that are equally good.
+    hash: u64,
+}
+
 impl Leadership {
     /// Whether this shard wants other nodes to lead its groups.
     pub(crate) fn avoids_leadership(&self) -> bool {
@@ -90,11 +107,11 @@ impl Leadership {
         let delays = &self.transfers.apply_delays;
         let now_ns = cx.now_ns;
         let configuration = group.replica.configuration();
+        if !peers.has_quorums(group, configuration, cx) {
+            return None;
+        }
         // If no quorum remains after this node stops, the successor's proposals would only get unknown outcomes.
-        let needed = group.replica.quorums().phase_2;
-        if !peers.has_quorums(group, configuration, cx)
-            || self.is_leaving() && peers.staying_voters(group).count() < needed
-        {
+        if self.is_leaving() && peers.staying_voters(group).count() < group.replica.quorums().phase_2 {
             return None;
         }
         let lags = |peer: PeerIdx| {
@@ -109,30 +126,28 @@ impl Leadership {
                 Some(stalled_ns) => delays.outpaces(group, peer, stalled_ns),
                 None => has_faster_disk && !delays.is_slower(group, peer.node, cx),
             };
-            !peers.replica_of(group, *peer_idx).is_witness() && (self.is_leaving() || is_faster && !peer.disk_full)
+            let is_better_leader = self.is_leaving() || (is_faster && !peer.disk_full);
+            !peers.replica_of(group, *peer_idx).is_witness() && is_better_leader
         };
         let rank = |peer_idx: &PeerIdx| {
             let peer = &peers[*peer_idx];
             // A node that has just started refuses to campaign. After a failed transfer, `healthy_since_ns` is
             // in the future.
-            let penalty_ns =
-                if now_ns < peer.healthy_since_ns + 2 * LEASE_GRANT_NS { peer.healthy_since_ns } else { 0 };
-            let is_quiet = now_ns > peer.acked_ns + 3 * HEARTBEAT_NS;
-            let is_slow = peer.fitness.disk() == DiskSpeed::Slow;
-            // Spreads the groups over peers that are equally good.
+            let healthy_since_ns = peer.fitness.healthy_since_ns();
+            let penalty_ns = if now_ns < healthy_since_ns + 2 * LEASE_GRANT_NS { healthy_since_ns } else { 0 };
             let hash = (group.ids.id ^ peer.node.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let hash = (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            (
-                peer.disk_full,
-                is_quiet,
-                peers.reaches_fewer_voters(group, *peer_idx, cx),
-                delays.is_slower(group, peer.node, cx),
+            SuccessorRank {
+                is_disk_full: peer.disk_full,
+                is_quiet: now_ns > peer.acked_ns + 3 * HEARTBEAT_NS,
+                reaches_fewer_voters: peers.reaches_fewer_voters(group, *peer_idx, cx),
+                has_slower_machine: delays.is_slower(group, peer.node, cx),
                 penalty_ns,
-                lags(*peer_idx),
-                is_slow,
-                peer.node != self.preferences[idx].preferred,
+                lags: lags(*peer_idx),
+                has_slow_disk: peer.fitness.disk() == DiskSpeed::Slow,
+                is_not_preferred: peer.node != self.preferences[idx].preferred,
                 hash,
-            )
+            }
         };
         peers.staying_voters(group).filter(is_eligible).min_by_key(rank)
     }

@@ -58,7 +58,10 @@ impl Leadership {
 
     /// Ends shutdown's first phase once leaderships are transferred and no peer needs this shard, or on timeout.
     pub(crate) fn step_leaving(&mut self, is_evacuated: bool, cx: &Context, peers: &Peers) {
-        let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
+        let Some(leaving) = &mut self.transfers.leaving else { return };
+        if leaving.on_left.is_none() {
+            return; // The first phase has ended already.
+        }
         let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_consent_pending());
         let is_done = is_evacuated && !is_needed;
         let is_late = cx.now_ns >= (leaving.progress_ns + STALL_NS).min(leaving.began_ns + LEAVE_NS_MAX);

@@ -39,8 +39,10 @@ const _: () = assert!(SAMPLES as u64 * EVALUATE_NS < CONFIRM_NS);
 pub(crate) struct SlowDiskDetector {
     samples_us: [u32; SAMPLES],
     count: usize,
-    /// The WAL frame of the latest sample, and when it became durable.
-    sampled: (u64, u64),
+    /// The WAL frame of the latest sample.
+    sampled_frame: u64,
+    /// When that frame became durable.
+    sampled_ns: u64,
     typical_us: u32,
     /// The peers' median sync time at the latest evaluation.
     peers_us: u32,
@@ -60,8 +62,9 @@ impl SlowDiskDetector {
 
     /// Records a WAL frame's sync time, once per frame.
     fn sample(&mut self, sequence: u64, took_ns: u64, now_ns: u64) {
-        if sequence != self.sampled.0 {
-            self.sampled = (sequence, now_ns);
+        if sequence != self.sampled_frame {
+            self.sampled_frame = sequence;
+            self.sampled_ns = now_ns;
             self.samples_us[self.count % SAMPLES] = u32::try_from(took_ns / 1000).unwrap_or(u32::MAX);
             self.count += 1;
         }
@@ -95,8 +98,8 @@ impl SlowDiskDetector {
         let latest_us = u64::from(self.samples_us[(self.count + SAMPLES - 1) % SAMPLES]);
         match self.speed {
             DiskSpeed::Normal if !is_peer_suspect => false,
-            DiskSpeed::Slow if 2 * latest_us > FLOOR_US => now_ns >= self.sampled.1 + PROBE_SLOW_NS,
-            _ => now_ns >= self.sampled.1 + EVALUATE_NS / 2,
+            DiskSpeed::Slow if 2 * latest_us > FLOOR_US => now_ns >= self.sampled_ns + PROBE_SLOW_NS,
+            _ => now_ns >= self.sampled_ns + EVALUATE_NS / 2,
         }
     }
 
@@ -112,12 +115,13 @@ impl Leadership {
     pub(crate) fn slow_disk(&self) -> Option<(Duration, Duration)> {
         let disk = &self.transfers.disk;
         let time = |us: u32| Duration::from_micros(us.into());
-        (disk.speed == DiskSpeed::Slow).then(|| (time(disk.typical_us), time(disk.peers_us)))
+        if disk.speed == DiskSpeed::Slow { Some((time(disk.typical_us), time(disk.peers_us))) } else { None }
     }
 
     /// The time to add to a group's election timeout for slow disks. Phase 1 needs a local write and then one at a
     /// quorum, and each may queue behind an earlier write.
     pub(crate) fn election_sync_ns(&self, group: &Group, peers: &Peers) -> u64 {
+        // Four syncs, converted to nanoseconds, less the time that the shortest election timeout allows anyway.
         let allowance_ns =
             |sync_us: u32| (4000 * u64::from(sync_us)).saturating_sub(ELECTION_NS.start).min(ALLOWANCE_NS_MAX);
         let own_ns = allowance_ns(self.transfers.disk.typical_us);
@@ -146,7 +150,8 @@ impl Leadership {
         self.transfers.disk.due_ns = now_ns + EVALUATE_NS * 3 / 4;
         // A witness writes no payloads, so its sync times are not comparable.
         let full_replicas = peers.iter().filter(|peer| peer.is_up() && !cx.config.is_witness(peer.node));
-        let mut times_us: Vec<u32> = full_replicas.map(|peer| peer.fitness.sync_us()).filter(|us| *us > 0).collect();
+        let mut times_us: Vec<u32> =
+            full_replicas.map(|peer| peer.fitness.sync_us()).filter(|sync_us| *sync_us > 0).collect();
         times_us.sort_unstable();
         let median_us = times_us.get(times_us.len().saturating_sub(1) / 2).copied();
         let was_slow = self.slow_disk().is_some();
@@ -194,7 +199,7 @@ mod tests {
     /// One write and one verdict every 100 ms; the sync times repeat.
     fn run(detector: &mut SlowDiskDetector, steps: usize, syncs_ms: &[u64], peers_ms: u32) -> DiskSpeed {
         for sync_ms in syncs_ms.iter().cycle().take(steps) {
-            let (sequence, now_ns) = (detector.sampled.0 + 1, detector.sampled.1 + EVALUATE_NS);
+            let (sequence, now_ns) = (detector.sampled_frame + 1, detector.sampled_ns + EVALUATE_NS);
             detector.sample(sequence, sync_ms * MS, now_ns);
             detector.evaluate(Some(peers_ms * 1000), now_ns);
         }

@@ -58,7 +58,7 @@ impl Sample {
     }
 
     fn is_pending(&self, group: &Group) -> bool {
-        let is_away = group.checkpoints.restoring || self.job.is_some() && self.job == group.job_in_flight();
+        let is_away = group.checkpoints.restoring || (self.job.is_some() && self.job == group.job_in_flight());
         self.uid == group.ids.uid && group.has_machine() && (is_away || group.applied_next() < self.next_index)
     }
 }
@@ -82,17 +82,22 @@ pub(super) struct ApplyDelays {
 impl ApplyDelays {
     /// Samples a group. Returns its apply delay if a report is due.
     fn sample(&mut self, idx: GroupIdx, group: &Group, now_ns: u64) -> Option<u64> {
-        if let Some(sample) = self.samples.get_mut(&idx).filter(|sample| sample.is_pending(group)) {
+        if let Some(sample) = self.samples.get_mut(&idx)
+            && sample.is_pending(group)
+        {
             let delay_ns = now_ns.saturating_sub(sample.since_ns);
-            return (delay_ns >= sample.report_at_ns).then(|| {
-                sample.report_at_ns = delay_ns + delay_ns.min(STALLED_NS);
-                delay_ns
-            });
+            if delay_ns < sample.report_at_ns {
+                return None;
+            }
+            sample.report_at_ns = delay_ns + delay_ns.min(STALLED_NS);
+            return Some(delay_ns);
         }
-        match Some(Sample::new(group, now_ns)).filter(|sample| sample.is_pending(group)) {
-            Some(sample) => self.samples.insert(idx, sample),
-            None => self.samples.remove(&idx),
-        };
+        let sample = Sample::new(group, now_ns);
+        if sample.is_pending(group) {
+            self.samples.insert(idx, sample);
+        } else {
+            self.samples.remove(&idx);
+        }
         None
     }
 
@@ -110,7 +115,8 @@ impl ApplyDelays {
     /// The apply delay of the group's state machine, if it is stalled.
     pub(super) fn stalled_ns(&self, idx: GroupIdx, group: &Group, cx: &Context) -> Option<u64> {
         let sample = self.samples.get(&idx).filter(|sample| sample.is_pending(group))?;
-        Some(cx.now_ns.saturating_sub(sample.since_ns)).filter(|delay_ns| *delay_ns >= cx.timeouts.scaled(STALLED_NS))
+        let delay_ns = cx.now_ns.saturating_sub(sample.since_ns);
+        if delay_ns >= cx.timeouts.scaled(STALLED_NS) { Some(delay_ns) } else { None }
     }
 
     /// Whether a peer's state machine is known to be much faster than one that has stalled for `stalled_ns`.
@@ -121,7 +127,8 @@ impl ApplyDelays {
 
     /// Whether a node's state machine is so much slower than this node's that it might soon return the leadership.
     pub(super) fn is_slower(&self, group: &Group, node: NodeId, cx: &Context) -> bool {
-        let [own_ns, other_ns] = [cx.node, node].map(|node| self.reported_ns(group.ids.uid, node));
+        let own_ns = self.reported_ns(group.ids.uid, cx.node);
+        let other_ns = self.reported_ns(group.ids.uid, node);
         other_ns >= (STALLED_NS / 2).max(FACTOR / 2 * own_ns)
     }
 }
@@ -149,9 +156,10 @@ impl Leadership {
                     lists.entry(peer).or_default().push(entry);
                 }
             }
-            let Some(stalled_ns) = delays.stalled_ns(idx, group, cx).filter(|_| group.replica.leads()) else {
+            let Some(stalled_ns) = delays.stalled_ns(idx, group, cx) else { continue };
+            if !group.replica.leads() {
                 continue;
-            };
+            }
             if cx.now_ns >= delays.warn_ns {
                 delays.warn_ns = cx.now_ns + WARN_NS;
                 tracing::warn!(
@@ -185,8 +193,11 @@ impl Leadership {
         cx: &Context,
         groups: &Groups,
     ) -> Result<(), Malformed> {
-        for entry in read_index::decode(body)?.1.filter(|entry| groups.find_uid(entry.uid).is_some()) {
-            self.transfers.apply_delays.record(entry.uid, node, entry.number, cx.now_ns);
+        let (_header, entries) = read_index::decode(body)?;
+        for entry in entries {
+            if groups.find_uid(entry.uid).is_some() {
+                self.transfers.apply_delays.record(entry.uid, node, entry.number, cx.now_ns);
+            }
         }
         Ok(())
     }
