@@ -161,8 +161,8 @@ impl Client {
     ) -> Result<R, ClientError> {
         self.ahead.abandon();
         let deadline = self.deadline();
-        let member =
-            self.cluster.find_by(node, self.call_deadline.upgrade().map_or(Deadline::after(timeout), |of| *of))?;
+        let lookup_deadline = self.call_deadline.upgrade().map_or(Deadline::after(timeout), |deadline| *deadline);
+        let member = self.cluster.find_by(node, lookup_deadline)?;
         if deadline.left_for_io().is_zero() {
             return Err(lost(member, "the call has timed out"));
         }
@@ -217,8 +217,8 @@ fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// A duration in milliseconds, as requests encode it; saturates.
-fn milliseconds(of: Duration) -> u32 {
-    u32::try_from(of.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
+fn milliseconds(duration: Duration) -> u32 {
+    u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
 fn member(cluster: &Cluster, node: NodeId) -> Result<Member, ClientError> {

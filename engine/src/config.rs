@@ -125,7 +125,7 @@ pub struct Config {
     pub cache_mib: usize,
     /// Memory per shard, in MiB, for entries between their proposal and their state machine: queues and replication
     /// windows. At least 72. It is used only under backlog, and a lower value brings backpressure sooner.
-    #[serde(default = "defaults::buffer_mib", skip_serializing_if = "defaults::is_buffer_mib")]
+    #[serde(default = "defaults::buffer_mib", skip_serializing_if = "defaults::is_default_buffer_mib")]
     pub buffer_mib: usize,
     /// Memory per shard, in MiB, for the WAL index, which takes 40 bytes per slot. Above this, unneeded entries are
     /// trimmed even before `retain_mib` is reached; at twice this, new proposals are rejected as overloaded.
@@ -140,7 +140,7 @@ pub struct Config {
     pub queue_ms_max: u64,
     /// Failure detection timeout: after this many milliseconds without a heartbeat from a node, its groups elect new
     /// leaders. Election timeouts scale with it. It may differ between nodes.
-    #[serde(default = "defaults::leader_timeout_ms", skip_serializing_if = "defaults::is_leader_timeout_ms")]
+    #[serde(default = "defaults::leader_timeout_ms", skip_serializing_if = "defaults::is_default_leader_timeout_ms")]
     pub leader_timeout_ms: u64,
     /// Maximum client sessions per group, at most 1024. Opening another evicts the least recently used.
     #[serde(default = "defaults::sessions_max")]
@@ -150,11 +150,11 @@ pub struct Config {
     pub session_idle_seconds: u64,
     /// A group remembers a client's last [request id](crate::RequestId) for this many seconds, and usually up to an
     /// eighth longer.
-    #[serde(default = "defaults::request_id_seconds", skip_serializing_if = "defaults::is_request_id_seconds")]
+    #[serde(default = "defaults::request_id_seconds", skip_serializing_if = "defaults::is_default_request_id_seconds")]
     pub request_id_seconds: u64,
     /// Memory per shard, in MiB, for remembered request ids, at 96 bytes for each client or idempotency key. At the
     /// limit, only new ones are rejected as overloaded.
-    #[serde(default = "defaults::request_id_mib", skip_serializing_if = "defaults::is_request_id_mib")]
+    #[serde(default = "defaults::request_id_mib", skip_serializing_if = "defaults::is_default_request_id_mib")]
     pub request_id_mib: usize,
     /// The maximum difference between two nodes' clock rates, in percent. Only lease reads depend on it.
     #[serde(default = "defaults::clock_drift_percent")]
@@ -182,7 +182,10 @@ pub struct Config {
     pub learn_mib_per_second: u64,
     /// Rate limit per shard for the scrub, which reads the WAL and the checkpoints in the background to find damage
     /// while other nodes still have good copies, in MiB per second; 0 disables the scrub.
-    #[serde(default = "defaults::scrub_mib_per_second", skip_serializing_if = "defaults::is_scrub_mib_per_second")]
+    #[serde(
+        default = "defaults::scrub_mib_per_second",
+        skip_serializing_if = "defaults::is_default_scrub_mib_per_second"
+    )]
     pub scrub_mib_per_second: u64,
     /// This node's failure domain, such as a rack. [Placement](crate::placement) spreads replicas across zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -319,7 +319,10 @@ impl Metrics {
     /// If a shard is out of space, the remedies. They may concern the other shards on its disk.
     pub(crate) fn space_advice(&self) -> Vec<String> {
         let lacks_room = self.shards.iter().any(|shard| shard.lacks_room.is_some());
-        self.shards.iter().filter(|_| lacks_room).filter_map(|shard| shard.space_advice.clone()).collect()
+        if !lacks_room {
+            return Vec::new();
+        }
+        self.shards.iter().filter_map(|shard| shard.space_advice.clone()).collect()
     }
 
     pub(crate) fn groups_at_risk(&self) -> u64 {

@@ -332,7 +332,7 @@ impl SimShard {
     /// Reports a new connection to the same shard on a node with the same shard count.
     pub fn peer_connected(&mut self, node: NodeId, connection: u64, peer: SimPeer) {
         let ShardOf { shard, shards } = self.shard.probe().peers.own_shard();
-        self.connected((node, shard, shards), connection, peer, ReplicaIds::all(peer.replica));
+        self.connected(node, ShardOf { shard, shards }, connection, peer, ReplicaIds::all(peer.replica));
     }
 
     /// Reports a new connection to `shard` on a node with `shards` shards, whose record is `moves`.
@@ -343,19 +343,13 @@ impl SimShard {
         peer: SimPeer,
         moves: &SimMoves,
     ) {
-        let (_, shard, shards) = address;
-        self.connected(address, connection, peer, moves.replica_ids((shard, shards), peer.replica));
+        let (node, shard, shards) = address;
+        let replica_ids = moves.replica_ids((shard, shards), peer.replica);
+        self.connected(node, ShardOf { shard, shards }, connection, peer, replica_ids);
     }
 
-    fn connected(
-        &mut self,
-        (node, shard, shards): (NodeId, usize, usize),
-        connection: u64,
-        peer: SimPeer,
-        replica_ids: ReplicaIds,
-    ) {
+    fn connected(&mut self, node: NodeId, shard: ShardOf, connection: u64, peer: SimPeer, replica_ids: ReplicaIds) {
         let SimPeer { boot, replica, seen } = peer;
-        let shard = ShardOf { shard, shards };
         self.shard.peer_connected(
             node,
             connection,

@@ -44,11 +44,11 @@ fn find(all: &mut Queue<Awaited>, index: u64) -> Option<usize> {
 
 #[inline(always)]
 fn take(all: &mut Queue<Awaited>, index: u64) -> Option<Vec<u8>> {
-    match find(all, index)? {
+    let awaited = match find(all, index)? {
         0 => all.pop_front(),
         position => all.edit(|all| all.remove(position)),
-    }?
-    .answer
+    };
+    awaited?.answer
 }
 
 impl Answers {

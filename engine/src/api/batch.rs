@@ -79,7 +79,8 @@ impl Entries {
 
     /// Whether a leader can take these entries from another process.
     pub(crate) fn is_proposable(&self) -> bool {
-        !self.is_empty() && self.body_bytes() <= ENTRY_BYTES_MAX + 8 || self.is_large()
+        let fits_slot = !self.is_empty() && self.body_bytes() <= ENTRY_BYTES_MAX + 8;
+        fits_slot || self.is_large()
     }
 
     /// How much longer an attempt with a large entry may take: enough for a link of 1 MiB/s.
@@ -97,7 +98,7 @@ impl Entries {
     pub(crate) fn append(&mut self, more: &Self) {
         let base = self.bytes.len() as u32;
         self.bytes.extend_from_slice(&more.bytes);
-        for end in more.ends.iter() {
+        for end in &more.ends {
             self.ends.push(base + end);
         }
     }
@@ -122,7 +123,7 @@ impl Entries {
         let start = positions.start.checked_sub(1).map_or(0, |last| self.ends[last]);
         let end = self.ends[positions.end - 1];
         let mut ends = SmallVec::with_capacity(positions.len());
-        for end in self.ends[positions].iter() {
+        for end in &self.ends[positions] {
             ends.push(end - start);
         }
         Self { ends, bytes: self.bytes[start as usize..end as usize].to_vec() }

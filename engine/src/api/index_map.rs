@@ -50,7 +50,8 @@ impl<V> IndexMap<V> {
 
     pub(crate) fn get(&self, index: u64) -> Option<&V> {
         let run = self.runs.get(self.run_of(index))?;
-        Some(&run.values[run.search(index).ok()?].1)
+        let (_, value) = &run.values[run.search(index).ok()?];
+        Some(value)
     }
 
     /// The value with the highest index up to this one.
@@ -79,7 +80,10 @@ impl<V> IndexMap<V> {
         };
         run.start = run.start.min(index);
         match run.search(index) {
-            Ok(position) => return Some(std::mem::replace(&mut run.values[position].1, value)),
+            Ok(position) => {
+                let (_, known) = &mut run.values[position];
+                return Some(std::mem::replace(known, value));
+            }
             Err(position) if run.values.len() < RUN_VALUES_MAX => run.values.insert(position, (index, value)),
             Err(RUN_VALUES_MAX) => {
                 let mut values = VecDeque::with_capacity(RUN_VALUES_MAX);
@@ -90,7 +94,8 @@ impl<V> IndexMap<V> {
             Err(position) => {
                 let values = run.values.split_off(position);
                 run.values.push_back((index, value));
-                self.runs.insert(number + 1, Run { start: values[0].0, values });
+                let (start, _) = values[0];
+                self.runs.insert(number + 1, Run { start, values });
             }
         }
         None

@@ -31,7 +31,9 @@ fn lock<T>(shared: &Mutex<Shared<T>>) -> MutexGuard<'_, Shared<T>> {
 
 impl<T> Completer<T> {
     pub(crate) fn complete(mut self, value: T) {
-        self.finish(Some(value)).into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.finish(Some(value)) {
+            waker.wake();
+        }
     }
 
     /// Continues a caught panic in the receiver's task.
@@ -55,7 +57,9 @@ impl<T> Completer<T> {
 
 impl<T> Drop for Completer<T> {
     fn drop(&mut self) {
-        self.finish(None).into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.finish(None) {
+            waker.wake();
+        }
     }
 }
 

@@ -215,12 +215,15 @@ impl NodeLayout {
 
     /// The reason why the node cannot take new replicas, if any.
     pub fn obstacle(&self) -> Option<&'static str> {
-        let obstacles = [
-            (self.drained, "is drained"),
-            (!self.up, "cannot be reached"),
-            (self.full, "has a full disk, or the maximum number of groups for its `segment_mib`"),
-        ];
-        obstacles.into_iter().find_map(|(holds, text)| holds.then_some(text))
+        if self.drained {
+            Some("is drained")
+        } else if !self.up {
+            Some("cannot be reached")
+        } else if self.full {
+            Some("has a full disk, or the maximum number of groups for its `segment_mib`")
+        } else {
+            None
+        }
     }
 
     fn is_eligible(&self) -> bool {
@@ -229,7 +232,7 @@ impl NodeLayout {
 
     /// Whether the two nodes are in the same failure domain.
     pub fn shares_zone(&self, other: &Self) -> bool {
-        self.node == other.node || self.zone.is_some() && self.zone == other.zone
+        self.node == other.node || (self.zone.is_some() && self.zone == other.zone)
     }
 }
 
@@ -248,12 +251,12 @@ impl GroupLayout {
 impl Layout {
     /// Looks up a node by id.
     pub fn node(&self, node: NodeId) -> Option<&NodeLayout> {
-        self.nodes.binary_search_by_key(&node, |of| of.node).ok().map(|at| &self.nodes[at])
+        self.nodes.binary_search_by_key(&node, |listed| listed.node).ok().map(|at| &self.nodes[at])
     }
 
     /// Looks up a group by id.
     pub fn group(&self, group: GroupId) -> Option<&GroupLayout> {
-        self.groups.binary_search_by_key(&group, |of| of.group).ok().map(|at| &self.groups[at])
+        self.groups.binary_search_by_key(&group, |listed| listed.group).ok().map(|at| &self.groups[at])
     }
 
     /// Assembles a layout from pages. `part(catalog, from)` returns the catalog's next page, starting at group `from`.
@@ -272,12 +275,18 @@ impl Layout {
                 node.capacity = node.capacity.max(known.capacity);
                 node.zone = node.zone.take().or_else(|| known.zone.clone());
             }
-            (directory, from) = next.map_or((directory + 1, 0), |next| (directory, next));
+            match next {
+                Some(next) => from = next,
+                None => {
+                    directory += 1;
+                    from = 0;
+                }
+            }
             all.directories = directories;
             all.nodes = nodes;
             all.groups.extend(groups);
         }
-        all.groups.sort_unstable_by_key(|of| of.group);
+        all.groups.sort_unstable_by_key(|listed| listed.group);
         Ok(all)
     }
 

@@ -58,7 +58,9 @@ fn finish_chain<T>(mut state: MutexGuard<'_, State<T>>) {
     if !state.chained.is_empty() {
         let chained = std::mem::take(&mut state.chained);
         drop(state);
-        chained.into_iter().for_each(Waker::wake);
+        for waker in chained {
+            waker.wake();
+        }
     }
 }
 
@@ -189,8 +191,12 @@ impl<T: Send + 'static> Responder<T> {
         let mut waiters = SmallVec::<[_; 4]>::with_capacity(numbers.len());
         let mut state = self.responses.lock();
         for (position, call) in (0..).zip(state.calls(first..numbers.end as usize)) {
-            let (value, Call::Waiting(waiter)) = (response(position), &mut *call) else { continue };
-            waiters.extend(waiter.take().map(|(waker, thread)| (waker, thread, first + position as usize)));
+            // `response` is also called for a closed call, since `respond` promises to call it for each.
+            let value = response(position);
+            let Call::Waiting(waiter) = &mut *call else { continue };
+            if let Some((waker, thread)) = waiter.take() {
+                waiters.push((waker, thread, first + position as usize));
+            }
             *call = Call::Ready(value);
         }
         drop(state);

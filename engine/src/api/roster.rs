@@ -87,7 +87,8 @@ impl Roster {
         }
     }
 
-    /// Removes a dropped dynamic group. From then on, its catalog keeps it from returning.
+    /// Removes the entry of a dropped dynamic group. The drop is durable in the group's catalog by then, so the
+    /// replica is not created again.
     pub(crate) fn forget(&mut self, group: GroupKey) {
         self.0.remove(&group);
     }

@@ -16,6 +16,13 @@ const NUMBER_BYTES: usize = 4;
 /// Maximum chunk size within one state machine's section of a checkpoint.
 const CHUNK_BYTES: usize = 64 << 10;
 
+/// Consecutive entries for one state machine, without their prefixes.
+struct Run<'a> {
+    number: u32,
+    first_index: u64,
+    entries: Vec<&'a [u8]>,
+}
+
 struct Routed {
     machine: Box<dyn StateMachine>,
     /// The index up to which the state machine is up to date: entries up to here are not delivered again.
@@ -102,11 +109,8 @@ impl Router {
     }
 
     /// Delivers consecutive entries to one state machine, skipping those it has already applied.
-    fn deliver(
-        &mut self,
-        batch: &CommittedBatch<'_>,
-        (number, first, entries): (u32, u64, Vec<&[u8]>),
-    ) -> Result<(), MachineError> {
+    fn deliver(&mut self, batch: &CommittedBatch<'_>, run: Run<'_>) -> Result<(), MachineError> {
+        let Run { number, first_index: first, entries } = run;
         let routed = self.machines.get_mut(&number).ok_or_else(|| {
             format!(
                 "index {first} is for state machine {number}, which this node lacks: restart the node with that state \
@@ -116,7 +120,7 @@ impl Router {
         let skipped = (routed.applied + 1).saturating_sub(first) as usize;
         let Some(entries) = entries.get(skipped..).filter(|entries| !entries.is_empty()) else { return Ok(()) };
         let mut own = Entries::new();
-        for entry in entries.iter() {
+        for entry in entries {
             own.append_one(entry);
         }
         let body = own.parts(&mut Vec::new()).concat();
@@ -138,14 +142,14 @@ impl StateMachine for Router {
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
-        let mut run: Option<(u32, u64, Vec<&[u8]>)> = None;
+        let mut run: Option<Run<'_>> = None;
         let mut index = batch.first_index;
         for entry in batch.entries.iter() {
             let routed = self.number_of(index, entry);
             match (&mut run, routed) {
-                (Some((of, _, entries)), Some((number, rest))) if *of == number => entries.push(rest),
+                (Some(run), Some((number, rest))) if run.number == number => run.entries.push(rest),
                 (_, routed) => {
-                    let next = routed.map(|(number, rest)| (number, index, vec![rest]));
+                    let next = routed.map(|(number, rest)| Run { number, first_index: index, entries: vec![rest] });
                     if let Some(before) = std::mem::replace(&mut run, next) {
                         self.deliver(batch, before)?;
                     }
@@ -218,14 +222,15 @@ impl StateMachine for Router {
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         let mut own = self.machines.iter_mut();
         for _ in 0..read_number(input)? {
-            let of = read_number(input)?;
+            let stored = read_number(input)?;
             let applied = read_number(input)?;
             let mut section = SectionReader { input, left: 0, ended: false };
-            if !u32::try_from(of).is_ok_and(|of| self.without.contains(&of)) {
-                let Some((_, routed)) = own.next().filter(|(number, _)| u64::from(**number) == of) else {
+            if !u32::try_from(stored).is_ok_and(|stored| self.without.contains(&stored)) {
+                let Some((_, routed)) = own.next().filter(|(number, _)| u64::from(**number) == stored) else {
                     return Err(format!(
-                        "the checkpoint has state machine {of}, which does not match this node's: restart it with the \
-                         other nodes' state machines or, if that one was removed, all with `Router::without([{of}])`"
+                        "the checkpoint has state machine {stored}, which does not match this node's: restart it with \
+                         the other nodes' state machines or, if that one was removed, all with \
+                         `Router::without([{stored}])`"
                     )
                     .into());
                 };

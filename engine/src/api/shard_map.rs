@@ -147,7 +147,10 @@ impl ReplicaIds {
     /// Removes the overrides that were withdrawn with the id 0, except those of the groups that are `in_use`. All count
     /// as withdrawn once their connection has closed.
     pub(crate) fn forget_withdrawn(&mut self, is_connected: bool, in_use: impl Fn(u128) -> bool) {
-        self.named.retain(|uid, replica| is_connected && *replica != 0 || in_use(*uid));
+        self.named.retain(|uid, replica| {
+            let is_withdrawn = !is_connected || *replica == 0;
+            !is_withdrawn || in_use(*uid)
+        });
     }
 
     /// A group's replica id, if it is overridden.
@@ -156,9 +159,11 @@ impl ReplicaIds {
     }
 
     /// A shard's replica ids, from its handshake. Without rules, all groups use the WAL's own id, `log`.
-    pub(crate) fn of_shard(shard: (usize, usize), log: u128, rules: &[ReplicaRule]) -> Self {
+    pub(crate) fn of_shard(own: (usize, usize), log: u128, rules: &[ReplicaRule]) -> Self {
         let Some(last) = rules.last() else { return Self::all(log) };
-        Self { rules: rules.to_vec(), only: matches_shard(last, shard).then_some(last.replica), named: BTreeMap::new() }
+        let (shard, shards) = own;
+        let only = matches_shard(last, ShardOf { shard, shards }).then_some(last.replica);
+        Self { rules: rules.to_vec(), only, named: BTreeMap::new() }
     }
 
     /// The replica id for groups with the sharding key `home` on this shard; 0 (invalid) if no rule matches.
@@ -173,16 +178,17 @@ pub(crate) fn named(rules: &[ReplicaRule], home: u64) -> u128 {
 }
 
 /// Whether a replica id rule matches all sharding keys of a shard.
-fn matches_shard(rule: &ReplicaRule, (shard, shards): (usize, usize)) -> bool {
+fn matches_shard(rule: &ReplicaRule, ShardOf { shard, shards }: ShardOf) -> bool {
     (shards as u64).is_multiple_of(u64::from(rule.shards)) && matches_home(rule, shard as u64)
 }
 
 /// The replica id rules that apply to a shard's groups.
-pub(crate) fn rules_of_shard(rules: &[ReplicaRule], of: (usize, usize)) -> Vec<ReplicaRule> {
-    let own = ShardOf { shard: of.0, shards: of.1 };
+pub(crate) fn rules_of_shard(rules: &[ReplicaRule], own: (usize, usize)) -> Vec<ReplicaRule> {
+    let (shard, shards) = own;
+    let own = ShardOf { shard, shards };
     let meets =
         |rule: &&ReplicaRule| own.overlaps(ShardOf { shard: rule.shard as usize, shards: rule.shards as usize });
-    let from = rules.iter().rposition(|rule| matches_shard(rule, of)).unwrap_or(0);
+    let from = rules.iter().rposition(|rule| matches_shard(rule, own)).unwrap_or(0);
     rules[from..].iter().filter(meets).copied().collect()
 }
 

@@ -48,7 +48,8 @@ impl Client {
                     ErrorKind::OutcomeUnknown => lost = true,
                     ErrorKind::Busy if lost => {}
                     _ if lost => {
-                        let now = self.membership(group).ok().filter(|now| now.version > version && has(now, change));
+                        let now =
+                            self.membership(group).ok().filter(|now| now.version > version && reflects(now, change));
                         return now.ok_or_else(|| failed(text, true).into());
                     }
                     _ => return Err(ClientError::Failed(text).into()),
@@ -117,7 +118,7 @@ impl Client {
         self.catalog_command(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;
             match self.locate(group) {
-                Ok(Some(of)) if is_busy && of.policy.is_some() => ClientError::Failed(format!(
+                Ok(Some(placed)) if is_busy && placed.policy.is_some() => ClientError::Failed(format!(
                     "group {group} is placed on nodes, so it migrates only if it is a dynamic group, all nodes are \
                      upgraded, and no other command for it is in progress"
                 )),
@@ -153,7 +154,7 @@ impl Client {
     /// Whether the responding nodes have different shard counts.
     fn has_mixed_shards(&mut self) -> bool {
         let members = self.cluster.members.clone();
-        let mut counts = members.iter().filter_map(|of| self.shards(of.node, Duration::from_secs(1)).ok());
+        let mut counts = members.iter().filter_map(|member| self.shards(member.node, Duration::from_secs(1)).ok());
         counts.next().is_some_and(|first| counts.any(|count| count != first))
     }
 
@@ -232,7 +233,10 @@ impl Client {
                     Ok(ReplyV1::Failed { text }) if lost => return Err(failed(text, true).into()),
                     Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text).into()),
                     Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
-                    Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find_by(leader, *deadline)),
+                    Ok(ReplyV1::Rejected { leader, .. }) => {
+                        // Adds the leader to the candidates, if the cluster file lacks it.
+                        let _ = self.cluster.find_by(leader, *deadline);
+                    }
                     Ok(reply) => return Err(unexpected(node, &reply).into()),
                     Err(error) => {
                         lost = true;
@@ -297,7 +301,7 @@ impl Dropping {
 }
 
 /// Whether the membership `now` reflects `change`.
-fn has(now: &Membership, change: MembershipChange) -> bool {
+fn reflects(now: &Membership, change: MembershipChange) -> bool {
     let votes = |node| now.voters.contains(&node);
     match change {
         MembershipChange::Add(node) | MembershipChange::AddWitness(node) => votes(node),

@@ -50,8 +50,8 @@ pub struct Appender {
     /// The sequence number of the first unacknowledged entry.
     unsettled: u64,
     flow: Ordered<Calls>,
-    /// For each batch in flight: the request's id, and the response once it has come.
-    requests: VecDeque<(u64, Option<ReplyV1>)>,
+    /// One for each batch in flight.
+    requests: VecDeque<SentRequest>,
     search: Search,
     link: Option<(NodeId, NodeClient)>,
     /// Doubles when it expires, so that a batch also gets through a very slow link.
@@ -61,6 +61,12 @@ pub struct Appender {
     outside_ns: u64,
     returned_ns: u64,
     polled_ns: u64,
+}
+
+struct SentRequest {
+    id: u64,
+    /// The response, once it has come.
+    response: Option<ReplyV1>,
 }
 
 /// The number of entries from each `append` call: an earlier run of the session may have committed some calls.
@@ -130,7 +136,7 @@ impl Appender {
     /// # Errors
     /// As for [`Client::append`]. The entries stay queued, like all other unacknowledged entries.
     pub fn append(&mut self, entries: &Entries) -> Result<Vec<Appended>, ClientError> {
-        self.take(entries);
+        self.queue(entries);
         self.run(Duration::MAX, |appender| !appender.flow.has_full_batch())
     }
 
@@ -190,7 +196,7 @@ impl Appender {
         now_ns() - self.outside_ns
     }
 
-    fn take(&mut self, entries: &Entries) {
+    fn queue(&mut self, entries: &Entries) {
         match self.flow.open_batch(entries.body_bytes()) {
             _ if entries.is_empty() => {}
             Some((open, calls)) => {
@@ -208,7 +214,10 @@ impl Appender {
 
     /// The time since the last commit, while there are batches to commit.
     fn waited(&self) -> Duration {
-        Duration::from_nanos(self.flow.batches.front().map_or(0, |_| self.now_ns() - self.flow.progress_ns()))
+        if self.flow.batches.is_empty() {
+            return Duration::ZERO;
+        }
+        Duration::from_nanos(self.now_ns() - self.flow.progress_ns())
     }
 
     fn deadline(&self) -> Deadline {
@@ -222,7 +231,9 @@ impl Appender {
         if self.requests.is_empty() {
             std::thread::sleep(limit.min(self.deadline().left()));
         } else if !limit.is_zero() || self.polled_ns + POLL_INTERVAL_NS <= self.now_ns() {
-            self.receive(limit).unwrap_or_else(|error| self.on_failure(&error));
+            if let Err(error) = self.receive(limit) {
+                self.on_failure(&error);
+            }
             self.polled_ns = self.now_ns();
         }
         self.take_responses()?;
@@ -262,12 +273,15 @@ impl Appender {
         let (_, client) = self.link.as_mut().expect("it is connected");
         client.set_deadline(deadline);
         // A node is not silent while nothing is asked of it.
-        for watch in client.watch.iter_mut().filter(|_| ahead == 0) {
+        if ahead == 0
+            && let Some(watch) = &mut client.watch
+        {
             watch.on_progress();
         }
         if entries.is_large() {
             let timeout = self.attempt_timeout + entries.transfer_time();
-            self.requests.push_back((0, Some(client.append_in_parts(group, session, &entries.bytes, timeout)?)));
+            let response = client.append_in_parts(group, session, &entries.bytes, timeout)?;
+            self.requests.push_back(SentRequest { id: 0, response: Some(response) });
             return Ok(());
         }
         // Lend the entries to the request, to save a copy.
@@ -277,7 +291,7 @@ impl Appender {
             *entries = lent;
         }
         let id = client.send_bodies(std::iter::once(body), Deadline::after(4 * ATTEMPT_TIMEOUT))?;
-        self.requests.push_back((id, None));
+        self.requests.push_back(SentRequest { id, response: None });
         Ok(())
     }
 
@@ -286,10 +300,11 @@ impl Appender {
         let deadline = self.deadline();
         let (_, client) = self.link.as_mut().expect("requests are in flight");
         client.set_deadline(deadline);
-        match if limit.is_zero() { client.receive_at_once()? } else { client.receive(limit)? } {
+        let received = if limit.is_zero() { client.receive_at_once()? } else { client.receive(limit)? };
+        match received {
             Some((id, reply)) => {
-                if let Some((_, response)) = self.requests.iter_mut().find(|(of, _)| *of == id) {
-                    *response = Some(reply);
+                if let Some(request) = self.requests.iter_mut().find(|request| request.id == id) {
+                    request.response = Some(reply);
                 }
             }
             None if is_overdue => {
@@ -313,7 +328,7 @@ impl Appender {
     }
 
     fn take_responses(&mut self) -> Result<(), ClientError> {
-        while let Some(reply) = self.requests.front_mut().and_then(|(_, response)| response.take()) {
+        while let Some(reply) = self.requests.front_mut().and_then(|request| request.response.take()) {
             let committed = match reply {
                 ReplyV1::Committed { slot, first_index, count } => Some(Committed { slot, first_index, count }),
                 ReplyV1::Duplicate => None,
@@ -335,7 +350,10 @@ impl Appender {
     fn pause_after(&mut self, reply: &ReplyV1) -> Result<Duration, ClientError> {
         let deadline = self.deadline();
         let oldest = &mut self.flow.batches[0];
-        oldest.open_attempts -= u32::from(reply.has_no_effect());
+        // Only an attempt that certainly has no effect stops counting, so any other keeps the batch in doubt.
+        if reply.has_no_effect() {
+            oldest.open_attempts -= 1;
+        }
         let is_in_doubt = oldest.open_attempts > 0;
         match reply {
             // It may have failed because of an earlier batch.
@@ -351,7 +369,7 @@ impl Appender {
                 self.split_oldest();
             }
             ReplyV1::OutOfSession | ReplyV1::SessionExpired => {
-                return Err(append_error(self.group, (self.session, self.unsettled), reply, is_in_doubt));
+                return Err(append_error(self.group, self.session, self.unsettled, reply, is_in_doubt));
             }
             reply => return self.search.on_reply(&self.cluster, deadline, self.group, reply, is_in_doubt),
         }

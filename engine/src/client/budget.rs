@@ -73,10 +73,15 @@ impl Share {
         let held = self.0.num_permits();
         let budget = self.0.semaphore();
         let wanted = (used + more).saturating_sub(held + FLOOR_BYTES).next_multiple_of(FLOOR_BYTES);
-        wanted == 0
-            || budget.available_permits() >= wanted + (held + wanted).max(RESERVE_BYTES)
-                && Arc::clone(budget).try_acquire_many_owned(wanted as u32).map(|permit| self.0.merge(permit)).is_ok()
-            || used < FLOOR_BYTES
+        if wanted == 0 {
+            return true;
+        }
+        let leaves_enough = budget.available_permits() >= wanted + (held + wanted).max(RESERVE_BYTES);
+        if leaves_enough && let Ok(permit) = Arc::clone(budget).try_acquire_many_owned(wanted as u32) {
+            self.0.merge(permit);
+            return true;
+        }
+        used < FLOOR_BYTES
     }
 
     pub(super) fn shrink_to(&mut self, used: usize) {

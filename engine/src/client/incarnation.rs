@@ -47,7 +47,9 @@ impl Client {
             return read(self);
         }
         let last = self.read_ends.get_mut(&group).filter(|last| from_index > 1 && last.next_index == from_index);
-        let (bound, confirmed_by) = last.map_or((None, None), |last| (Some(last.uid), last.node.take()));
+        let bound = last.as_ref().map(|last| last.uid);
+        // The confirmation is taken, so that a failure of this read makes the next read check the uid again.
+        let confirmed_by = last.and_then(|last| last.node.take());
         let before = if confirmed_by == Some(node) { Ok(bound) } else { self.uid_at(node, group, timeout) };
         let mut before = match before {
             // Synod's first release reports no uids.

@@ -33,12 +33,13 @@ impl Client {
                 match self.group_info(node, group, self.deadline().share(Duration::from_secs(2))) {
                     Ok(Some(found)) if found.leader == node && found.epoch > 0 => return Ok((node, found)),
                     // The leader may be missing from the cluster file.
-                    Ok(Some(found)) => nodes.extend(Some(found.leader).filter(|leader| *leader > 0)),
+                    Ok(Some(found)) if found.leader > 0 => nodes.push_back(found.leader),
+                    Ok(Some(_)) => {}
                     Ok(None) => {
                         self.last_contact = Some(node);
                         match self.locate(group) {
-                            Ok(Some(of)) if of.policy.is_some() && !of.is_dropped() => {
-                                nodes = [of.nodes, of.leaving].concat().into_iter().chain(nodes).collect()
+                            Ok(Some(placed)) if placed.policy.is_some() && !placed.is_dropped() => {
+                                nodes = [placed.nodes, placed.leaving].concat().into_iter().chain(nodes).collect()
                             }
                             // The group may be migrating between shards.
                             _ if missed < self.cluster.members.len() => missed += 1,
@@ -70,7 +71,12 @@ impl Client {
             let connected = self.with_connection(node, group, search.connect_timeout(self.deadline()), |connection| {
                 Ok(connection.watch.replace(watch))
             });
-            let reply = connected.and_then(|_| send(self, node).inspect_err(|_| unknown = true));
+            let was_connected = connected.is_ok();
+            let reply = connected.and_then(|_| send(self, node));
+            // A request that fails on an open connection may have reached the node.
+            if was_connected && reply.is_err() {
+                unknown = true;
+            }
             for connection in self.connections.values_mut() {
                 connection.watch = None;
             }
@@ -80,9 +86,14 @@ impl Client {
                     return Ok((reply, unknown));
                 }
                 Ok(reply) => {
-                    unknown |= !reply.has_no_effect();
+                    if !reply.has_no_effect() {
+                        unknown = true;
+                    }
                     let pause = search.on_reply(&self.cluster, self.deadline(), group, &reply, unknown);
-                    pause.inspect_err(|_| _ = self.leaders.insert(group, node))?
+                    if pause.is_err() {
+                        self.leaders.insert(group, node);
+                    }
+                    pause?
                 }
                 // A retry would fail in the same way.
                 Err(error @ ClientError::Failed(_)) => return Err(error.into()),
@@ -130,9 +141,9 @@ impl Search {
 
     /// Records that a node was unreachable or did not respond, and returns the delay before the next attempt.
     pub(super) fn on_failure(&mut self, error: &ClientError) -> Duration {
-        let successor = Some(self.successor.swap(0, Ordering::Relaxed)).filter(|node| *node > 0);
+        let successor = self.successor.swap(0, Ordering::Relaxed);
         self.last = error.to_string();
-        self.leader = successor;
+        self.leader = if successor > 0 { Some(successor) } else { None };
         self.failures += 1;
         backoff(0)
     }
@@ -217,9 +228,15 @@ impl LeaderWatch {
         let mut others = self.others.candidates().into_iter().filter(|node| *node != silent);
         let view =
             others.find_map(|node| self.others.group_info(node, self.group, deadline.share(self.patience)).ok()?);
-        self.patience = if view.is_some() { self.patience } else { (2 * self.patience).min(2 * SILENCE) };
+        if view.is_none() {
+            self.patience = (2 * self.patience).min(2 * SILENCE);
+        }
         self.due = Instant::now() + PROBE_INTERVAL / 2;
-        let successor = view.map(|view| view.leader).filter(|leader| ![0, silent].contains(leader));
-        successor.inspect(|node| self.successor.store(*node, Ordering::Relaxed))
+        let leader = view?.leader;
+        if leader == 0 || leader == silent {
+            return None;
+        }
+        self.successor.store(leader, Ordering::Relaxed);
+        Some(leader)
     }
 }

@@ -48,7 +48,9 @@ impl Client {
     ) -> Result<Vec<T>, ClientError> {
         let mut all = Vec::new();
         for requests in Vec::from_iter(requests).chunks(in_flight) {
-            for mut response in self.with_connection(node, 0, timeout, |to| to.call_all(requests, timeout))? {
+            for mut response in
+                self.with_connection(node, 0, timeout, |connection| connection.call_all(requests, timeout))?
+            {
                 if let Response::V1(ReplyV1::Failed { text }) = response {
                     return Err(ClientError::Failed(format!("node {node}: {text}")));
                 }
@@ -76,7 +78,9 @@ impl Client {
             let pages = self.query_all(node, requests, in_flight, timeout, &mut take)?;
             for ((shard, after), page) in std::mem::take(&mut cursors).into_iter().zip(pages) {
                 // Only a shard's last page is not full.
-                if let Some(last) = page.last().map(&group_of).filter(|_| page.len() >= GROUPS_TOLD_MAX) {
+                if page.len() >= GROUPS_TOLD_MAX
+                    && let Some(last) = page.last().map(&group_of)
+                {
                     if last <= after {
                         let text = format!("node {node} sent an invalid page for the groups after {after}");
                         return Err(ClientError::Failed(text));

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use self::pipeline::{Pipeline, obstacle_and_pause};
+use self::pipeline::{Pipeline, no_response, obstacle_and_pause};
 use self::writer::Writer;
 use super::background::Background;
 use super::budget::Budget;
@@ -268,6 +268,7 @@ impl Log {
             let attempt = || async {
                 let wait_ms = milliseconds(deadline.left().min(ATTEMPT_TIMEOUT));
                 let call = LogCall { uid: binding.uid(), wait_ms, operation };
+                // The attempt counts as in doubt before it is sent, so the count stays true if it is cancelled.
                 let open = in_doubt.fetch_add(1, Ordering::Relaxed) + 1;
                 let limit = Duration::from_nanos(call.wait_ns()) + GRACE;
                 let outcome = tokio::time::timeout(limit, link.call(call, Arc::clone(&entries))).await;
@@ -281,17 +282,19 @@ impl Log {
                     }
                 })
             };
-            deadline.retry_async(attempt, || obstacle_and_pause(LogOutcome::Unknown).0).await
+            deadline.retry_async(attempt, no_response).await
         };
         let outcome = self.background.run(retried).await;
-        outcome.unwrap_or_else(|ended| Err(LogError::Unavailable(ended.to_string()))).map_err(|error| match operation {
-            Operation::Command(_) | Operation::Backup(BackupCall::Command(_))
-                if open_attempts.load(Ordering::Relaxed) > 0 =>
-            {
-                LogError::OutcomeUnknown(error.to_string())
-            }
-            _ => error,
-        })
+        let error = match outcome {
+            Ok(Ok(result)) => return Ok(result),
+            Ok(Err(error)) => error,
+            Err(ended) => LogError::Unavailable(ended.to_string()),
+        };
+        let is_command = matches!(operation, Operation::Command(_) | Operation::Backup(BackupCall::Command(_)));
+        if is_command && open_attempts.load(Ordering::Relaxed) > 0 {
+            return Err(LogError::OutcomeUnknown(error.to_string()));
+        }
+        Err(error)
     }
 }
 

@@ -60,7 +60,9 @@ impl Client {
         let timeout = wait.saturating_add(answer);
         let read = match self.receive_bound(start, timeout)? {
             Some(reply) => {
-                self.finish_read(start, reply, answer).inspect(|read| self.extend_read_end(start.group, read))?
+                let read = self.finish_read(start, reply, answer)?;
+                self.extend_read_end(start.group, &read);
+                read
             }
             None => self.read_same_group(start, timeout, |client| {
                 let reply = client.call_read(start, wait, timeout)?;

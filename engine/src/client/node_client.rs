@@ -26,8 +26,13 @@ use crate::protocol::v1::{ReplyV1, Request};
 /// Parts of a large entry in flight. The parts that are read must fit into the node's outbox.
 pub(super) const PARTS_IN_FLIGHT: RangeInclusive<usize> = 4..=24;
 
-/// Requests for parts: each one's id, when it was sent, and behind how many others.
-type Parts = VecDeque<(u64, Instant, usize)>;
+/// A request for a part of a large entry.
+struct SentPart {
+    id: u64,
+    sent_at: Instant,
+    /// The number of requests that were in flight before this one.
+    ahead: usize,
+}
 
 /// A blocking connection to one node.
 pub struct NodeClient {
@@ -71,7 +76,10 @@ impl NodeClient {
 
     fn on_silence(&mut self) -> Result<(), ClientError> {
         let successor = self.watch.as_mut().and_then(|watch| watch.successor_of(self.member.node, self.deadline));
-        successor.map_or(Ok(()), |node| Err(self.failed(format_args!("does not answer, and node {node} leads now"))))
+        match successor {
+            Some(node) => Err(self.failed(format_args!("does not answer, and node {node} leads now"))),
+            None => Ok(()),
+        }
     }
 
     /// Makes all reads and writes fail after this deadline and its grace period.
@@ -163,7 +171,10 @@ impl NodeClient {
     ) -> Result<Option<(u64, R)>, ClientError> {
         let mut left = timeout;
         loop {
-            let frame = self.decoder.next().map(|frame| frame.map(|f| (f.header.kind, f.header.tag, decode(f.body))));
+            let frame = self
+                .decoder
+                .next()
+                .map(|frame| frame.map(|frame| (frame.header.kind, frame.header.tag, decode(frame.body))));
             match frame {
                 Ok(Some((CLIENT_REPLY, id, Some(reply)))) => return Ok(Some((id, reply))),
                 Ok(Some(_)) => return Err(self.failed("sent an invalid response")),
@@ -174,9 +185,9 @@ impl NodeClient {
             self.stream.socket().set_read_timeout(Some(wait)).map_err(|error| self.failed(error))?;
             match self.stream.read(self.decoder.space()) {
                 Ok(0) => return Err(self.failed("closed the connection")),
-                Ok(n) => {
-                    self.decoder.filled(n);
-                    for watch in self.watch.iter_mut() {
+                Ok(bytes) => {
+                    self.decoder.filled(bytes);
+                    if let Some(watch) = &mut self.watch {
                         watch.on_progress();
                     }
                 }
@@ -231,7 +242,11 @@ impl NodeClient {
             match self.receive_as(timeout, Response::decode)? {
                 None => return Err(self.failed("does not answer")),
                 Some((_, response)) if response.is_from_older_release() => return Err(older_release(self.member.node)),
-                Some((id, response)) => responses.extend((id >= first).then_some((id, response))),
+                Some((id, response)) if id >= first => {
+                    responses.insert(id, response);
+                }
+                // A late response to an earlier call.
+                Some(_) => {}
             }
         }
         Ok(responses.into_values().collect())
@@ -261,7 +276,7 @@ impl NodeClient {
     ) -> Result<R, ClientError> {
         loop {
             match self.receive_as(deadline.left(), &decode)? {
-                Some((of, reply)) if of == id => return Ok(reply),
+                Some((request_id, reply)) if request_id == id => return Ok(reply),
                 // A late response to an earlier call that timed out.
                 Some(_) => {}
                 None if deadline.has_passed() => return Err(self.failed("does not answer")),
@@ -289,7 +304,7 @@ impl NodeClient {
                 let ends = offset as usize + bytes.len() == entry.len();
                 let part = Request::AppendPart { group, session, total, offset, bytes: bytes.to_vec() };
                 let id = self.send_bodies(std::iter::once(part.encode()), Deadline::after(timeout))?;
-                in_flight.push_back((id, Instant::now(), in_flight.len()));
+                in_flight.push_back(SentPart { id, sent_at: Instant::now(), ahead: in_flight.len() });
                 last = ends.then_some(id);
             }
             let Some(reply) = self.reply_to(&mut in_flight, timeout)? else { continue };
@@ -317,7 +332,7 @@ impl NodeClient {
         for part in 0..count {
             while next < count && in_flight.len() < self.parts.get() {
                 let id = self.send(&[Request::ReadPart { group, index, part: next }])?;
-                in_flight.push_back((id, Instant::now(), in_flight.len()));
+                in_flight.push_back(SentPart { id, sent_at: Instant::now(), ahead: in_flight.len() });
                 next += 1;
             }
             while !received.contains_key(&part) {
@@ -338,10 +353,14 @@ impl NodeClient {
     }
 
     /// The next response to one of the requests in flight; `None` if it belongs to an abandoned request.
-    fn reply_to(&mut self, in_flight: &mut Parts, timeout: Duration) -> Result<Option<(u64, ReplyV1)>, ClientError> {
+    fn reply_to(
+        &mut self,
+        in_flight: &mut VecDeque<SentPart>,
+        timeout: Duration,
+    ) -> Result<Option<(u64, ReplyV1)>, ClientError> {
         let Some((id, reply)) = self.receive(timeout)? else { return Err(self.failed("does not answer")) };
-        let request = in_flight.iter().position(|(of, ..)| *of == id).and_then(|position| in_flight.remove(position));
-        let Some((_, sent_at, ahead)) = request else { return Ok(None) };
+        let request = in_flight.iter().position(|part| part.id == id).and_then(|position| in_flight.remove(position));
+        let Some(SentPart { sent_at, ahead, .. }) = request else { return Ok(None) };
         self.parts.on_response(ahead, sent_at.elapsed());
         Ok(Some((id, reply)))
     }

@@ -68,8 +68,11 @@ impl Client {
                 return Ok(());
             }
         };
-        let shrinks = self.locate(group).ok().flatten().filter(|now| copies < now.nodes.len());
-        for node in shrinks.into_iter().flat_map(|now| now.nodes) {
+        let Ok(Some(current)) = self.locate(group) else { return Ok(()) };
+        if copies >= current.nodes.len() {
+            return Ok(());
+        }
+        for node in current.nodes {
             if let Ok(ReplyV1::Membership { phase_2, majority, .. }) =
                 self.call(node, &Request::Membership { group }, self.probe_timeout())
             {
@@ -84,24 +87,26 @@ impl Client {
     /// # Errors
     /// If the node does not respond, or runs an older release.
     pub fn layout(&mut self, node: NodeId, timeout: Duration) -> Result<Layout, ClientError> {
-        let request = |(group, from)| LogRequest::Layout { group, from, count: u32::MAX };
+        let request = |group, from| LogRequest::Layout { group, from, count: u32::MAX };
         let mut starts = Vec::from_iter((0..self.shape(node, timeout)?.catalogs).map(|catalog| (catalog, 0)));
         let mut pages = HashMap::new();
         while !starts.is_empty() {
-            let requests = starts.iter().map(|start| request(*start).encode());
+            let requests = starts.iter().map(|&(catalog, from)| request(catalog, from).encode());
             let fetched = self.query_all(node, requests, PAGES_IN_FLIGHT, timeout, |response| match response {
                 Response::Log(LogReply::Layout { layout }) => Some(std::mem::take(layout)),
                 _ => None,
             })?;
             for ((catalog, from), page) in std::mem::take(&mut starts).into_iter().zip(fetched) {
-                starts.extend(page.next_page(from).map(|next| (catalog, next)));
+                if let Some(next) = page.next_page(from) {
+                    starts.push((catalog, next));
+                }
                 pages.insert((catalog, from), page);
             }
         }
         // The handshake of an earlier release may not count the catalogs.
         Layout::gather(|catalog, from| match pages.remove(&(catalog, from)) {
             Some(page) => Ok(page),
-            None => self.fetch_layout(node, &request((catalog, from)), timeout),
+            None => self.fetch_layout(node, &request(catalog, from), timeout),
         })
     }
 

@@ -77,7 +77,7 @@ impl PolledClient {
 
     /// Whether [`PolledClient::flush`] has more to write. If so, poll for writability too.
     pub fn has_unsent(&self) -> bool {
-        self.queued_bytes() > 0 || self.tls.as_ref().is_some_and(|tls| tls.0.has_unsent())
+        self.queued_bytes() > 0 || self.tls.as_deref().is_some_and(|(session, _)| session.has_unsent())
     }
 
     /// Writes as much as the socket accepts.
@@ -130,8 +130,10 @@ impl PolledClient {
         let mut decode = |decoder: &mut Decoder, bytes| {
             decoder.filled(bytes);
             while let Some(frame) = decoder.next().map_err(|error| lost(member, error))? {
-                let reply = ReplyV1::decode(frame.body).ok().filter(|_| frame.header.kind == CLIENT_REPLY);
-                on_response(frame.header.tag, reply.ok_or_else(|| lost(member, "sent an invalid response"))?);
+                match ReplyV1::decode(frame.body) {
+                    Ok(reply) if frame.header.kind == CLIENT_REPLY => on_response(frame.header.tag, reply),
+                    _ => return Err(lost(member, "sent an invalid response")),
+                }
             }
             Ok(())
         };

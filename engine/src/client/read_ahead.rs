@@ -79,7 +79,10 @@ impl Client {
         run: impl FnOnce(&mut Self) -> Result<R, ClientError>,
     ) -> Result<R, ClientError> {
         let ahead = std::mem::take(&mut self.ahead);
-        run(self).inspect(|_| self.ahead = ahead)
+        // After an error the stream is not put back, which ends it.
+        let result = run(self)?;
+        self.ahead = ahead;
+        Ok(result)
     }
 
     /// Requests the entries after `read`, if the node has any.

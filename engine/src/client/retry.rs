@@ -121,12 +121,12 @@ impl Deadline {
     ) -> Result<T, E> {
         let mut last = None;
         while let Ok(outcome) = tokio::time::timeout(self.left().saturating_add(GRACE), attempt()).await {
-            let pause;
-            (last, pause) = match outcome {
+            let (error, pause) = match outcome {
                 Ok(value) => return Ok(value),
                 Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Transient(error, pause)) => (Some(error), pause),
+                Err(Failure::Transient(error, pause)) => (error, pause),
             };
+            last = Some(error);
             tokio::time::sleep(pause.min(self.left())).await;
             if self.has_passed() {
                 break;

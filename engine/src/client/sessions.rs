@@ -17,7 +17,8 @@ impl Client {
     /// # Errors
     /// If no leader responds in time.
     pub fn open_session(&mut self, group: GroupId) -> Result<u64, ClientError> {
-        match self.call_leader(group, &Request::OpenSession { group })?.0 {
+        let (reply, _) = self.call_leader(group, &Request::OpenSession { group })?;
+        match reply {
             ReplyV1::Committed { slot, .. } => Ok(slot),
             reply => Err(ClientError::Failed(format!("opening a session in group {group} failed: {reply:?}"))),
         }
@@ -66,7 +67,7 @@ impl Client {
         match reply {
             ReplyV1::Committed { slot, first_index, count } => Ok(Some(Committed { slot, first_index, count })),
             ReplyV1::Duplicate => Ok(None),
-            reply => Err(append_error(group, (session, sequence), &reply, perhaps_committed)),
+            reply => Err(append_error(group, session, sequence, &reply, perhaps_committed)),
         }
     }
 
@@ -84,7 +85,8 @@ impl Client {
 /// The error for a batch that its session does not take.
 pub(super) fn append_error(
     group: GroupId,
-    (session, sequence): (u64, u64),
+    session: u64,
+    sequence: u64,
     reply: &ReplyV1,
     perhaps_committed: bool,
 ) -> ClientError {

@@ -36,19 +36,19 @@ pub(super) fn leader_timeout_ms() -> u64 {
     super::LEADER_TIMEOUT_MS_MIN
 }
 /// Earlier releases reject a file with `leader_timeout_ms`, so the default is not serialized.
-pub(super) fn is_leader_timeout_ms(ms: &u64) -> bool {
+pub(super) fn is_default_leader_timeout_ms(ms: &u64) -> bool {
     *ms == leader_timeout_ms()
 }
 pub(super) fn request_id_seconds() -> u64 {
     60
 }
-pub(super) fn is_request_id_seconds(seconds: &u64) -> bool {
+pub(super) fn is_default_request_id_seconds(seconds: &u64) -> bool {
     *seconds == request_id_seconds()
 }
 pub(super) fn request_id_mib() -> usize {
     256
 }
-pub(super) fn is_request_id_mib(mib: &usize) -> bool {
+pub(super) fn is_default_request_id_mib(mib: &usize) -> bool {
     *mib == request_id_mib()
 }
 pub(super) fn queue_ms_max() -> u64 {
@@ -81,7 +81,7 @@ pub(super) fn learn_mib_per_second() -> u64 {
 pub(super) fn scrub_mib_per_second() -> u64 {
     1
 }
-pub(super) fn is_scrub_mib_per_second(mib: &u64) -> bool {
+pub(super) fn is_default_scrub_mib_per_second(mib: &u64) -> bool {
     *mib == scrub_mib_per_second()
 }
 
@@ -90,6 +90,6 @@ pub(super) fn buffer_mib() -> usize {
     (2 * SHARD_QUEUE_BYTES_MAX + UNAPPLIED_BYTES_MAX + REPLACED_BYTES_MAX + APPLY_QUEUES_BYTES_MAX) >> 20
 }
 
-pub(super) fn is_buffer_mib(mib: &usize) -> bool {
+pub(super) fn is_default_buffer_mib(mib: &usize) -> bool {
     *mib == buffer_mib()
 }

@@ -174,7 +174,7 @@ impl Settings {
 
     fn into_config(self, required: &[&str], spell: fn(&str) -> String) -> Result<Config, ConfigError> {
         let has_tls = self.0.keys().any(|key| key.starts_with("tls."));
-        let of_tls = ["tls.certificate", "tls.key", "tls.ca"].iter().filter(|_| has_tls);
+        let of_tls: &[&str] = if has_tls { &["tls.certificate", "tls.key", "tls.ca"] } else { &[] };
         let missing: Vec<_> =
             required.iter().chain(of_tls).filter(|key| !self.0.contains_key(**key)).map(|key| spell(key)).collect();
         if !missing.is_empty() {
@@ -212,8 +212,8 @@ fn assemble(values: BTreeMap<String, Value>) -> Result<Config, String> {
     for (key, value) in values {
         let table = match key.split_once('.') {
             Some((name, _)) => {
-                let required = ["certificate", "key", "ca"].into_iter().filter(|_| name == "tls");
-                let placeholders: Table = required.map(|key| (key.into(), "".into())).collect();
+                let required: &[&str] = if name == "tls" { &["certificate", "key", "ca"] } else { &[] };
+                let placeholders: Table = required.iter().map(|&key| (key.into(), "".into())).collect();
                 root.entry(name).or_insert(placeholders.into()).as_table_mut().expect("no key has a table's name")
             }
             None => &mut root,

@@ -152,7 +152,7 @@ impl Introductions {
         if let Some(configured) = config.members.iter().find(|of| of.node == node) {
             let at = canonical(configured.address);
             let is_witness = config.is_witness(node);
-            return if agrees((at, is_witness), (address, witness)) {
+            return if agrees(at, is_witness, address, witness) {
                 Ok(NodeRegistration { node, address, witness, version: 0 })
             } else {
                 Err(RegisterError::Configured { node, address: at, witness: is_witness })
@@ -224,7 +224,7 @@ impl Introductions {
             let NodeRegistration { node, address, witness, .. } = *introduction;
             let configured = config.members.iter().find(|member| member.node == node);
             match configured.map(|member| (canonical(member.address), config.is_witness(node))) {
-                Some((at, is_witness)) if !agrees((at, is_witness), (address, witness)) => tracing::warn!(
+                Some((at, is_witness)) if !agrees(at, is_witness, address, witness) => tracing::warn!(
                     node, %address, witness, configured = hosts::show(at), configured_witness = is_witness,
                     "ignoring a node's registration: it conflicts with this node's config"
                 ),
@@ -239,8 +239,8 @@ impl Introductions {
 }
 
 /// Whether a registration matches the config. A host name matches any address, because DNS may change.
-fn agrees((at, is_witness): (SocketAddr, bool), (address, witness): (SocketAddr, bool)) -> bool {
-    (at == address || hosts::is_name(at)) && is_witness == witness
+fn agrees(configured: SocketAddr, configured_witness: bool, address: SocketAddr, witness: bool) -> bool {
+    (configured == address || hosts::is_name(configured)) && configured_witness == witness
 }
 
 /// The canonical form of an address that can be written in several ways.

@@ -30,10 +30,12 @@ fn decode(bytes: &[u8]) -> Result<String, Error> {
     let of_pairs = |bytes: &[u8], number: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();
         let text = char::decode_utf16(pairs.iter().map(|pair| number(*pair))).collect::<Result<String, _>>();
-        let whole = text.ok().filter(|_| rest.is_empty());
-        whole.ok_or_else(|| {
-            Error::new(ErrorKind::InvalidData, "the file looks like UTF-16, but is invalid: save it as UTF-8")
-        })
+        match text {
+            Ok(text) if rest.is_empty() => Ok(text),
+            _ => {
+                Err(Error::new(ErrorKind::InvalidData, "the file looks like UTF-16, but is invalid: save it as UTF-8"))
+            }
+        }
     };
     match bytes {
         [0xff, 0xfe, rest @ ..] => return of_pairs(rest, u16::from_le_bytes),
@@ -152,7 +154,10 @@ pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
         "seconds" => Some(SECONDS),
         _ => None,
     });
-    let (Some((name, one, units)), None) = (unit, whole(&words)) else { return Ok(whole(&words)) };
+    if let Some(number) = whole(&words) {
+        return Ok(Some(number));
+    }
+    let Some((name, one, units)) = unit else { return Ok(None) };
     let example = if name == "MiB" { "64, or \"64 MiB\"" } else { "30, or a time such as \"5 s\" or \"2 min\"" };
     let no_measure =
         || format!("`{key}` is in {name}, and {text:?} is not a valid amount: write a number such as {example}");
@@ -178,7 +183,10 @@ pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
 
 /// Adds a spelling suggestion to an unknown-key error.
 fn explain(error: toml::de::Error, text: &str) -> toml::de::Error {
-    let (Some(span), true) = (error.span(), error.message().starts_with("unknown field")) else { return error };
+    let Some(span) = error.span() else { return error };
+    if !error.message().starts_with("unknown field") {
+        return error;
+    }
     let mut names = error.message().split('`').skip(1).step_by(2);
     let Some(unknown) = names.next() else { return error };
     let known: Vec<&str> = names.collect();
@@ -202,7 +210,7 @@ fn distance(one: &str, other: &str) -> usize {
     for (line, letter) in one.chars().enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], line + 1);
         for column in 0..other.len() {
-            let changed = diagonal + usize::from(letter.to_ascii_lowercase() != other[column]);
+            let changed = if letter.to_ascii_lowercase() == other[column] { diagonal } else { diagonal + 1 };
             diagonal = row[column + 1];
             row[column + 1] = changed.min(diagonal + 1).min(row[column] + 1);
         }

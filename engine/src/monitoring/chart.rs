@@ -21,7 +21,8 @@ pub(super) fn chart(
         let height = HEIGHT * value / peak;
         format!("M{end:.1} {HEIGHT}v-{height:.1}h-{length:.1}V{HEIGHT}z")
     };
-    let (path, minutes): (String, _) = (bars.iter().map(bar).collect(), SPAN.as_secs() / 60);
+    let path: String = bars.iter().map(bar).collect();
+    let minutes = SPAN.as_secs() / 60;
     let peak = if bars.is_empty() { "none".into() } else { format!("peak {}", text(peak)) };
     format!(
         r#"<figure><figcaption><b>{title}</b><span>{peak}</span></figcaption>

@@ -30,7 +30,10 @@ impl FaultTolerance {
             return Self::QuorumOfAll;
         }
         // Demoting an initial member takes one change; promoting and then demoting a later node takes two.
-        let may_have_voted = |(_, introduced): &(NodeId, bool)| version > u64::from(*introduced);
+        let may_have_voted = |&(_, introduced): &(NodeId, bool)| {
+            let changes_needed = if introduced { 2 } else { 1 };
+            version >= changes_needed
+        };
         learners.into_iter().find(may_have_voted).map_or(Self::FewCopies, |(node, _)| Self::UnusedReplica(node))
     }
 }

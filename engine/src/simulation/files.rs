@@ -17,8 +17,19 @@ struct File {
     durable: Vec<u8>,
 }
 
-/// An unsynced directory change: the name removed, and the name added.
-type Change = (Option<String>, Option<(String, usize)>);
+/// An unsynced directory change.
+#[derive(Clone, Debug)]
+struct Change {
+    removed: Option<String>,
+    added: Option<Link>,
+}
+
+/// A name for a file.
+#[derive(Clone, Debug)]
+struct Link {
+    name: String,
+    file: usize,
+}
 
 #[derive(Clone, Debug, Default)]
 struct Directory {
@@ -37,12 +48,12 @@ struct Directory {
 #[derive(Clone, Debug, Default)]
 pub struct SimFiles(Arc<Mutex<Directory>>);
 
-fn apply(names: &mut BTreeMap<String, usize>, (from, to): &Change) {
-    if let Some(from) = from {
-        names.remove(from);
+fn apply(names: &mut BTreeMap<String, usize>, change: &Change) {
+    if let Some(name) = &change.removed {
+        names.remove(name);
     }
-    if let Some((to, file)) = to {
-        names.insert(to.clone(), *file);
+    if let Some(Link { name, file }) = &change.added {
+        names.insert(name.clone(), *file);
     }
 }
 
@@ -168,7 +179,7 @@ impl Files for SimFiles {
         }
         directory.files.push(File::default());
         let file = directory.files.len() - 1;
-        directory.change((None, Some((name.to_owned(), file))));
+        directory.change(Change { removed: None, added: Some(Link { name: name.to_owned(), file }) });
         Ok(())
     }
 
@@ -209,7 +220,7 @@ impl Files for SimFiles {
         let mut directory = self.lock();
         directory.writes()?;
         let file = *directory.current.get(from).ok_or(io::ErrorKind::NotFound)?;
-        directory.change((Some(from.to_owned()), Some((to.to_owned(), file))));
+        directory.change(Change { removed: Some(from.to_owned()), added: Some(Link { name: to.to_owned(), file }) });
         Ok(())
     }
 
@@ -217,7 +228,7 @@ impl Files for SimFiles {
         let mut directory = self.lock();
         directory.step()?;
         directory.file(name)?;
-        directory.change((Some(name.to_owned()), None));
+        directory.change(Change { removed: Some(name.to_owned()), added: None });
         Ok(())
     }
 

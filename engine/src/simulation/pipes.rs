@@ -178,7 +178,9 @@ impl Pipe {
         inner.ended = true;
         let waiting = [inner.reader.take(), inner.writer.take()];
         drop(inner);
-        waiting.into_iter().flatten().for_each(Waker::wake);
+        for waker in waiting.into_iter().flatten() {
+            waker.wake();
+        }
     }
 }
 
@@ -204,7 +206,9 @@ impl ByteStream for Stream {
         }
         let writer = inner.writer.take();
         drop(inner);
-        writer.into_iter().for_each(Waker::wake);
+        if let Some(writer) = writer {
+            writer.wake();
+        }
         Poll::Ready(Ok(bytes))
     }
 
@@ -226,7 +230,9 @@ impl ByteStream for Stream {
         }
         let reader = inner.reader.take();
         drop(inner);
-        reader.into_iter().for_each(Waker::wake);
+        if let Some(reader) = reader {
+            reader.wake();
+        }
         Poll::Ready(Ok(bytes))
     }
 

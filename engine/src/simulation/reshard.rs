@@ -50,8 +50,8 @@ impl SimMoves {
             survey.add_checkpoints(files).map_err(|error| error.to_string())?;
         }
         let new = survey.finish(self.roster.lock().expect("no holder panics").clone(), segment_bytes)?;
-        let disks = copy_logs((&old, &new), volumes, logs, segment_bytes)?;
-        let files = copy_checkpoints((&old, &new), volumes, logs.len()).map_err(|error| error.to_string())?;
+        let disks = copy_logs(&old, &new, volumes, logs, segment_bytes)?;
+        let files = copy_checkpoints(&old, &new, volumes, logs.len()).map_err(|error| error.to_string())?;
 
         *self.durable.lock().expect("no holder panics") = new.moved;
         *self.roster.lock().expect("no holder panics") = new.roster;
@@ -66,7 +66,8 @@ impl SimMoves {
 }
 
 fn copy_logs(
-    (old, new): (&OldLayout, &NewLayout),
+    old: &OldLayout,
+    new: &NewLayout,
     volumes: &mut [SimVolume],
     logs: &[u128],
     segment_bytes: u64,
@@ -99,7 +100,8 @@ fn copy_logs(
 }
 
 fn copy_checkpoints(
-    (old, new): (&OldLayout, &NewLayout),
+    old: &OldLayout,
+    new: &NewLayout,
     volumes: &mut [SimVolume],
     shards: usize,
 ) -> std::io::Result<Vec<SimFiles>> {

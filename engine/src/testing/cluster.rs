@@ -127,7 +127,9 @@ impl TestCluster {
     /// checkpoints are kept. Unlike in a killed process, its state machines finish their calls and are dropped.
     #[track_caller]
     pub fn kill(&mut self, node: NodeId) {
-        self.host(node).process.take().into_iter().for_each(Process::kill);
+        if let Some(process) = self.host(node).process.take() {
+            process.kill();
+        }
     }
 
     /// Stops a node gracefully, if it is running: see [`Node::shutdown`].

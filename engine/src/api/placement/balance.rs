@@ -79,6 +79,13 @@ struct Planned<'a> {
     fixed: bool,
 }
 
+/// An overloaded node gives the group `heavy` to the node `to`, and takes the group `light` from there.
+struct Swap {
+    heavy: usize,
+    to: usize,
+    light: usize,
+}
+
 struct Planner<'a> {
     nodes: &'a [NodeLayout],
     groups: Vec<Planned<'a>>,
@@ -92,19 +99,22 @@ struct Planner<'a> {
 impl<'a> Planner<'a> {
     fn new(layout: &'a Layout, loads: &BTreeMap<GroupId, Load>) -> Self {
         let nodes = &layout.nodes[..];
-        let load = |of: &GroupLayout| loads.get(&of.group).map_or([0.0; 2], |of| [of.bytes as f64, of.commits as f64]);
-        let sum = |kind: usize| layout.groups.iter().map(|of| load(of)[kind] * of.nodes.len() as f64).sum::<f64>();
-        let eligible = || nodes.iter().filter(|of| of.is_eligible());
+        let load = |group: &GroupLayout| {
+            loads.get(&group.group).map_or([0.0; 2], |load| [load.bytes as f64, load.commits as f64])
+        };
+        let sum =
+            |kind: usize| layout.groups.iter().map(|group| load(group)[kind] * group.nodes.len() as f64).sum::<f64>();
+        let eligible = || nodes.iter().filter(|node| node.is_eligible());
         let count = eligible().count().max(1) as f64;
-        let capacity = |of: &NodeLayout| f64::from(of.capacity.max(1));
+        let capacity = |node: &NodeLayout| f64::from(node.capacity.max(1));
         let means = [0, 1].map(|kind| sum(kind) / count);
         let mean_capacity = eligible().map(capacity).sum::<f64>().max(1.0) / count;
-        let sizes = nodes.iter().map(|of| capacity(of) / mean_capacity).collect();
+        let sizes = nodes.iter().map(|node| capacity(node) / mean_capacity).collect();
         let hosted = vec![BTreeSet::new(); nodes.len()];
         let weights = vec![[0.0; 2]; nodes.len()];
         let mut planner = Self { nodes, groups: Vec::new(), hosted, weights, sizes };
-        for was in layout.groups.iter().filter(|of| !of.nodes.is_empty()) {
-            let on = was.nodes.iter().map(|node| nodes.binary_search_by_key(node, |of| of.node).ok());
+        for was in layout.groups.iter().filter(|group| !group.nodes.is_empty()) {
+            let on = was.nodes.iter().map(|node| nodes.binary_search_by_key(node, |listed| listed.node).ok());
             let Some(on) = on.collect() else { continue };
             let share = |kind: usize| if means[kind] < NEGLIGIBLE[kind] { 0.0 } else { load(was)[kind] / means[kind] };
             planner.groups.push(Planned { was, on: Vec::new(), weight: [0, 1].map(share), fixed: false });
@@ -139,10 +149,11 @@ impl<'a> Planner<'a> {
         let target = &self.nodes[to];
         let stays_in_zone = from.is_some_and(|from| self.nodes[from].shares_zone(target));
         let is_alone = || group.on.iter().all(|other| Some(*other) == from || !self.nodes[*other].shares_zone(target));
-        target.obstacle().is_none()
-            && target.witness == from.is_some_and(|from| self.nodes[from].witness)
-            && !group.on.contains(&to)
-            && (stays_in_zone || group.was.policy != Some(Policy::Zones) && is_alone())
+        let is_same_kind = target.witness == from.is_some_and(|from| self.nodes[from].witness);
+        if target.obstacle().is_some() || !is_same_kind || group.on.contains(&to) {
+            return false;
+        }
+        stays_in_zone || (group.was.policy != Some(Policy::Zones) && is_alone())
     }
 
     /// The marginal cost of adding a replica to a node.
@@ -176,8 +187,9 @@ impl<'a> Planner<'a> {
         let on = self.groups[at].on.clone();
         let is_free = was.policy.is_none_or(|policy| policy == Policy::Free);
         let has_witness = on.iter().any(|node| nodes[*node].witness);
-        let copies = copies.filter(|_| is_free && !was.moving && !has_witness).unwrap_or(on.len());
-        let down = on.iter().map(|node| &nodes[*node]).find(|of| !of.up && !of.drained);
+        let may_resize = is_free && !was.moving && !has_witness;
+        let copies = if may_resize { copies.unwrap_or(on.len()) } else { on.len() };
+        let down = on.iter().map(|node| &nodes[*node]).find(|node| !node.up && !node.drained);
         self.groups[at].fixed = was.moving || down.is_some() || was.policy == Some(Policy::Pinned);
         if copies != on.len() || on.iter().any(|node| nodes[*node].drained) {
             let up = on.iter().filter(|node| nodes[**node].up).count();
@@ -237,8 +249,8 @@ impl<'a> Planner<'a> {
     fn balance_replicas(&mut self) -> bool {
         let mut untried: Vec<Vec<usize>> = (0..self.nodes.len()).map(|node| self.movable(node)).collect();
         // Prefer replicas that are being moved anyway.
-        for (of, groups) in self.nodes.iter().zip(&mut untried) {
-            groups.sort_by_key(|at| !self.groups[*at].was.nodes.contains(&of.node));
+        for (node, groups) in self.nodes.iter().zip(&mut untried) {
+            groups.sort_by_key(|at| !self.groups[*at].was.nodes.contains(&node.node));
         }
         let mut moved = false;
         loop {
@@ -258,7 +270,7 @@ impl<'a> Planner<'a> {
         let mut moved = false;
         for (from, kind) in (0..self.nodes.len()).flat_map(|node| [(node, 0), (node, 1)]) {
             while self.load(from, kind) > TOLERANCE
-                && let Some((heavy, to, light)) = self.best_swap(from, kind)
+                && let Some(Swap { heavy, to, light }) = self.best_swap(from, kind)
             {
                 self.shift(heavy, from, to);
                 self.shift(light, to, from);
@@ -269,7 +281,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The best replica swap between the node `from` and the least loaded node that allows one.
-    fn best_swap(&self, from: usize, kind: usize) -> Option<(usize, usize, usize)> {
+    fn best_swap(&self, from: usize, kind: usize) -> Option<Swap> {
         let mut others: Vec<usize> = (0..self.nodes.len()).filter(|to| self.load(*to, kind) < 1.0).collect();
         others.sort_by(|one, other| self.load(*one, kind).total_cmp(&self.load(*other, kind)));
         others.into_iter().find_map(|to| {
@@ -279,7 +291,7 @@ impl<'a> Planner<'a> {
             light.retain(|at| self.allows(*at, Some(to), from));
             light.sort_by(|one, other| self.groups[*one].weight[kind].total_cmp(&self.groups[*other].weight[kind]));
             light.truncate(SWAP_CANDIDATES_MAX);
-            let gain = |&(heavy, _, light): &(usize, usize, usize)| -> f64 {
+            let gain = |&Swap { heavy, light, .. }: &Swap| -> f64 {
                 let of_kind = |kind: usize| {
                     let shifted = self.groups[heavy].weight[kind] - self.groups[light].weight[kind];
                     let gap = self.load(from, kind) - self.load(to, kind);
@@ -287,18 +299,20 @@ impl<'a> Planner<'a> {
                 };
                 of_kind(0) + of_kind(1)
             };
-            let swaps = heavy.iter().flat_map(|heavy| light.iter().map(|light| (*heavy, to, *light)));
+            let swaps =
+                heavy.iter().flat_map(|heavy| light.iter().map(|light| Swap { heavy: *heavy, to, light: *light }));
             swaps.max_by(|one, other| gain(one).total_cmp(&gain(other))).filter(|best| gain(best) > SWAP_GAIN_MIN)
         })
     }
 
     fn balance_leaders(&mut self) {
         let mut leads = vec![0_usize; self.nodes.len()];
-        for group in self.groups.iter() {
+        for group in &self.groups {
             leads[group.on[0]] += 1;
         }
         let mut changed = true;
-        while std::mem::take(&mut changed) {
+        while changed {
+            changed = false;
             for Planned { on, .. } in self.groups.iter_mut().filter(|group| !group.fixed) {
                 let may_lead = (1..on.len()).filter(|at| self.nodes[on[*at]].is_eligible());
                 let cost = |at: &usize| self.nodes[on[*at]].cost(leads[on[*at]]);

@@ -10,28 +10,42 @@ use crate::api::limits::ZONE_BYTES_MAX;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::gcd;
 
+#[derive(Clone, Copy, Default, Debug)]
+struct NodeCounts {
+    replicas: usize,
+    leaderships: usize,
+}
+
+/// The marginal cost to a node of one more replica, and of one more leadership. The replica's cost compares first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Costs {
+    replica: u64,
+    leadership: u64,
+}
+
 /// Each node's number of replicas and of preferred leaderships.
 #[derive(Default, Debug)]
-pub(crate) struct Counts(BTreeMap<NodeId, (usize, usize)>);
+pub(crate) struct Counts(BTreeMap<NodeId, NodeCounts>);
 
 impl Counts {
     /// Adds a group that has replicas on these nodes to the counts.
     pub(crate) fn add(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for (at, node) in nodes.into_iter().enumerate() {
-            let (replicas, leaders) = self.0.entry(node).or_default();
-            *replicas += 1;
-            *leaders += usize::from(at == 0);
+            let counts = self.0.entry(node).or_default();
+            counts.replicas += 1;
+            if at == 0 {
+                counts.leaderships += 1;
+            }
         }
     }
 
     pub(crate) fn replicas(&self, node: NodeId) -> usize {
-        self.0.get(&node).map_or(0, |(replicas, _)| *replicas)
+        self.0.get(&node).map_or(0, |counts| counts.replicas)
     }
 
-    /// The marginal cost to a node of one more replica, and of one more leadership.
-    fn costs(&self, of: &NodeLayout) -> (u64, u64) {
-        let (replicas, leaders) = self.0.get(&of.node).copied().unwrap_or_default();
-        (of.cost(replicas), of.cost(leaders))
+    fn costs(&self, layout: &NodeLayout) -> Costs {
+        let counts = self.0.get(&layout.node).copied().unwrap_or_default();
+        Costs { replica: layout.cost(counts.replicas), leadership: layout.cost(counts.leaderships) }
     }
 }
 
@@ -79,18 +93,20 @@ pub(crate) fn choose(
         return Err(format!("a group has 1 to {VOTERS_MAX} copies, not {copies}"));
     }
     check_quorum(copies, phase_2.into())?;
-    let mut free: Vec<&NodeLayout> = nodes.iter().filter(|of| of.is_eligible()).collect();
-    free.sort_by_key(|of| (!now.contains(&of.node), counts.costs(of)));
+    let mut free: Vec<&NodeLayout> = nodes.iter().filter(|layout| layout.is_eligible()).collect();
+    free.sort_by_key(|layout| (!now.contains(&layout.node), counts.costs(layout)));
     let mut chosen = Vec::new();
     match replicas {
-        Replicas::Nodes(named) => return check_named(nodes, (now, phase_2), named).map(|()| named.clone()),
+        Replicas::Nodes(named) => return check_named(nodes, now, phase_2, named).map(|()| named.clone()),
         Replicas::Copies(_) => {
-            while let Some(next) = free.first().copied().filter(|_| chosen.len() < copies) {
+            while chosen.len() < copies
+                && let Some(&next) = free.first()
+            {
                 chosen.push(next);
                 free.retain(|other| !other.shares_zone(next));
             }
             if chosen.len() < copies {
-                let what = if nodes.iter().any(|of| of.zone.is_some()) { "zones" } else { "nodes" };
+                let what = if nodes.iter().any(|layout| layout.zone.is_some()) { "zones" } else { "nodes" };
                 let most = chosen.len();
                 let possible = possible(nodes);
                 return Err(format!("{copies} copies need {copies} {what}, and only {most} can take one: {possible}"));
@@ -99,28 +115,33 @@ pub(crate) fn choose(
         Replicas::Zones(zones) => {
             for zone in zones {
                 check_zone(zone)?;
-                let at = free.iter().position(|of| of.zone.as_ref() == Some(zone));
+                let at = free.iter().position(|layout| layout.zone.as_ref() == Some(zone));
                 let at = at.ok_or_else(|| format!("zone {zone:?} has too few nodes for that: {}", possible(nodes)))?;
                 chosen.push(free.remove(at));
             }
         }
     }
-    chosen.sort_by_key(|of| counts.costs(of).1);
-    Ok(chosen.iter().map(|of| of.node).collect())
+    chosen.sort_by_key(|layout| counts.costs(layout).leadership);
+    Ok(chosen.iter().map(|layout| layout.node).collect())
 }
 
-fn check_named(nodes: &[NodeLayout], (now, phase_2): (&[NodeId], u16), named: &[NodeId]) -> Result<(), String> {
+fn check_named(nodes: &[NodeLayout], now: &[NodeId], phase_2: u16, named: &[NodeId]) -> Result<(), String> {
     let mut witnesses = 0;
     for (at, node) in named.iter().enumerate() {
-        let found = nodes.iter().find(|of| of.node == *node);
+        let found = nodes.iter().find(|layout| layout.node == *node);
         let found = found.ok_or_else(|| format!("there is no node {node}: {}", possible(nodes)))?;
         if named[..at].contains(node) {
             return Err(format!("node {node} is named twice, and can hold only one copy"));
         }
-        if let Some(obstacle) = found.obstacle().filter(|_| !now.contains(node)) {
+        // An obstacle only stops a node from taking a new replica.
+        if let Some(obstacle) = found.obstacle()
+            && !now.contains(node)
+        {
             return Err(format!("node {node} {obstacle}: {}", possible(nodes)));
         }
-        witnesses += usize::from(found.witness);
+        if found.witness {
+            witnesses += 1;
+        }
     }
     if witnesses >= Quorums::of(named.len(), phase_2).phase_2 {
         return Err(
@@ -133,9 +154,9 @@ fn check_named(nodes: &[NodeLayout], (now, phase_2): (&[NodeId], u16), named: &[
 
 /// Describes the eligible nodes and zones, for error messages.
 fn possible(nodes: &[NodeLayout]) -> String {
-    let free = || nodes.iter().filter(|of| of.is_eligible());
-    let numbers: Vec<String> = free().map(|of| of.node.to_string()).collect();
-    let zones: BTreeSet<String> = free().filter_map(|of| Some(format!("{:?}", of.zone.as_ref()?))).collect();
+    let free = || nodes.iter().filter(|layout| layout.is_eligible());
+    let numbers: Vec<String> = free().map(|layout| layout.node.to_string()).collect();
+    let zones: BTreeSet<String> = free().filter_map(|layout| Some(format!("{:?}", layout.zone.as_ref()?))).collect();
     match (numbers.join(", "), Vec::from_iter(zones).join(", ")) {
         (numbers, _) if numbers.is_empty() => "no node can accept replicas now".into(),
         (numbers, zones) if zones.is_empty() => format!("replicas can go to nodes {numbers}"),

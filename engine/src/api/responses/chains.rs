@@ -60,7 +60,11 @@ impl Chain {
         let Self { first: (waker, (head, number)), others, .. } = self;
         if others.len() < CHAIN_MIN {
             drop(head);
-            return [waker].into_iter().chain(others).for_each(Waker::wake);
+            waker.wake();
+            for other in others {
+                other.wake();
+            }
+            return;
         }
         head.entrust(number, others);
         CHAINS.with_borrow_mut(|chains| chains.begun.push(Arc::downgrade(&head)));
@@ -72,15 +76,19 @@ impl Chains {
     /// Takes the waker if it can join a chain, and returns the chain once that is full.
     fn add(&mut self, waker: &mut Option<Waker>, thread: usize, call: impl FnOnce() -> Call) -> Option<Chain> {
         let Some(position) = self.open.iter().position(|chain| chain.thread == thread) else {
-            let waker =
-                waker.take_if(|_| self.is_collecting && thread != this_thread() && self.open.len() < THREADS_MAX)?;
+            let may_begin = self.is_collecting && thread != this_thread() && self.open.len() < THREADS_MAX;
+            if !may_begin {
+                return None;
+            }
+            let waker = waker.take()?;
             self.open.push(Chain { thread, first: (waker, call()), others: Vec::new() });
             return None;
         };
         let others = &mut self.open[position].others;
         others.reserve_exact(CHAIN_MAX - others.len());
         others.push(waker.take()?);
-        (others.len() + 1 == CHAIN_MAX).then(|| self.open.swap_remove(position))
+        let is_full = others.len() + 1 == CHAIN_MAX;
+        if is_full { Some(self.open.swap_remove(position)) } else { None }
     }
 }
 
@@ -90,24 +98,31 @@ pub(super) fn wake(waker: Waker, thread: usize, call: impl FnOnce() -> Call) {
     if let Ok(Some(full)) = CHAINS.try_with(|chains| chains.borrow_mut().add(&mut waker, thread, call)) {
         full.wake();
     }
-    waker.into_iter().for_each(Waker::wake);
+    if let Some(waker) = waker {
+        waker.wake();
+    }
 }
 
 /// Chains the wake-ups of the responses that `respond` gives. The thread must have [`ChainTimeouts`].
 pub(crate) fn collect<R>(respond: impl FnOnce() -> R) -> R {
     CHAINS.with_borrow_mut(|chains| chains.is_collecting = true);
     let result = respond();
-    wake_open_chains();
+    stop_collecting();
     result
 }
 
-fn wake_open_chains() {
-    let has_open = |chains: &mut Chains| {
+/// Ends a [`collect`], and wakes the chains that are still open.
+fn stop_collecting() {
+    let has_open_chains = CHAINS.with_borrow_mut(|chains| {
         chains.is_collecting = false;
         !chains.open.is_empty()
-    };
-    while CHAINS.with_borrow_mut(has_open) {
-        CHAINS.with_borrow_mut(|chains| chains.open.pop()).into_iter().for_each(Chain::wake);
+    });
+    if !has_open_chains {
+        return;
+    }
+    // `Chain::wake` borrows `CHAINS` itself, so each chain is taken out first.
+    while let Some(chain) = CHAINS.with_borrow_mut(|chains| chains.open.pop()) {
+        chain.wake();
     }
 }
 
@@ -137,7 +152,7 @@ impl ChainTimeouts {
 impl Drop for ChainTimeouts {
     /// Also covers a panic inside [`collect`].
     fn drop(&mut self) {
-        wake_open_chains();
+        stop_collecting();
         self.step(u64::MAX);
     }
 }

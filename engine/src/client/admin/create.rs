@@ -107,13 +107,13 @@ impl Client {
             let mut response = self.admin(leader, directory, request, limit);
             let has_token = !response.as_ref().is_err_and(ClientError::is_older_release);
             if !has_token {
-                response = self.create_without_token(leader, (group, phase_2, replicas), left);
+                response = self.create_without_token(leader, group, phase_2, replicas, left);
             }
             match response {
                 Ok(AdminReply::Created { uid, version }) => Ok(Created { uid: (uid != 0).then_some(uid), version }),
                 Ok(AdminReply::Exists { is_foreign }) => {
                     let text = GroupError::Exists(group).to_string();
-                    let is_certain = !lost || is_foreign && !lost_without_token;
+                    let is_certain = !lost || (is_foreign && !lost_without_token);
                     Err(failed(text, !is_certain).into())
                 }
                 Ok(AdminReply::Retry { reason }) => Err(transient(lost, format!("node {leader}: {reason}"))),
@@ -133,7 +133,9 @@ impl Client {
     fn create_without_token(
         &mut self,
         leader: NodeId,
-        (group, phase_2, replicas): (GroupId, u16, Option<&Replicas>),
+        group: GroupId,
+        phase_2: u16,
+        replicas: Option<&Replicas>,
         left: Duration,
     ) -> Result<AdminReply, ClientError> {
         let wait_ms = milliseconds(left);
@@ -178,6 +180,6 @@ impl Client {
         }
         let _call = self.begin_call(self.timeout);
         self.last_contact = self.catalog_leader(group).ok().map(|(_, leader)| leader);
-        matches!(self.locate(group), Ok(Some(of)) if !of.is_dropped())
+        matches!(self.locate(group), Ok(Some(placed)) if !placed.is_dropped())
     }
 }

@@ -42,7 +42,7 @@ impl Client {
         let call = self.begin_call(self.timeout);
         let deadline = *call;
         let layout = self.current_layout()?;
-        let others: Vec<NodeId> = layout.nodes.iter().map(|of| of.node).filter(|other| *other != node).collect();
+        let others: Vec<NodeId> = layout.nodes.iter().map(|known| known.node).filter(|other| *other != node).collect();
         let unaware = self.unaware_of(node, &others);
         if unaware.len() < others.len() {
             return Ok(unaware);
@@ -85,7 +85,7 @@ impl Client {
     /// Returns the nodes that have stored the removed node's tombstone.
     fn ban_and_forget(&mut self, forgetting: &mut Forgetting, layout: &Layout) -> Result<Vec<NodeId>, ClientError> {
         let Forgetting { node, token, deadline, .. } = *forgetting;
-        for NodeLayout { node: other, .. } in layout.nodes.iter().filter(|of| of.node != node) {
+        for NodeLayout { node: other, .. } in layout.nodes.iter().filter(|known| known.node != node) {
             self.ban_at(*other, forgetting)?;
         }
         self.check_unused(node, deadline)?;
@@ -153,15 +153,18 @@ impl Client {
     /// Whether the leader of catalog 0 can reach a node.
     fn is_connected(&mut self, node: NodeId) -> Result<bool, ClientError> {
         let (leader, _) = self.leader(catalog_group(0))?;
-        Ok(self.nodes_known_to(leader, 0)?.node(node).is_some_and(|of| of.up))
+        Ok(self.nodes_known_to(leader, 0)?.node(node).is_some_and(|known| known.up))
     }
 
     /// Best effort: a ban that is not lifted expires.
     fn lift_bans(&mut self, Forgetting { node, token, asked, .. }: &Forgetting) {
         for (other, shards) in asked {
-            let lift = || AdminRequest::Fence { node: *node, token: *token, hold_ms: 0 };
-            let _ = (0..*shards)
-                .try_for_each(|shard| self.admin(*other, SHARDS + shard, lift(), CONNECT_TIMEOUT).map(drop));
+            for shard in 0..*shards {
+                let lift = AdminRequest::Fence { node: *node, token: *token, hold_ms: 0 };
+                if self.admin(*other, SHARDS + shard, lift, CONNECT_TIMEOUT).is_err() {
+                    break;
+                }
+            }
         }
     }
 
@@ -192,19 +195,23 @@ impl Client {
         let leaders = self.leaders_among(&layout);
         let mut votes = Vec::new();
         let mut replicas = Vec::new();
-        for of in &layout.groups {
-            if of.policy.is_some() {
-                replicas.extend(of.is_on(node).then_some(of.group));
+        for listed in &layout.groups {
+            if listed.policy.is_some() {
+                if listed.is_on(node) {
+                    replicas.push(listed.group);
+                }
                 continue;
             }
-            let voters = match leaders.get(&of.group) {
+            let voters = match leaders.get(&listed.group) {
                 Some(&(_, leader)) => {
-                    let reply = self.call(leader, &Request::Membership { group: of.group }, RESPONSE_TIMEOUT)?;
-                    membership(leader, reply).or_else(|_| self.membership(of.group))?.voters
+                    let reply = self.call(leader, &Request::Membership { group: listed.group }, RESPONSE_TIMEOUT)?;
+                    membership(leader, reply).or_else(|_| self.membership(listed.group))?.voters
                 }
-                None => self.membership(of.group)?.voters,
+                None => self.membership(listed.group)?.voters,
             };
-            votes.extend(voters.contains(&node).then_some(of.group));
+            if voters.contains(&node) {
+                votes.push(listed.group);
+            }
         }
         let uses = [
             ("votes in", ["group", "groups"], votes, format!("synod member remove --group G --node {node}")),
@@ -218,14 +225,14 @@ impl Client {
         ];
         let uses = uses.into_iter().filter(|(_, _, numbers, _)| !numbers.is_empty());
         Ok(uses
-            .map(|(verb, noun, numbers, remedy)| format!("it {verb} {} (`{remedy}`)", named(noun, &numbers)))
+            .map(|(verb, noun, numbers, remedy)| format!("it {verb} {} (`{remedy}`)", list_with_noun(noun, &numbers)))
             .collect())
     }
 
     /// Each group's newest epoch and its leader, collected per node: a leader search per group would be too slow.
     fn leaders_among(&mut self, layout: &Layout) -> BTreeMap<GroupId, (u64, NodeId)> {
         let mut leaders = BTreeMap::new();
-        for node in layout.nodes.iter().filter(|of| of.up).map(|of| of.node) {
+        for node in layout.nodes.iter().filter(|known| known.up).map(|known| known.node) {
             let groups = self.info(node, CONNECT_TIMEOUT).map(|info| info.groups).unwrap_or_default();
             for info in groups.into_iter().filter(|info| info.leader == node && info.epoch > 0) {
                 let newest = leaders.entry(info.group).or_default();
@@ -236,7 +243,7 @@ impl Client {
     }
 }
 
-fn named([one, many]: [&str; 2], numbers: &[u64]) -> String {
+fn list_with_noun([one, many]: [&str; 2], numbers: &[u64]) -> String {
     let (first, more) = numbers.split_at(numbers.len().min(GROUPS_LISTED_MAX));
     let first: Vec<String> = first.iter().map(u64::to_string).collect();
     let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };

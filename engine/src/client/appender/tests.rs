@@ -253,7 +253,7 @@ fn a_session_goes_on_where_an_earlier_life_has_stopped() {
     drop(before);
     let mut appender = client.appender(1, SESSION, 1);
     // They become one batch, which can no longer be committed.
-    calls.iter().for_each(|call| appender.take(call));
+    calls.iter().for_each(|call| appender.queue(call));
     assert_eq!(appender.flow.queued.len(), 1);
     let told = appender.flush().unwrap();
     let all: Vec<Vec<u8>> = calls.iter().flat_map(|call| call.iter().map(<[u8]>::to_vec)).collect();
@@ -345,9 +345,9 @@ fn calls_do_not_fail_because_they_were_merged() {
     let mut appender = client_of(&[&nodes[0]]).appender(1, SESSION, 1);
     let all = Vec::from_iter((0..100).map(|number| vec![number]));
     for pair in all.chunks(2) {
-        appender.take(&entries(&[&pair[0], &pair[1]]));
+        appender.queue(&entries(&[&pair[0], &pair[1]]));
     }
-    appender.take(&entries(&[b"good", b"bad"]));
+    appender.queue(&entries(&[b"good", b"bad"]));
     assert_eq!(appender.flow.queued.len(), 1);
     let error = appender.flush().unwrap_err().to_string();
     assert!(error.contains("refuses the entry"), "{error}");

@@ -103,6 +103,7 @@ impl Batcher {
         }
         let count = self.calls_that_fit(&self.calls);
         let is_full = count < self.calls.len();
+        // Only a full batch gets one of the further senders.
         if self.busy_senders >= SENDERS && !is_full {
             return None;
         }
@@ -131,7 +132,9 @@ impl Batcher {
         for (count, call) in calls.iter().enumerate() {
             load = load + self.load_of_call(call);
             calls_max = calls_max.min(call.batch_calls_max);
-            if count > 0 && (count >= calls_max || !self.fits(load)) {
+            let exceeds_limit = count >= calls_max || !self.fits(load);
+            // The first call is always taken, so a call above the limits is sent alone.
+            if count > 0 && exceeds_limit {
                 return count;
             }
         }
@@ -151,7 +154,10 @@ impl Batcher {
     }
 
     pub(super) fn load_of(&self, request: &Request) -> Load {
-        let mut load = request.calls().iter().fold(Load::default(), |load, call| load + self.load_of_call(call));
+        let mut load = Load::default();
+        for call in request.calls() {
+            load = load + self.load_of_call(call);
+        }
         // Further senders fill a long link. Results may exceed a connection's outbox: a shard has eight times as much room.
         if request.sender().is_some_and(|sender| sender.ahead >= SENDERS) {
             load.response_bytes /= 8;
@@ -207,7 +213,10 @@ fn new_own_id() -> RequestId {
 /// A sender's next request id. When its sequence numbers are used up, it continues as another client.
 pub(super) fn next_own_id(last: RequestId) -> RequestId {
     assert!(last.is_clients_own(), "a caller's id never changes");
-    last.sequence.checked_add(1).map_or_else(new_own_id, |sequence| RequestId { sequence, ..last })
+    match last.sequence.checked_add(1) {
+        Some(sequence) => RequestId { sequence, ..last },
+        None => new_own_id(),
+    }
 }
 
 #[cfg(test)]

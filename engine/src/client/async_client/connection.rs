@@ -114,15 +114,25 @@ impl Connection {
             let mut dialing = pin!(dial(connector, member, group, purpose));
             let early = tokio::time::timeout(SILENCE, &mut dialing).await;
             callers.silence.send_replace(early.is_err());
-            let end = match if let Ok(dialled) = early { dialled } else { dialing.await } {
+            let dialled = match early {
+                Ok(dialled) => dialled,
+                Err(_) => dialing.await,
+            };
+            let end = match dialled {
                 Ok(socket) => {
                     let mut task = Task::new(member, socket, group, purpose, &mut callers);
                     poll_fn(|context| task.poll(context)).await
                 }
                 Err(error) => Err(error),
             };
-            let error = end.inspect_err(|_| (callers.report)(false)).err();
-            callers.fail(error.unwrap_or_else(|| lost(member, "the idle connection is closed").into())).await;
+            let error = match end {
+                Ok(()) => lost(member, "the idle connection is closed").into(),
+                Err(error) => {
+                    (callers.report)(false);
+                    error
+                }
+            };
+            callers.fail(error).await;
         });
         Self {
             member,
@@ -316,6 +326,15 @@ impl Callers {
     }
 }
 
+/// A ping that awaits its pong.
+struct SentPing {
+    sent_at: Instant,
+    /// The last request before the ping.
+    last_tag: u64,
+    /// The window when the ping was sent.
+    window: window::State,
+}
+
 /// The owner of an open socket.
 struct Task<'a> {
     member: Member,
@@ -331,8 +350,7 @@ struct Task<'a> {
     last_tag: u64,
     purpose: Purpose,
     ping: Vec<u8>,
-    /// When the outstanding ping was sent, the last request before it, and the window then.
-    at_ping: Option<(Instant, u64, window::State)>,
+    outstanding_ping: Option<SentPing>,
     ticks: Interval,
     silent_ticks: usize,
     idle_ticks: usize,
@@ -362,7 +380,7 @@ impl<'a> Task<'a> {
             last_tag: PING,
             purpose,
             ping,
-            at_ping: None,
+            outstanding_ping: None,
             ticks,
             silent_ticks: 0,
             idle_ticks: 0,
@@ -432,8 +450,7 @@ impl<'a> Task<'a> {
             self.silent_ticks = 0;
             while let Some(frame) = self.decoder.next().map_err(|error| lost(self.member, error))? {
                 let tag = frame.header.tag;
-                let response = Response::decode(frame.body);
-                let response = response.filter(|_| frame.header.kind == CLIENT_REPLY);
+                let response = if frame.header.kind == CLIENT_REPLY { Response::decode(frame.body) } else { None };
                 self.on_response(tag, response)?;
             }
         }
@@ -473,7 +490,7 @@ impl<'a> Task<'a> {
     }
 
     fn on_pong(&mut self, response: &Response) -> Result<(), CallError> {
-        if let Some((sent_at, last_tag, window)) = self.at_ping.take() {
+        if let Some(SentPing { sent_at, last_tag, window }) = self.outstanding_ping.take() {
             let now = Instant::now();
             self.callers.window.on_pong(window, now - sent_at);
             for (_, waiter) in self.callers.in_flight.range_mut(..=last_tag) {
@@ -514,12 +531,14 @@ impl<'a> Task<'a> {
             !is_lost
         });
         self.silent_ticks += 1;
-        self.idle_ticks += usize::from(self.callers.in_flight.is_empty());
+        if self.callers.in_flight.is_empty() {
+            self.idle_ticks += 1;
+        }
         let is_silent = PING_INTERVAL * self.silent_ticks as u32 > SILENCE;
         self.callers.silence.send_if_modified(|was_silent| std::mem::replace(was_silent, is_silent) != is_silent);
         self.output.shrink_to(2 * bytes);
-        if self.at_ping.is_none() {
-            self.at_ping = Some((now, self.last_tag, window));
+        if self.outstanding_ping.is_none() {
+            self.outstanding_ping = Some(SentPing { sent_at: now, last_tag: self.last_tag, window });
             append_frame(&mut self.output, CLIENT_REQUEST, PING, &self.ping);
         }
         Ok(())

@@ -46,8 +46,11 @@ impl CallError {
 
     /// An error that a node reported as text. Unrecognized texts mean that only this node is unavailable.
     pub(super) fn reported(node: NodeId, text: &str) -> Self {
-        let kind = Some(ErrorKind::of_text(text)).filter(|kind| *kind != ErrorKind::Other);
-        Self::new(kind.unwrap_or(ErrorKind::Unavailable), format_args!("node {node}: {text}"))
+        let kind = match ErrorKind::of_text(text) {
+            ErrorKind::Other => ErrorKind::Unavailable,
+            kind => kind,
+        };
+        Self::new(kind, format_args!("node {node}: {text}"))
     }
 
     pub(super) fn unexpected(node: NodeId, response: &impl Debug) -> Self {

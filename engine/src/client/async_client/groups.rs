@@ -34,7 +34,7 @@ impl AsyncClient {
     /// If a catalog has no leader in time.
     pub async fn groups(&self) -> Result<Vec<GroupId>, Error> {
         let layout = self.command(Client::current_layout).await.map_err(|error| error.with_effect(false))?;
-        Ok(layout.groups.iter().filter(|of| !of.is_dropped()).map(|of| of.group).collect())
+        Ok(layout.groups.iter().filter(|listed| !listed.is_dropped()).map(|listed| listed.group).collect())
     }
 
     async fn command<T: Send + 'static>(
@@ -51,7 +51,13 @@ impl AsyncClient {
             let turn = turn.map_err(|_| CallError::overloaded())?;
             client.set_timeout(deadline.left());
             begins.store(true, Ordering::SeqCst);
-            let ended = tokio::task::spawn_blocking(move || (call(&mut client), turn).0).await;
+            let ended = tokio::task::spawn_blocking(move || {
+                let outcome = call(&mut client);
+                // The thread holds the permit until the command ends, even if the caller has left.
+                drop(turn);
+                outcome
+            })
+            .await;
             Ok(ended.map_err(|error| CallError::new(ErrorKind::OutcomeUnknown, error))??)
         };
         self.background.run(run).await.unwrap_or_else(|ended| {

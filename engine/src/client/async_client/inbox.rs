@@ -78,7 +78,9 @@ impl Inboxes {
 impl Drop for Inboxes {
     fn drop(&mut self) {
         let groups = std::mem::take(&mut lock(&self.0).groups);
-        groups.into_values().filter_map(|inbox| inbox.task).for_each(Waker::wake);
+        for task in groups.into_values().filter_map(|inbox| inbox.task) {
+            task.wake();
+        }
     }
 }
 

@@ -61,7 +61,8 @@ impl ClientLink {
     async fn attempt(
         &self,
         to: &Connection,
-        (call, entries): (LogCall, &Entries),
+        call: LogCall,
+        entries: &Entries,
         turn: Option<MutexGuard<'_, ()>>,
         outcome: &mut Option<LogOutcome>,
     ) -> Result<LogOutcome, CallError> {
@@ -77,7 +78,8 @@ impl ClientLink {
             to.send(reservation, encode_log_call(self.group, &call, entries), Duration::from_nanos(call.wait_ns()));
         *outcome = Some(LogOutcome::Unknown);
         drop(turn);
-        Ok(match if entries.is_large() { self.under_backpressure(to, response).await } else { response.await } {
+        let response = if entries.is_large() { self.under_backpressure(to, response).await } else { response.await };
+        Ok(match response {
             Ok(Response::Submit(SubmitResponse::Log(outcome))) => outcome,
             Ok(Response::V1(ReplyV1::Rejected { .. })) => LogOutcome::retry("the node is overloaded or stopping"),
             Ok(Response::V1(ReplyV1::Failed { text })) => return Err(CallError::reported(to.member.node, &text)),
@@ -107,7 +109,7 @@ impl Link for ClientLink {
             let purpose = if call.operation.only_reads() { Purpose::Reads } else { Purpose::Submissions };
             let mut outcome = None;
             let attempt = async |to: Connection| {
-                let ended = self.attempt(&to, (call, &entries), turn, &mut outcome).await;
+                let ended = self.attempt(&to, call, &entries, turn, &mut outcome).await;
                 match outcome.insert(ended.unwrap_or_else(|error| without_effect(to.member.node, &error))) {
                     // Only backpressure names a delay, and another node would not help against it.
                     LogOutcome::NotLeader(_) | LogOutcome::Unknown | LogOutcome::Retry { after_ms: 0, .. } => {

@@ -40,9 +40,12 @@ impl Pool {
         let member = lock(&self.members).get(&node).copied();
         let member = member.ok_or_else(|| ClientError::Failed(format!("the address of node {node} is not known")))?;
         let failures = Arc::clone(&self.failures);
-        let report = move |is_reached| match is_reached {
-            true => drop(lock(&failures).remove(&node)),
-            false => drop(lock(&failures).insert(node, Instant::now())),
+        let report = move |is_reached| {
+            if is_reached {
+                lock(&failures).remove(&node);
+            } else {
+                lock(&failures).insert(node, Instant::now());
+            }
         };
         let connection = Connection::open(Arc::clone(&self.connector), member, group, purpose, report);
         connections.insert(key, connection.clone());

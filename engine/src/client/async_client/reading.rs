@@ -140,7 +140,10 @@ impl Cursor {
             Ok((read?, connection, sent_at.elapsed()))
         };
         let (read, connection, took) = router.call(group, Purpose::Reads, deadline, attempt).await?;
-        let mut pipeline = earlier.filter(|(last, _)| last.is_same(&connection)).map(|(_, of)| of).unwrap_or_default();
+        let mut pipeline = match earlier {
+            Some((last, pipeline)) if last.is_same(&connection) => pipeline,
+            _ => ReadPipeline::default(),
+        };
         pipeline.abandon();
         pipeline.measure(read.entries.body_bytes(), 0, took);
         self.ahead = Some((connection, pipeline));
@@ -205,11 +208,13 @@ impl Cursor {
         };
         let read = entries(&connection, group, self.next_index).await;
         let log = self.log_at(&connection, bound).await?;
+        // Only the same uid before and after the read shows that the entries are of this group.
         if log.uid != before {
             return Err(Failure::transient(CallError::no_group(group)));
         }
-        read.map(|read| with_end_of(log, read))
-            .inspect(|_| *lock(&self.incarnation) = Incarnation::Bound(before, Some(connection)))
+        let read = with_end_of(log, read?);
+        *lock(&self.incarnation) = Incarnation::Bound(before, Some(connection));
+        Ok(read)
     }
 
     /// The response to a read does not tell of a seal, so a second request travels with it.

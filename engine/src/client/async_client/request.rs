@@ -136,7 +136,9 @@ impl Request {
     /// Fails the calls whose deadline is `until_ns` or earlier. Returns the earliest deadline of the calls that are still
     /// awaited.
     pub(super) fn expire(&mut self, group: GroupId, until_ns: u64) -> Option<u64> {
-        self.calls.iter_mut().for_each(Call::close_if_abandoned);
+        for call in &mut self.calls {
+            call.close_if_abandoned();
+        }
         let obstacle = self.obstacle.take();
         let cause = || obstacle.as_deref().cloned().unwrap_or_else(|| CallError::timed_out(group));
         self.fail_if(|call| call.deadline_ns() <= until_ns, cause);
@@ -172,7 +174,8 @@ impl Request {
         let wait = Duration::from_nanos(window_ns.min(deadline_ns - now_ns))
             .min(ATTEMPT_TIMEOUT + entries.transfer_time().max(transit));
         let attempt = Attempt { sent_ns: now_ns, wait, follows_doubt: self.is_in_doubt() };
-        // The batch may have lost calls since its last attempt.
+        // A batch that is not in doubt may have lost calls since its last attempt, so it gets a new id. A batch in
+        // doubt keeps its id, so that the group recognizes the retry.
         if let Some(sender) = &mut self.sender
             && !attempt.follows_doubt
         {
@@ -201,7 +204,7 @@ impl Request {
             let waited = call.waited(now_ns);
             let left = call.left(now_ns);
             let expires_in_transit = is_long && left < transit.min(waited);
-            expires_in_transit || has_queued && is_too_late(waited, left)
+            expires_in_transit || (has_queued && is_too_late(waited, left))
         };
         self.fail_if(is_late, CallError::overloaded);
     }
@@ -231,15 +234,17 @@ impl Request {
                 let error = CallError::answer_lost(committed);
                 if earlier.is_some() { failure(error) } else { Failure::transient(error) }
             }
-            Response::Submit(SubmitResponse::NeedsUpgrade(node)) => failure(like(SubmitError::NeedsUpgrade(node))),
-            Response::Submit(SubmitResponse::IdReused) => like(SubmitError::IdReused).into(),
-            Response::Submit(SubmitResponse::IdOutdated) => like(SubmitError::IdOutdated).into(),
+            Response::Submit(SubmitResponse::NeedsUpgrade(node)) => {
+                failure(call_error(SubmitError::NeedsUpgrade(node)))
+            }
+            Response::Submit(SubmitResponse::IdReused) => call_error(SubmitError::IdReused).into(),
+            Response::Submit(SubmitResponse::IdOutdated) => call_error(SubmitError::IdOutdated).into(),
             Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. }) if self.may_rebind() => {
                 self.uid = None;
                 Failure::Transient(CallError::no_group(group), Duration::ZERO)
             }
-            Response::V1(FENCED) => like(SubmitError::Fenced).into(),
-            Response::V1(SEALED) => like(SubmitError::Sealed).into(),
+            Response::V1(FENCED) => call_error(SubmitError::Fenced).into(),
+            Response::V1(SEALED) => call_error(SubmitError::Sealed).into(),
             Response::V1(ReplyV1::Rejected { rejection, .. }) => rejected(group, rejection),
             Response::V1(ReplyV1::Unknown) => Failure::transient(CallError::timed_out(group)),
             response => Failure::transient(connection.unexpected(&response)),
@@ -260,7 +265,11 @@ impl Request {
     pub(super) fn take_suspects(&mut self, error: &CallError) -> Option<Vec<Call>> {
         let is_about_entries = matches!(error.kind(), ErrorKind::Refused | ErrorKind::TooLarge);
         let is_merged = self.sender.is_some() && self.calls.len() > 1;
-        (is_about_entries && is_merged && !self.is_in_doubt()).then(|| std::mem::take(&mut self.calls))
+        // Calls in doubt must keep their id: in another batch, they could take effect twice.
+        if !is_about_entries || !is_merged || self.is_in_doubt() {
+            return None;
+        }
+        Some(std::mem::take(&mut self.calls))
     }
 
     pub(super) fn succeed(&mut self, Executed { mut committed, answers }: Executed) {
@@ -294,6 +303,7 @@ impl Request {
                 _ => cause,
             }));
         }
+        // A request in doubt keeps its closed calls, so that a retry has the same entries under the same id.
         if !is_in_doubt {
             self.calls.retain(Call::is_open);
         }
@@ -304,7 +314,7 @@ fn merge(calls: &[Call]) -> Entries {
     let mut entries = Entries::new();
     entries.ends.reserve(calls.len());
     entries.bytes.reserve(calls.iter().map(|call| call.entries.bytes.len()).sum());
-    for call in calls.iter() {
+    for call in calls {
         entries.append(&call.entries);
     }
     entries
@@ -326,20 +336,20 @@ fn has_no_effect(response: &Result<Response, Lost>) -> bool {
 }
 
 /// The same kind as at a handle.
-fn like(error: SubmitError) -> CallError {
+fn call_error(error: SubmitError) -> CallError {
     CallError::new(error.kind(), error)
 }
 
 fn rejected(group: GroupId, rejection: RejectionV1) -> Failure<CallError> {
     let unavailable = |reason| Failure::transient(CallError::new(ErrorKind::Unavailable, reason));
     match rejection {
-        RejectionV1::Refused => like(Rejection::Refused.into()).into(),
+        RejectionV1::Refused => call_error(Rejection::Refused.into()).into(),
         RejectionV1::TooLarge => CallError::too_large().into(),
-        RejectionV1::GroupDropped => like(Rejection::GroupDropped.into()).into(),
+        RejectionV1::GroupDropped => call_error(Rejection::GroupDropped.into()).into(),
         RejectionV1::UnknownGroup => Failure::transient(CallError::no_group(group)),
         RejectionV1::Overloaded { what, retry_after_ms } => {
             let (error, _) = Obstacle::Overloaded(what, retry_after_ms).error_and_delay();
-            Failure::Transient(like(error), backoff(retry_after_ms))
+            Failure::Transient(call_error(error), backoff(retry_after_ms))
         }
         RejectionV1::Stopping => unavailable(Rejection::Stopping.to_string()),
         RejectionV1::NotLeader | RejectionV1::HandleClosed => {

@@ -51,7 +51,10 @@ struct Route {
 
 impl Route {
     fn best(&self, age_max: Duration) -> Option<NodeId> {
-        lock(&self.nodes).as_ref().filter(|(_, found)| found.elapsed() < age_max)?.0.first().copied()
+        match &*lock(&self.nodes) {
+            Some((nodes, found_at)) if found_at.elapsed() < age_max => nodes.first().copied(),
+            _ => None,
+        }
     }
 }
 
@@ -127,7 +130,7 @@ impl Router {
         let route = self.route(group);
         let node = self.next_node(group, &route, ROUTE_TTL).await?;
         let outcome = match self.pool.connection(node, group, purpose) {
-            Ok(to) => to.until(self.successor(group, &to), attempt(to.clone())).await,
+            Ok(connection) => connection.until(self.successor(group, &connection), attempt(connection.clone())).await,
             Err(error) => Err(error),
         };
         let outcome = outcome.unwrap_or_else(|error| Err(Failure::transient(error)));
@@ -171,7 +174,9 @@ impl Router {
         }
         let mut nodes = Box::pin(self.look_up(group, route.best(Duration::MAX))).await?;
         let near = Box::pin(self.replica_in_zone(group, nodes[0])).await;
-        nodes.splice(..0, near);
+        if let Some(near) = near {
+            nodes.insert(0, near);
+        }
         let best = nodes[0];
         *lock(&route.nodes) = Some((nodes, Instant::now()));
         Ok(best)
@@ -193,7 +198,8 @@ impl Router {
                 continue;
             }
             queried.push(node);
-            let untried = queue.iter().filter(|of| !queried.contains(of) && self.pool.failed_at(**of).is_none());
+            let untried =
+                queue.iter().filter(|other| !queried.contains(other) && self.pool.failed_at(**other).is_none());
             let others = Vec::from_iter(found.iter().chain(untried).copied().take(HEDGES_MAX));
             // The last hope gets patience: a saturated link makes all nodes silent.
             let own = self.view(node, group, others.is_empty()).map(|view| (node, view)).boxed();
@@ -203,7 +209,9 @@ impl Router {
                 Ok(View::Replica { leader }) => {
                     found.insert(0, node);
                     if let Some(leader) = leader {
-                        found.splice(..0, self.is_usable(leader, group).then_some(leader));
+                        if self.is_usable(leader, group) {
+                            found.insert(0, leader);
+                        }
                         break;
                     }
                 }
@@ -219,8 +227,10 @@ impl Router {
                 }
                 Ok(View::Missing { catalog_leader }) => {
                     errors.push(CallError::no_group(group));
-                    for of in catalog_leader.into_iter().filter(|of| self.is_usable(*of, group)) {
-                        queue.push_front(of);
+                    if let Some(leader) = catalog_leader
+                        && self.is_usable(leader, group)
+                    {
+                        queue.push_front(leader);
                     }
                 }
                 Ok(View::MissingInFirstRelease) => missing += 1,
@@ -232,7 +242,7 @@ impl Router {
         }
         let others = if holders.is_empty() { known } else { holders };
         let is_untried =
-            |of: &NodeId| !found.contains(of) && !queried.contains(of) && self.pool.failed_at(*of).is_none();
+            |node: &NodeId| !found.contains(node) && !queried.contains(node) && self.pool.failed_at(*node).is_none();
         let others = Vec::from_iter(others.into_iter().filter(is_untried));
         Ok([found, others].concat())
     }
@@ -279,11 +289,11 @@ impl Router {
     async fn view(&self, node: NodeId, group: GroupId, is_patient: bool) -> Result<View, CallError> {
         let connection = self.pool.connection(node, group, Purpose::Reads)?;
         let leader = leader_known_to(&connection, group);
-        let view =
-            match if is_patient { leader.await? } else { connection.until(connection.silence(), leader).await?? } {
-                Some(leader) => View::Replica { leader },
-                None => view_without_replica(&connection, group).await?,
-            };
+        let replica = if is_patient { leader.await? } else { connection.until(connection.silence(), leader).await?? };
+        let view = match replica {
+            Some(leader) => View::Replica { leader },
+            None => view_without_replica(&connection, group).await?,
+        };
         let named = match &view {
             View::Replica { leader } | View::Missing { catalog_leader: leader } => leader.as_slice(),
             View::Elsewhere(nodes) => nodes,
@@ -308,7 +318,9 @@ async fn leader_known_to(connection: &Connection, group: GroupId) -> Result<Opti
     match connection.query(Request::Info { group, behind: 0 }.encode(), 0, Duration::ZERO).await? {
         // A new leader has applied all earlier slots only once its epoch has begun.
         Response::V1(ReplyV1::Info { node, groups, .. }) => {
-            Ok(groups.first().map(|of| (of.leader > 0 && (of.leader != node || of.epoch > 0)).then_some(of.leader)))
+            let Some(info) = groups.first() else { return Ok(None) };
+            let has_leader = info.leader > 0 && (info.leader != node || info.epoch > 0);
+            Ok(Some(has_leader.then_some(info.leader)))
         }
         response => Err(connection.unexpected(&response)),
     }
@@ -329,8 +341,10 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
         Err(error) => return Err(error),
     };
     // The archiver reads a group until its drop is complete.
-    if let Some(of) = layout.group(group).filter(|of| !of.is_dropped() || of.moving) {
-        return Ok(View::Elsewhere([&of.nodes[..], &of.leaving].concat()));
+    if let Some(placed) = layout.group(group)
+        && (!placed.is_dropped() || placed.moving)
+    {
+        return Ok(View::Elsewhere([&placed.nodes[..], &placed.leaving].concat()));
     }
     let directory = catalog_group(group % layout.directories.clamp(1, SHARDS_MAX as u64));
     Ok(View::Missing { catalog_leader: leader_known_to(connection, directory).await?.flatten() })

@@ -40,7 +40,7 @@ impl AsyncSocket {
 
     /// Sends bytes and advances `unsent`. Ready once the kernel has accepted all of them.
     pub(super) fn poll_send(&mut self, context: &mut Context<'_>, unsent: &mut &[u8]) -> Poll<io::Result<()>> {
-        while !unsent.is_empty() || self.tls.as_ref().is_some_and(|tls| tls.0.has_unsent()) {
+        while !unsent.is_empty() || self.tls.as_deref().is_some_and(|(session, _)| session.has_unsent()) {
             ready!(self.tcp.poll_write_ready(context))?;
             let mut tcp = NonBlocking(&self.tcp);
             let taken = match self.tls.as_deref_mut() {

@@ -171,7 +171,7 @@ impl Task {
                     self.boarding = Some(boarding);
                     return;
                 }
-                Poll::Ready(Ok(clearance)) => self.take_off(boarding.requests, clearance),
+                Poll::Ready(Ok(clearance)) => self.send_cleared(boarding.requests, clearance),
                 Poll::Ready(Err(Failure::Transient(error, pause))) => {
                     // The other ready requests would meet the same obstacle.
                     for request in boarding.requests.into_iter().chain(std::mem::take(&mut self.ready)) {
@@ -209,7 +209,7 @@ impl Task {
         Some(Boarding { requests, clearance })
     }
 
-    fn take_off(&mut self, mut requests: Vec<Request>, clearance: Clearance) {
+    fn send_cleared(&mut self, mut requests: Vec<Request>, clearance: Clearance) {
         if !clearance.takes_bundles && requests.iter().any(Request::is_bundle) {
             requests = requests.into_iter().flat_map(Request::unbundle).collect();
         }
@@ -269,8 +269,11 @@ impl Task {
     }
 
     fn on_response(&mut self, Numbered { number, position, response }: Numbered, now_ns: u64) {
-        let found =
-            self.flights.iter_mut().enumerate().find_map(|(at, flight)| Some((at, flight.requests.remove(&number)?)));
+        let found = self
+            .flights
+            .iter_mut()
+            .enumerate()
+            .find_map(|(index, flight)| Some((index, flight.requests.remove(&number)?)));
         // The request may have timed out, or left for another node.
         let Some((flight, Sent { mut request, attempt })) = found else { return };
         if !request.is_bundle() {

@@ -114,7 +114,7 @@ impl Waiter {
     }
 
     pub(super) fn is_overdue(&self, grace: Duration, now: Instant) -> bool {
-        self.arrived.is_some_and(|at| at + self.wait + grace < now)
+        self.arrived.is_some_and(|arrived| arrived + self.wait + grace < now)
     }
 
     /// `request` counts from the first of these requests.

@@ -107,8 +107,8 @@ impl InFlight {
         state.progress_ns = now_ns;
         state.latency = Duration::from_nanos(now_ns - self.sent_ns);
         let fitting = (self.load as f64 * LATENCY_MAX.div_duration_f64(state.latency).min(GROWTH_MAX)) as usize;
-        state.limit = if state.latency < LATENCY_MAX { state.limit.max(fitting) } else { state.limit.min(fitting) }
-            .min(BYTES_MAX);
+        let limit = if state.latency < LATENCY_MAX { state.limit.max(fitting) } else { state.limit.min(fitting) };
+        state.limit = limit.min(BYTES_MAX);
     }
 }
 

@@ -48,7 +48,10 @@ impl Depth {
         }
         let shares = SPREAD_BATCHES_MAX.min(self.requests);
         let is_long = (LONG_BASE..Duration::MAX).contains(&self.base);
-        (is_long && in_flight < shares).then(|| (self.base.as_nanos() as u64).div_ceil(shares as u64))
+        if !is_long || in_flight >= shares {
+            return None;
+        }
+        Some((self.base.as_nanos() as u64).div_ceil(shares as u64))
     }
 
     /// A request that was sent behind `ahead` others got its response after `took`.

@@ -51,18 +51,16 @@ pub(crate) struct Ordered<T> {
 impl<T> Ordered<T> {
     pub(crate) fn new(batches_max: usize) -> Self {
         let depth = Depth::new(POSITIONS_MAX..=batches_max);
-        let merged_bytes_max = MERGED_BYTES_MAX;
-        let (queued, batches, in_flight, retry_ns, progress_ns, attempt_ns) = Default::default();
         Self {
-            queued,
-            merged_bytes_max,
-            merged_bytes: merged_bytes_max,
-            batches,
-            in_flight,
+            queued: VecDeque::new(),
+            merged_bytes_max: MERGED_BYTES_MAX,
+            merged_bytes: MERGED_BYTES_MAX,
+            batches: VecDeque::new(),
+            in_flight: 0,
             depth,
-            retry_ns,
-            progress_ns,
-            attempt_ns,
+            retry_ns: None,
+            progress_ns: 0,
+            attempt_ns: 0,
         }
     }
 
@@ -92,13 +90,24 @@ impl<T> Ordered<T> {
     /// When the next attempt is due; `None` if it waits for an outcome or for entries. Nothing follows a large entry in
     /// flight, and a batch that `must_lead` waits for the commits of all earlier ones.
     pub(crate) fn due_ns(&self, must_lead: impl Fn(&Entries, &T) -> bool) -> Option<u64> {
-        let repeated = self.batches.get(self.in_flight).map(|batch| must_lead(&batch.entries, &batch.tag));
-        let must_lead = repeated.or_else(|| self.queued.front().map(|(entries, tag)| must_lead(entries, tag)))?;
-        let Some(newest) = self.in_flight.checked_sub(1).map(|last| &self.batches[last]) else {
-            return self.retry_ns.or(Some(0));
+        let resent = self.batches.get(self.in_flight);
+        let next_must_lead = match resent {
+            Some(batch) => must_lead(&batch.entries, &batch.tag),
+            None => {
+                let (entries, tag) = self.queued.front()?;
+                must_lead(entries, tag)
+            }
         };
-        let spacing_ns = self.depth.spacing_ns(self.in_flight, repeated.is_some() || self.has_full_batch())?;
-        (!must_lead && self.retry_ns.is_none() && !newest.entries.is_large()).then_some(newest.sent_ns + spacing_ns)
+        if self.in_flight == 0 {
+            return Some(self.retry_ns.unwrap_or(0));
+        }
+        let newest = &self.batches[self.in_flight - 1];
+        let spacing_ns = self.depth.spacing_ns(self.in_flight, resent.is_some() || self.has_full_batch())?;
+        // After a failure, the oldest batch stays alone in flight until its commit clears `retry_ns`.
+        if next_must_lead || self.retry_ns.is_some() || newest.entries.is_large() {
+            return None;
+        }
+        Some(newest.sent_ns + spacing_ns)
     }
 
     /// Closes the next queued batch, unless one is to be resent.
@@ -106,8 +115,10 @@ impl<T> Ordered<T> {
         if self.batches.is_empty() {
             self.progress_ns = now_ns;
         }
-        if self.batches.len() == self.in_flight {
-            self.batches.extend(self.queued.pop_front().map(|(entries, tag)| Sent::new(entries, tag, 0)));
+        if self.batches.len() == self.in_flight
+            && let Some((entries, tag)) = self.queued.pop_front()
+        {
+            self.batches.push_back(Sent::new(entries, tag, 0));
         }
     }
 
@@ -165,7 +176,8 @@ impl<T> Ordered<T> {
 
     /// Extends the timeouts, at most to their full length.
     pub(crate) fn extend_timeouts(&mut self, by_ns: u64, now_ns: u64) {
-        [self.progress_ns, self.attempt_ns] = [self.progress_ns, self.attempt_ns].map(|ns| (ns + by_ns).min(now_ns));
+        self.progress_ns = (self.progress_ns + by_ns).min(now_ns);
+        self.attempt_ns = (self.attempt_ns + by_ns).min(now_ns);
     }
 
     pub(crate) fn progress_ns(&self) -> u64 {
@@ -174,7 +186,10 @@ impl<T> Ordered<T> {
 
     /// When the oldest attempt counts as lost.
     pub(crate) fn attempt_deadline_ns(&self, timeout: Duration) -> Option<u64> {
-        let oldest = self.batches.front().filter(|_| self.in_flight > 0)?;
+        if self.in_flight == 0 {
+            return None;
+        }
+        let oldest = self.batches.front()?;
         Some(self.attempt_ns + (timeout + oldest.entries.transfer_time()).as_nanos() as u64)
     }
 }

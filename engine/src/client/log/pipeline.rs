@@ -42,6 +42,12 @@ pub(super) fn obstacle_and_pause(outcome: LogOutcome) -> (LogError, Duration) {
     (LogError::Unavailable(reason), backoff(after_ms))
 }
 
+/// The obstacle of an attempt that got no response.
+pub(super) fn no_response() -> LogError {
+    let (obstacle, _) = obstacle_and_pause(LogOutcome::Unknown);
+    obstacle
+}
+
 /// The entries of one call.
 #[derive(Clone, Copy)]
 pub(crate) enum Appendage<'a> {
@@ -133,7 +139,13 @@ impl Pipeline {
 
     /// Once no append is outstanding: how many of them are in the log.
     pub(crate) fn settled(&self) -> Option<Result<u64, LogError>> {
-        self.flow.is_empty().then(|| self.doubt.clone().map_or(Ok(self.committed), Err))
+        if !self.flow.is_empty() {
+            return None;
+        }
+        match &self.doubt {
+            Some(doubt) => Some(Err(doubt.clone())),
+            None => Some(Ok(self.committed)),
+        }
     }
 
     /// If this is false, the driver must drop the outcomes that it still awaits.
@@ -148,7 +160,10 @@ impl Pipeline {
 
     /// The call that frees a shared writer's session.
     pub(super) fn closing_call(&self) -> Option<LogCall> {
-        (self.session != SessionId::NONE).then(|| self.call(Operation::CloseSession(self.session), ATTEMPT_TIMEOUT))
+        if self.session == SessionId::NONE {
+            return None;
+        }
+        Some(self.call(Operation::CloseSession(self.session), ATTEMPT_TIMEOUT))
     }
 
     fn call(&self, operation: Operation, wait: Duration) -> LogCall {
@@ -194,9 +209,10 @@ impl Pipeline {
 
     /// Ends the next batch's lingering if a task waits for it, or for the writer. Otherwise such a task wakes `driver`.
     pub(super) fn hurry(&mut self, owner_waits: bool, driver: &Waker) {
-        if self.lingers()
-            && (owner_waits || self.flow.queued.front().is_some_and(|(_, next)| next.receipt().is_awaited(driver)))
-        {
+        if !self.lingers() {
+            return;
+        }
+        if owner_waits || self.flow.queued.front().is_some_and(|(_, next)| next.receipt().is_awaited(driver)) {
             self.linger_until_ns = 0;
         }
     }
@@ -205,14 +221,20 @@ impl Pipeline {
     fn call_due_ns(&self) -> Option<u64> {
         // A conditional batch has no sequence number, so it must not overtake a lost batch.
         let due_ns = self.flow.due_ns(|_, calls| calls.condition().is_some())?;
-        Some(if self.flow.batches.is_empty() && !self.flow.has_full_batch() { self.linger_until_ns } else { due_ns })
+        let may_linger = self.flow.batches.is_empty() && !self.flow.has_full_batch();
+        Some(if may_linger { self.linger_until_ns } else { due_ns })
     }
 
     pub(crate) fn next_call(&mut self, now_ns: u64) -> Option<(LogCall, Arc<Entries>)> {
-        self.call_due_ns().filter(|due_ns| *due_ns <= now_ns)?;
-        let first = self.flow.queued.front().filter(|_| self.flow.batches.is_empty());
-        // The group would take such a batch for a retry of an earlier one.
-        if let Some(expected) = first.and_then(|(_, calls)| calls.condition()).filter(|at| *at < self.next_index) {
+        if now_ns < self.call_due_ns()? {
+            return None;
+        }
+        // The group would take a batch that names a committed index for a retry of an earlier batch.
+        if self.flow.batches.is_empty()
+            && let Some((_, calls)) = self.flow.queued.front()
+            && let Some(expected) = calls.condition()
+            && expected < self.next_index
+        {
             self.fail(LogError::UnexpectedIndex { expected });
             return None;
         }
@@ -264,7 +286,9 @@ impl Pipeline {
         calls.receipt().resolve(outcome, &mut self.wakers);
         self.linger_until_ns = if entries.len() >= BURST_ENTRIES { now_ns + LINGER_NS } else { 0 };
         self.spare = Arc::into_inner(entries).filter(|entries| entries.len() >= BURST_ENTRIES);
-        self.spare.iter_mut().for_each(Entries::clear);
+        if let Some(spare) = &mut self.spare {
+            spare.clear();
+        }
     }
 
     /// Time behind other callers' entries causes neither a resend nor a timeout.
@@ -273,12 +297,14 @@ impl Pipeline {
     }
 
     fn attempt_deadline_ns(&self) -> Option<u64> {
-        self.flow.attempt_deadline_ns(ATTEMPT_TIMEOUT).filter(|_| self.expires_attempts)
+        if self.expires_attempts { self.flow.attempt_deadline_ns(ATTEMPT_TIMEOUT) } else { None }
     }
 
     fn deadline_ns(&self) -> Option<u64> {
-        (self.failure.is_none() && !self.flow.batches.is_empty())
-            .then(|| self.flow.progress_ns().saturating_add(self.timeout_ns))
+        if self.failure.is_some() || self.flow.batches.is_empty() {
+            return None;
+        }
+        Some(self.flow.progress_ns().saturating_add(self.timeout_ns))
     }
 
     /// When to call [`Self::expire`] and [`Self::next_call`] again, at the latest.
@@ -289,12 +315,14 @@ impl Pipeline {
 
     /// Handles timeouts. After the writer's own, batches in doubt are still resent, so that their outcomes become known.
     pub(crate) fn expire(&mut self, now_ns: u64) {
-        self.spare.take_if(|_| self.linger_until_ns + SPARE_NS <= now_ns);
+        if self.spare.is_some() && self.linger_until_ns + SPARE_NS <= now_ns {
+            self.spare = None;
+        }
         if self.attempt_deadline_ns().is_some_and(|deadline_ns| deadline_ns <= now_ns) {
             self.on_outcome(LogOutcome::Unknown, now_ns);
         }
         if self.deadline_ns().is_some_and(|deadline_ns| deadline_ns <= now_ns) {
-            let obstacle = self.obstacle.clone().unwrap_or_else(|| obstacle_and_pause(LogOutcome::Unknown).0);
+            let obstacle = self.obstacle.clone().unwrap_or_else(no_response);
             if self.stop(obstacle.clone()).is_none() {
                 self.fail(obstacle);
             }

@@ -112,8 +112,8 @@ impl Restore {
         if !is_ordered || !requests.iter().all(is_valid) {
             return Err(LogError::Conflict("the list of requests is invalid".into()));
         }
-        for some in requests.chunks(REMEMBERED_MAX) {
-            self.log.backup_call(BackupCall::Remember, &varint::encode(&some), number_in).await?;
+        for chunk in requests.chunks(REMEMBERED_MAX) {
+            self.log.backup_call(BackupCall::Remember, &varint::encode(&chunk), number_in).await?;
         }
         self.log.backup_command(BackupCommand::Open(opening)).await.map(drop)
     }

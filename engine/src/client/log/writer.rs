@@ -99,12 +99,25 @@ impl Writer {
         }
         let try_append = |Shared { pipeline, memory, driver, .. }: &mut Shared| {
             let is_ready = pipeline.failure().is_some() || memory.admits(pipeline.bytes(), new.bytes());
-            let appended = is_ready.then(|| pipeline.append(expected, new))?;
-            let appended = appended.inspect_err(|_| memory.shrink_to(pipeline.bytes()));
-            Some(appended.map(|(commit, is_due)| (commit, driver.take_if(|_| is_due))))
+            if !is_ready {
+                return None;
+            }
+            match pipeline.append(expected, new) {
+                Ok((commit, is_due)) => {
+                    let to_wake = if is_due { driver.take() } else { None };
+                    Some(Ok((commit, to_wake)))
+                }
+                Err(error) => {
+                    // Returns the memory that `admits` has taken for the rejected entries.
+                    memory.shrink_to(pipeline.bytes());
+                    Some(Err(error))
+                }
+            }
         };
         let (commit, driver) = self.wait_for(try_append).await?;
-        driver.into_iter().for_each(Waker::wake);
+        if let Some(driver) = driver {
+            driver.wake();
+        }
         Ok(commit)
     }
 
@@ -147,9 +160,11 @@ impl Writer {
             let mut shared = lock(&self.shared);
             let Some(value) = check(&mut shared) else {
                 shared.owner = Some(context.waker().clone());
-                let driver = shared.pipeline.lingers().then(|| shared.driver.take());
+                let driver = if shared.pipeline.lingers() { shared.driver.take() } else { None };
                 drop(shared);
-                driver.into_iter().flatten().for_each(Waker::wake);
+                if let Some(driver) = driver {
+                    driver.wake();
+                }
                 return Poll::Pending;
             };
             Poll::Ready(value)
@@ -164,7 +179,9 @@ impl Drop for Writer {
         shared.is_dropped = true;
         let driver = shared.driver.take();
         drop(shared);
-        driver.into_iter().for_each(Waker::wake);
+        if let Some(driver) = driver {
+            driver.wake();
+        }
     }
 }
 
@@ -221,7 +238,9 @@ impl Driver {
                     return Poll::Ready(());
                 }
                 // Deadlines recede with every commit. A timer that fires early costs less than moving it each time.
-                if let Some(wake_ns) = wake_ns.filter(|wake_ns| *wake_ns < timer_ns) {
+                if let Some(wake_ns) = wake_ns
+                    && wake_ns < timer_ns
+                {
                     timer_ns = wake_ns;
                     timer.as_mut().reset(Instant::now() + Duration::from_nanos(wake_ns.saturating_sub(now_ns)));
                 }
@@ -242,7 +261,12 @@ fn wake_callers(mut shared: MutexGuard<'_, Shared>) {
     let wakers = shared.pipeline.take_wakers();
     let owner = shared.owner.take();
     drop(shared);
-    wakers.into_iter().chain(owner).for_each(Waker::wake);
+    for waker in wakers {
+        waker.wake();
+    }
+    if let Some(owner) = owner {
+        owner.wake();
+    }
 }
 
 impl Drop for Driver {

@@ -105,7 +105,7 @@ impl Job {
             Op::Prepare { generation, recycle } => {
                 let target = Name::Segment(*generation);
                 let unfinished = Name::Unfinished(*generation);
-                let old = recycle.filter(|_| !disk.keeps_old_segments).map(Name::Segment);
+                let old = if disk.keeps_old_segments { None } else { recycle.map(Name::Segment) };
                 let found = old.and_then(|old| Some((old, disk.directory.file(old).ok()?.current.len())));
                 let mut steps = VecDeque::new();
                 match found {

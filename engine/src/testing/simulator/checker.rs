@@ -141,7 +141,9 @@ impl Checker {
         if self.last_index() == 0 {
             self.fail(Check::Progress, "no entry was committed: does `before_propose` reject every entry?".into());
         }
-        if let Some(error) = self.checkpoint_error.take().filter(|_| !self.has_checkpoint) {
+        if let Some(error) = self.checkpoint_error.take()
+            && !self.has_checkpoint
+        {
             self.fail(Check::Checkpoint, format!("every checkpoint has failed, the last one with: {error}"));
         }
         self.report.entries += self.last_index();
@@ -258,7 +260,8 @@ impl Checker {
         }
         assert_eq!(batch.first_index, self.last_index() + 1, "a bug in Synod: the log has a gap");
         let reference = self.reference.as_mut().expect("it is opened before the first replica");
-        match apply(&mut **reference, batch.first_index, &committed) {
+        let (slot, body) = &committed;
+        match apply(&mut **reference, batch.first_index, *slot, body) {
             Ok(()) => drop(self.states.insert(last_index(batch), (self.subject.state)(&**reference))),
             Err(error) => {
                 self.fail(Check::Error, format!("the reference state machine cannot apply the batch: {error}"))
@@ -343,7 +346,9 @@ impl Checker {
     /// The state of a fresh state machine that has applied the log up to `index`.
     fn replay(&self, index: u64) -> Result<Box<dyn State>, MachineError> {
         let mut machine = (self.subject.open)(&Disk::default())?;
-        self.log.range(..=index).try_for_each(|(first_index, batch)| apply(&mut *machine, *first_index, batch))?;
+        for (first_index, (slot, body)) in self.log.range(..=index) {
+            apply(&mut *machine, *first_index, *slot, body)?;
+        }
         Ok((self.subject.state)(&*machine))
     }
 }
@@ -352,8 +357,8 @@ pub(super) fn last_index(batch: &CommittedBatch<'_>) -> u64 {
     batch.first_index + batch.entries.len() as u64 - 1
 }
 
-fn apply(machine: &mut dyn StateMachine, first_index: u64, (slot, body): &(u64, Vec<u8>)) -> Result<(), MachineError> {
-    machine.apply(&CommittedBatch::new(*slot, first_index, Batch::decode(body).expect("the checker has encoded it")))
+fn apply(machine: &mut dyn StateMachine, first_index: u64, slot: u64, body: &[u8]) -> Result<(), MachineError> {
+    machine.apply(&CommittedBatch::new(slot, first_index, Batch::decode(body).expect("the checker has encoded it")))
 }
 
 /// The parts of two texts around their first difference.

@@ -72,7 +72,7 @@ impl World {
         }
     }
 
-    pub(super) fn receive(&mut self, (from, to): (NodeId, NodeId), connection: u64, bytes: &[u8]) {
+    pub(super) fn receive(&mut self, from: NodeId, to: NodeId, connection: u64, bytes: &[u8]) {
         let is_open = self.network.streams.get(&(from, to)).is_some_and(|stream| stream.connection == connection);
         if !is_open || self.network.separates(from, to) {
             return;

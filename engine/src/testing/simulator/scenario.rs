@@ -115,7 +115,10 @@ impl Scenario {
     }
 
     fn inject_fault(&mut self) {
-        let node = self.leader().filter(|_| self.world.below(3) == 0).unwrap_or_else(|| self.random_node());
+        let node = match self.leader() {
+            Some(leader) if self.world.below(3) == 0 => leader,
+            _ => self.random_node(),
+        };
         match self.world.below(8) {
             0 => return self.crash(self.world.node_ids(), Crash::PowerCut),
             1 => {

@@ -160,6 +160,8 @@ impl Checkpoint for WatchedView {
 
     /// A set of files is never written as a stream, so it is checked only when a replica restores it.
     fn directory(&self) -> Option<&Path> {
-        self.view.directory().inspect(|_| lock(&self.checker).has_checkpoint = true)
+        let directory = self.view.directory()?;
+        lock(&self.checker).has_checkpoint = true;
+        Some(directory)
     }
 }

@@ -186,7 +186,7 @@ impl World {
                 self.schedule_at(self.now_ns + TICK_NS, node, Event::Tick);
             }
             Event::Turn => self.turn(node),
-            Event::Receive { from, connection, bytes } => self.receive((from, node), connection, &bytes),
+            Event::Receive { from, connection, bytes } => self.receive(from, node, connection, &bytes),
             Event::Log => self.finish_log_op(node),
             Event::Store => self.finish_store_op(node),
             Event::Job(job) => self.with_shard(node, |shard| shard.run_job(*job)),
