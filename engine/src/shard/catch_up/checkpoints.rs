@@ -215,8 +215,10 @@ impl CatchUp {
             let large = self.checkpoints.writing.values().filter(|large| **large).count();
             // Small checkpoints overtake large ones. A group's first, of unknown size, may exceed the limit by one.
             let may_begin = |idx: &GroupIdx| {
-                let is_first = groups[*idx].checkpoints.newest().is_none();
-                !self.may_be_large(&groups[*idx]) || large < LARGE_WRITES_MAX + usize::from(is_first)
+                let group = &groups[*idx];
+                let is_first = group.checkpoints.newest().is_none();
+                let large_max = if is_first { LARGE_WRITES_MAX + 1 } else { LARGE_WRITES_MAX };
+                !self.may_be_large(group) || large < large_max
             };
             let Some(position) = self.checkpoints.due.iter().take(OVERTAKEN_MAX).position(may_begin) else { return };
             let idx = self.checkpoints.due.remove(position).expect("the position is in the queue");
@@ -254,22 +256,21 @@ impl CatchUp {
             expiring.map(|segment| segment.generation).filter(|generation| *generation >= checked).collect();
         self.checkpoints.ahead_generation = expiring.last().copied().unwrap_or(checked);
         let durable = storage.writer().durable_through();
-        let blocking_group = |generation: u64, (uid, slot): (u128, u64)| {
-            let idx = groups.find_uid(uid)?;
-            let group = &groups[idx];
-            let log_start = || {
-                group
-                    .retention
-                    .anchors
-                    .first_from(Slot(slot), generation, durable)
-                    .map_or(Slot(slot), |anchor| anchor.slot)
-            };
-            (group.checkpoints.is_periodic() && group.checkpoints.slot() < log_start()).then_some(idx)
-        };
-        let blocking_in = |generation| {
-            storage.index().segment_slots(generation).filter_map(move |entry| blocking_group(generation, entry))
-        };
-        let blocking: Vec<GroupIdx> = expiring.into_iter().flat_map(blocking_in).collect();
+        let mut blocking = Vec::new();
+        for generation in expiring {
+            for (uid, slot) in storage.index().segment_slots(generation) {
+                let Some(idx) = groups.find_uid(uid) else { continue };
+                let group = &groups[idx];
+                if !group.checkpoints.is_periodic() {
+                    continue;
+                }
+                let anchor = group.retention.anchors.first_from(Slot(slot), generation, durable);
+                let log_start = anchor.map_or(Slot(slot), |anchor| anchor.slot);
+                if group.checkpoints.slot() < log_start {
+                    blocking.push(idx);
+                }
+            }
+        }
         for idx in blocking {
             self.schedule_checkpoint(&mut groups[idx], cx);
         }
@@ -294,7 +295,8 @@ impl CatchUp {
             && group.delivery.machine_next < group.apply.next_index
             && !checkpoints.needs_fetch;
         let is_ready = group.delivery.machine_next == group.apply.next_index || will_reach || is_ahead;
-        if !has_machine || !is_ready || group.frozen || checkpoints.restoring || checkpoints.restore.is_some() {
+        let is_restoring = checkpoints.restoring || checkpoints.restore.is_some();
+        if !has_machine || !is_ready || group.frozen || is_restoring {
             // For example, the state machine lags or is about to be restored. A later trigger queues the group again.
             mark(Mark::CheckpointPutOff);
             return;
@@ -312,12 +314,12 @@ impl CatchUp {
         checkpoints.covered_waiters = checkpoints.waiters.len();
         self.checkpoints.writing.insert(idx, large);
         let state = group.apply.at_entry_boundary();
-        match group.delivery.machine_mut().filter(|_| !applier.scheduler().has_threads()) {
-            Some(machine) => {
+        match group.delivery.machine_mut() {
+            Some(machine) if !applier.scheduler().has_threads() => {
                 let view = take_snapshot(machine);
                 self.write_view(idx, state, view, cx, groups, storage);
             }
-            None => applier.queue_checkpoint(idx, state, groups),
+            _ => applier.queue_checkpoint(idx, state, groups),
         }
     }
 
@@ -429,7 +431,9 @@ impl CatchUp {
     /// Deletes a removed group's checkpoints and fails its waiters.
     pub(crate) fn forget_checkpoints(&mut self, uid: u128, checkpoints: GroupCheckpoints) {
         self.delete_damaged_checkpoints(uid, Slot(u64::MAX));
-        self.checkpoints.ops.extend(checkpoints.supported.then_some(StoreOp::RemoveGroup { uid }));
+        if checkpoints.supported {
+            self.checkpoints.ops.push(StoreOp::RemoveGroup { uid });
+        }
         for reply in checkpoints.waiters {
             reply(Err(Error::new(ErrorKind::Unavailable, "the group is no longer on this shard")));
         }

@@ -18,17 +18,31 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 
+/// Identifies a checkpoint. Sorts by group, and then by slot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CheckpointKey {
+    uid: u128,
+    slot: Slot,
+}
+
 /// The damage in a shard's checkpoints.
 #[derive(Default)]
 pub(super) struct CheckpointDamage {
-    /// The uid and slot of each checkpoint that awaits its replacement.
-    checkpoints: BTreeSet<(u128, Slot)>,
+    /// The checkpoints that await their replacement.
+    checkpoints: BTreeSet<CheckpointKey>,
     /// The packs that hide a checkpoint of an unknown group.
     packs: usize,
     /// The findings so far.
     found: usize,
     /// The value of `found` when the damaged packs were last rewritten.
     rewritten: usize,
+}
+
+impl CheckpointDamage {
+    /// A group's damaged checkpoints, up to and including slot `last`.
+    fn through(&self, uid: u128, last: Slot) -> impl Iterator<Item = CheckpointKey> {
+        self.checkpoints.range(CheckpointKey { uid, slot: Slot::ZERO }..=CheckpointKey { uid, slot: last }).copied()
+    }
 }
 
 impl CatchUp {
@@ -38,7 +52,9 @@ impl CatchUp {
         }
         self.damage.packs = packs.len();
         self.damage.found = packs.len() + checkpoints.len();
-        self.damage.checkpoints.extend(checkpoints);
+        for (uid, slot) in checkpoints {
+            self.damage.checkpoints.insert(CheckpointKey { uid, slot });
+        }
     }
 
     /// Whether a checkpoint of slots that the replica has applied must be replaced before the group migrates. A state
@@ -46,7 +62,7 @@ impl CatchUp {
     pub(crate) fn awaits_checkpoint_repair(&self, group: &Group) -> bool {
         let uid = group.ids.uid;
         group.delivery.machine_next <= group.apply.next_index
-            && self.damage.checkpoints.range((uid, Slot::ZERO)..=(uid, group.apply.entry_boundary())).next().is_some()
+            && self.damage.through(uid, group.apply.entry_boundary()).next().is_some()
     }
 
     /// Replaces an unreadable checkpoint.
@@ -77,15 +93,17 @@ impl CatchUp {
     pub(super) fn retire_checkpoint(&mut self, group: &mut Group, slot: Slot, error: &FormatError) {
         tracing::error!(group = group.ids.id, %slot, %error, "a checkpoint is damaged: it is kept until it is replaced");
         group.checkpoints.retained.retain(|kept| kept.slot() != slot);
-        self.damage.found += usize::from(self.damage.checkpoints.insert((group.ids.uid, slot)));
+        if self.damage.checkpoints.insert(CheckpointKey { uid: group.ids.uid, slot }) {
+            self.damage.found += 1;
+        }
         self.delete_damaged_checkpoints(group.ids.uid, group.checkpoints.slot());
     }
 
     /// Deletes the damaged checkpoints that the durable one at `intact` makes obsolete.
     pub(super) fn delete_damaged_checkpoints(&mut self, uid: u128, intact: Slot) {
-        for (_, slot) in Vec::from_iter(self.damage.checkpoints.range((uid, Slot::ZERO)..=(uid, intact)).copied()) {
+        for CheckpointKey { slot, .. } in Vec::from_iter(self.damage.through(uid, intact)) {
             tracing::info!(uid = format_args!("{uid:032x}"), %slot, "a damaged checkpoint is no longer needed");
-            self.damage.checkpoints.remove(&(uid, slot));
+            self.damage.checkpoints.remove(&CheckpointKey { uid, slot });
             // A checkpoint of the same slot has taken the damaged one's place.
             if slot < intact {
                 self.checkpoints.ops.push(StoreOp::Remove { uid, slot: slot.0 });
@@ -95,7 +113,7 @@ impl CatchUp {
 
     /// Retries the replacements, and updates the counters. Called about once a second.
     pub(super) fn repair_checkpoints(&mut self, cx: &mut Context, groups: &mut Groups) {
-        for (uid, slot) in self.damage.checkpoints.clone() {
+        for CheckpointKey { uid, slot } in self.damage.checkpoints.clone() {
             if let Some(idx) = groups.find_uid(uid).filter(|idx| groups[*idx].apply.entry_boundary() >= slot) {
                 self.schedule_checkpoint(&mut groups[idx], cx);
             }

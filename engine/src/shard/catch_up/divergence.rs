@@ -88,7 +88,7 @@ impl CatchUp {
     pub(crate) fn record_checksum(&mut self, group: &mut Group, cx: &mut Context, peers: &mut Peers) {
         let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
         let is_awaited = group.has_peer_checksums
-            && self.divergence[group.idx].peer_checksums.iter().any(|of| of.sum.slot == sum.slot);
+            && self.divergence[group.idx].peer_checksums.iter().any(|remote| remote.sum.slot == sum.slot);
         if is_awaited || sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
             self.divergence[group.idx].record(sum);
             if group.replica.leads() && sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
@@ -160,11 +160,11 @@ impl CatchUp {
         let largest = from_voters.iter().map(|remote| voters_with(remote.sum.chain)).max().unwrap_or(0);
         if largest * 2 > configuration.voters.len() {
             cx.fail(format!(
-            "group {id}: the state applied up to slot {} is not what most voters have, so this node's memory or disk \
-             has corrupted it: restart the node, and if the error recurs, replace its data directory with `synod init \
-             --replace`",
-            own.slot.0
-        ));
+                "group {id}: the state applied up to slot {} is not what most voters have, so this node's memory or \
+                 disk has corrupted it: restart the node, and if the error recurs, replace its data directory with \
+                 `synod init --replace`",
+                own.slot.0
+            ));
         }
         for remote in remotes.iter_mut().filter(|remote| remote.sum.slot == own.slot && !remote.reported) {
             remote.reported = true;

@@ -37,31 +37,78 @@ const RETRIES_MAX: u32 = 3;
 /// How often to request a checkpoint for a state machine that needs one.
 const WANT_INTERVAL_NS: u64 = 500_000_000;
 
+/// The stages of a fetch, in their order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FetchStage {
+    /// The checkpoint store has yet to report the offset to resume from. No chunk is requested or accepted.
+    Opening,
+    /// Chunks are requested from the peer, and passed to the checkpoint store in order.
+    Transferring,
+    /// All bytes are stored, and the checkpoint store is verifying the checkpoint and making it durable.
+    Finishing,
+}
+
+/// How far a fetch has come. Each byte is first requested, then received, and then stored.
+#[derive(Debug)]
+struct FetchOffsets {
+    /// The end of the bytes requested from the peer.
+    requested: u64,
+    /// The end of the bytes received and submitted to the checkpoint store.
+    received: u64,
+    /// The end of the bytes that the checkpoint store has written.
+    stored: u64,
+}
+
+impl FetchOffsets {
+    fn starting_at(offset: u64) -> Self {
+        Self { requested: offset, received: offset, stored: offset }
+    }
+
+    /// Gives up on the chunks that have not arrived, so that they are requested again.
+    fn rewind_requests(&mut self) {
+        self.requested = self.received;
+    }
+}
+
 /// A checkpoint that is being fetched.
 #[derive(Debug)]
 pub(crate) struct CheckpointFetch {
     peer: PeerIdx,
     offer: CheckpointInfo,
     part: FetchId,
-    /// The checkpoint store has reported the offset to resume from.
-    begun: bool,
-    /// Bytes requested from the peer, submitted to the checkpoint store, and written.
-    requested: u64,
-    appended: u64,
-    stored: u64,
+    stage: FetchStage,
+    offsets: FetchOffsets,
     throughput: Throughput,
-    finishing: bool,
     progress_ns: u64,
     retries: u32,
     /// When to retry, or to send the peer a keepalive.
     retry_ns: u64,
 }
 
+impl CheckpointFetch {
+    /// Whether the fetch waits for the local checkpoint store, rather than for the peer.
+    fn awaits_store(&self) -> bool {
+        match self.stage {
+            FetchStage::Opening | FetchStage::Finishing => true,
+            FetchStage::Transferring => self.offsets.stored != self.offsets.received,
+        }
+    }
+}
+
+/// A read of a checkpoint chunk for a peer.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct ChunkRead {
+    pub(super) peer: PeerIdx,
+    pub(super) idx: GroupIdx,
+    pub(super) part: FetchId,
+    pub(super) offset: u64,
+}
+
 /// A shard's checkpoint transfers, in both directions.
 #[derive(Debug)]
 pub(crate) struct CheckpointTransfers {
-    /// In-flight reads for peers, by request id: (peer, group, checkpoint, offset).
-    pub(super) reads: HashMap<u64, (PeerIdx, GroupIdx, FetchId, u64)>,
+    /// In-flight reads for peers, by request id.
+    pub(super) reads: HashMap<u64, ChunkRead>,
     pub(super) next_read: u64,
     /// Clients' operations in flight at the store.
     pub(super) streams: usize,
@@ -106,13 +153,13 @@ impl CatchUp {
         let timeout_ns = cx.timeouts.scaled(FETCH_TIMEOUT_NS);
         let part = FetchId { uid: group.ids.uid, slot: offer.slot().0, id: offer.id };
         if let Some(fetch) = self.fetches.get_mut(&group.idx) {
-            let is_stalled = now_ns > fetch.progress_ns + timeout_ns && !fetch.finishing;
-            let is_same = (fetch.part, fetch.offer.bytes) == (part, offer.bytes);
+            let is_stalled = now_ns > fetch.progress_ns + timeout_ns && fetch.stage != FetchStage::Finishing;
+            let is_same = fetch.part == part && fetch.offer.bytes == offer.bytes;
             if is_stalled && is_same && fetch.peer != peer {
                 // Resume from another peer that has the same checkpoint.
                 mark(Mark::FetchGoesOnElsewhere);
                 fetch.peer = peer;
-                fetch.requested = fetch.appended;
+                fetch.offsets.rewind_requests();
                 fetch.progress_ns = now_ns;
                 fetch.retries = 0;
             } else if is_stalled && !is_same && fetch.retries >= RETRIES_MAX {
@@ -137,12 +184,9 @@ impl CatchUp {
                 peer,
                 offer,
                 part,
-                begun: false,
-                requested: 0,
-                appended: 0,
-                stored: 0,
+                stage: FetchStage::Opening,
+                offsets: FetchOffsets::starting_at(0),
                 throughput: Throughput::default(),
-                finishing: false,
                 progress_ns: now_ns,
                 retries: 0,
                 retry_ns: now_ns + FETCH_TIMEOUT_NS,
@@ -168,11 +212,12 @@ impl CatchUp {
                 if offset > 0 {
                     mark(Mark::FetchResumed);
                 }
-                fetch.begun = true;
+                // The completion for a cancelled fetch of the same checkpoint may have advanced the stage already.
+                if fetch.stage == FetchStage::Opening {
+                    fetch.stage = FetchStage::Transferring;
+                }
                 fetch.progress_ns = cx.now_ns;
-                fetch.requested = offset;
-                fetch.appended = offset;
-                fetch.stored = offset;
+                fetch.offsets = FetchOffsets::starting_at(offset);
                 self.finish_or_pull(idx, cx, groups, peers);
             }
             Err(reason) => self.fetch_failed(&groups[idx], &reason, peers),
@@ -187,23 +232,21 @@ impl CatchUp {
             let transfers = &mut self.checkpoints.transfers;
             let Some(fetch) = self.fetches.get_mut(&group.idx) else { return };
             let part = fetch.part;
-            let offset = fetch.requested;
+            let offset = fetch.offsets.requested;
             let peer = fetch.peer;
             let bytes = u64::from(policy.pull_bytes).min(fetch.offer.bytes.saturating_sub(offset));
-            let in_flight = offset - fetch.stored;
+            let in_flight = offset - fetch.offsets.stored;
             let round_trip_ns =
                 if peers[peer].fitness.supports_wide_windows() { peers[peer].link.round_trip_ns() } else { 0 };
             let pulls = fetch.throughput.window(round_trip_ns, now_ns) as u64 / u64::from(policy.pull_bytes);
-            if !fetch.begun
-                || bytes == 0
-                || in_flight >= pulls.clamp(*PULLS.start(), *PULLS.end()) * u64::from(policy.pull_bytes)
-                || !transfers.rate.has_capacity(now_ns)
-            {
+            let window_bytes = pulls.clamp(*PULLS.start(), *PULLS.end()) * u64::from(policy.pull_bytes);
+            let has_more = fetch.stage != FetchStage::Opening && bytes > 0;
+            if !has_more || in_flight >= window_bytes || !transfers.rate.has_capacity(now_ns) {
                 return;
             }
             transfers.rate.charge(bytes, now_ns);
-            fetch.requested += bytes;
-            debug_assert!(fetch.requested <= fetch.offer.bytes, "requests stay within the checkpoint");
+            fetch.offsets.requested += bytes;
+            debug_assert!(fetch.offsets.requested <= fetch.offer.bytes, "requests stay within the checkpoint");
             let message = CheckpointMessage::Pull { part, offset, bytes: bytes as u32 };
             if !send_checkpoint(group, peer, &message, peers) {
                 return;
@@ -215,15 +258,19 @@ impl CatchUp {
         &mut self,
         idx: GroupIdx,
         peer: PeerIdx,
-        (part, offset, bytes): (FetchId, u64, Vec<u8>),
+        part: FetchId,
+        offset: u64,
+        bytes: Vec<u8>,
         cx: &Context,
     ) {
         let Some(fetch) = self.matching_fetch(idx, part) else { return };
         let end = offset.saturating_add(bytes.len() as u64);
-        if !fetch.begun || fetch.peer != peer || offset != fetch.appended || end > fetch.requested {
+        // Only the next requested bytes are accepted, so a duplicate or a lost chunk cannot corrupt the file.
+        let is_next = offset == fetch.offsets.received && end <= fetch.offsets.requested;
+        if fetch.stage == FetchStage::Opening || fetch.peer != peer || !is_next {
             return;
         }
-        fetch.appended = end;
+        fetch.offsets.received = end;
         fetch.progress_ns = cx.now_ns;
         fetch.retries = 0;
         self.checkpoints.ops.push(StoreOp::Append { group: idx, part, offset, bytes });
@@ -238,13 +285,16 @@ impl CatchUp {
         groups: &Groups,
         peers: &mut Peers,
     ) {
+        let Some(fetch) = self.matching_fetch(idx, part) else { return };
         // The store completes operations in order, so a completion before Begin's belongs to a cancelled fetch.
-        let Some(fetch) = self.matching_fetch(idx, part).filter(|fetch| fetch.begun) else { return };
+        if fetch.stage == FetchStage::Opening {
+            return;
+        }
         match result {
             Ok(stored) => {
-                fetch.throughput.add(stored.saturating_sub(fetch.stored) as usize);
+                fetch.throughput.add(stored.saturating_sub(fetch.offsets.stored) as usize);
                 fetch.throughput.sample(peers[fetch.peer].link.round_trip_ns(), cx.now_ns);
-                fetch.stored = stored;
+                fetch.offsets.stored = stored;
                 self.finish_or_pull(idx, cx, groups, peers);
             }
             Err(reason) => self.fetch_failed(&groups[idx], &reason, peers),
@@ -254,8 +304,8 @@ impl CatchUp {
     fn finish_or_pull(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let Some(fetch) = self.fetches.get_mut(&idx) else { return };
         let part = fetch.part;
-        if fetch.stored >= fetch.offer.bytes && !fetch.finishing {
-            fetch.finishing = true;
+        if fetch.offsets.stored >= fetch.offer.bytes && fetch.stage != FetchStage::Finishing {
+            fetch.stage = FetchStage::Finishing;
             self.checkpoints.ops.push(StoreOp::Finish { group: idx, part });
         } else {
             self.request_chunks(&groups[idx], cx, peers);
@@ -264,41 +314,48 @@ impl CatchUp {
 
     /// Retries stalled checkpoint fetches and requests missing checkpoints. Called on ticks.
     pub(crate) fn tick_checkpoint_transfers(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        for idx in Vec::from_iter(self.fetches.keys().copied()) {
+            self.tick_fetch(&groups[idx], cx, peers);
+        }
+        self.request_missing_checkpoints(cx, groups, peers);
+    }
+
+    /// Cancels a fetch that is no longer needed, keeps a waiting one alive, and retries a stalled one.
+    fn tick_fetch(&mut self, group: &Group, cx: &Context, peers: &mut Peers) {
         let now_ns = cx.now_ns;
         let timeout_ns = cx.timeouts.scaled(FETCH_TIMEOUT_NS);
-        for idx in Vec::from_iter(self.fetches.keys().copied()) {
-            let group = &groups[idx];
-            let chosen = group.replica.log().chosen();
-            let needs_fetch = group.checkpoints.needs_fetch;
-            let Some(fetch) = self.fetches.get_mut(&group.idx) else { continue };
-            if fetch.part.slot <= chosen.0 && !needs_fetch && !fetch.finishing {
-                // The replica has caught up from the log in the meantime.
-                mark(Mark::FetchNotNeeded);
-                self.cancel_fetch(idx);
-                continue;
-            }
-            let part = fetch.part;
-            let end = fetch.offer.bytes;
-            let peer = fetch.peer;
-            let busy = !fetch.begun || fetch.finishing || fetch.stored != fetch.appended;
-            if busy && now_ns >= fetch.retry_ns {
-                // The local store is busy. A keepalive makes the peer retain the checkpoint and the log after it.
-                fetch.retry_ns = now_ns + FETCH_TIMEOUT_NS;
-                fetch.progress_ns = now_ns;
-                send_checkpoint(group, peer, &CheckpointMessage::Pull { part, offset: end, bytes: 0 }, peers);
-            } else if !busy && now_ns > fetch.progress_ns + timeout_ns && now_ns >= fetch.retry_ns {
-                fetch.retry_ns = now_ns + FETCH_TIMEOUT_NS;
-                fetch.retries += 1;
-                fetch.requested = fetch.appended;
-                if fetch.retries < RETRIES_MAX {
-                    mark(Mark::FetchAsksAgain);
-                    fetch.progress_ns = now_ns;
-                }
-            }
-            self.request_chunks(group, cx, peers);
+        let Some(fetch) = self.fetches.get_mut(&group.idx) else { return };
+        let is_needed = fetch.part.slot > group.replica.log().chosen().0 || group.checkpoints.needs_fetch;
+        if !is_needed && fetch.stage != FetchStage::Finishing {
+            // The replica has caught up from the log in the meantime.
+            mark(Mark::FetchNotNeeded);
+            self.cancel_fetch(group.idx);
+            return;
         }
+        let is_due = now_ns >= fetch.retry_ns;
+        if is_due && fetch.awaits_store() {
+            // A keepalive makes the peer retain the checkpoint and the log after it.
+            fetch.retry_ns = now_ns + FETCH_TIMEOUT_NS;
+            fetch.progress_ns = now_ns;
+            let keepalive = CheckpointMessage::Pull { part: fetch.part, offset: fetch.offer.bytes, bytes: 0 };
+            send_checkpoint(group, fetch.peer, &keepalive, peers);
+        } else if is_due && now_ns > fetch.progress_ns + timeout_ns {
+            fetch.retry_ns = now_ns + FETCH_TIMEOUT_NS;
+            fetch.retries += 1;
+            fetch.offsets.rewind_requests();
+            // After the last retry the fetch stays stalled, so that `fetch_offer` accepts another offer.
+            if fetch.retries < RETRIES_MAX {
+                mark(Mark::FetchAsksAgain);
+                fetch.progress_ns = now_ns;
+            }
+        }
+        self.request_chunks(group, cx, peers);
+    }
+
+    /// Asks one replica after another for a checkpoint, for each state machine that needs one.
+    fn request_missing_checkpoints(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let transfers = &mut self.checkpoints.transfers;
-        if now_ns >= transfers.want_ns && !peers.is_empty() {
+        if cx.now_ns >= transfers.want_ns && !peers.is_empty() {
             transfers.want_ns = groups.next_sweep_ns(WANT_INTERVAL_NS, cx);
             transfers.want_turn += 1;
             for group in groups.iter().filter(|group| group.checkpoints.needs_fetch) {
@@ -352,7 +409,7 @@ mod tests {
         for stored in [50, 100] {
             catch_up.on_fetch_appended(idx, part, Ok(stored), cx, groups, peers);
         }
-        assert_eq!(catch_up.matching_fetch(idx, part).unwrap().stored, 0);
+        assert_eq!(catch_up.matching_fetch(idx, part).unwrap().offsets.stored, 0);
         assert!(catch_up.store_ops().is_empty());
     }
 }

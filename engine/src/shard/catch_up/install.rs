@@ -50,7 +50,9 @@ impl CatchUp {
     pub(crate) fn restore_installed(&mut self, groups: &mut Groups) {
         for idx in std::mem::take(&mut self.installed) {
             self.restore_state_machine(idx, groups);
-            self.installed.extend(groups[idx].checkpoints.restore.map(|_| idx));
+            if groups[idx].checkpoints.restore.is_some() {
+                self.installed.push(idx);
+            }
         }
     }
 

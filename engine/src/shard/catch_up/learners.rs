@@ -61,11 +61,14 @@ impl CatchUp {
     ) {
         let from = group.replica.log().chosen().next();
         let redirects = &mut self.learning[group.idx].redirects;
-        if group.replica.votes() || redirects.from == from && cx.now_ns < redirects.due_ns {
+        let is_too_early = redirects.from == from && cx.now_ns < redirects.due_ns;
+        if group.replica.votes() || is_too_early {
             return;
         }
         redirects.due_ns = cx.now_ns + cx.timeouts.scaled(STALLED_NS);
-        if std::mem::replace(&mut redirects.from, from) == from {
+        let is_stalled = redirects.from == from;
+        redirects.from = from;
+        if is_stalled {
             redirects.turn += 1;
             let others = sources(group, peers).into_iter().map(|peer| peers.member_id_of(group, peer));
             let others = Vec::from_iter(others.filter(|other| *other != source));

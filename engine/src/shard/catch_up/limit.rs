@@ -46,9 +46,15 @@ const IN_FLIGHT_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
 pub(super) const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The minimum ratio of learned to newly chosen slots, so that a replica eventually catches up. A higher ratio would
 /// cost a busy cluster more than a tenth of its throughput.
-const GAIN: (i64, i64) = (5, 4);
+const GAIN: Ratio = Ratio { learned: 5, chosen: 4 };
 /// The most credit, in slots, for learning faster than [`GAIN`] requires.
 const SURPLUS_SLOTS_MAX: i64 = 1 << 14;
+
+/// A ratio of learned to newly chosen slots.
+struct Ratio {
+    learned: i64,
+    chosen: i64,
+}
 
 /// A limit in bytes per second.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +85,7 @@ impl RateLimit {
 /// up to a second of commits at once, and a moving average would lose much of each report.
 #[derive(Debug, Default)]
 struct Deficit {
-    /// In slots, times `GAIN.1`. Negative for a surplus.
+    /// In slots, times `GAIN.chosen`. Negative for a surplus.
     scaled_slots: i64,
     /// When the catch-up counts as over. An active one gets a response at least once per [`QUIET_NS`].
     expires_ns: u64,
@@ -92,9 +98,9 @@ impl Deficit {
 
     /// A value has arrived, and `chosen` more were chosen in its group. A duplicate is no progress.
     fn count(&mut self, is_new: bool, chosen: u64, now_ns: u64) {
-        let required = i64::try_from(chosen).unwrap_or(i64::MAX).saturating_mul(GAIN.0);
-        let change = required - i64::from(is_new) * GAIN.1;
-        self.scaled_slots = self.at(now_ns).saturating_add(change).max(-SURPLUS_SLOTS_MAX * GAIN.1);
+        let required = i64::try_from(chosen).unwrap_or(i64::MAX).saturating_mul(GAIN.learned);
+        let change = if is_new { required - GAIN.chosen } else { required };
+        self.scaled_slots = self.at(now_ns).saturating_add(change).max(-SURPLUS_SLOTS_MAX * GAIN.chosen);
         self.expires_ns = now_ns + 2 * QUIET_NS;
     }
 }
@@ -345,9 +351,8 @@ impl CatchUp {
         let group = &mut groups[idx];
         self.learning[idx].resize(is_rate_limited);
         self.learning[idx].requested_at = group.records.appended;
-        if self.learning[idx].ahead.take() == Some(group.replica.log().chosen().next())
-            && self.learning[idx].timeouts == 0
-        {
+        let was_sent_ahead = self.learning[idx].ahead.take() == Some(group.replica.log().chosen().next());
+        if was_sent_ahead && self.learning[idx].timeouts == 0 {
             return;
         }
         self.limit.end(idx, group.records.appended);
@@ -355,7 +360,8 @@ impl CatchUp {
             mark(Mark::LearnWaits);
             let state = &mut self.learning[idx];
             state.pacing = Pacing::Queued;
-            if !std::mem::replace(&mut state.queued, true) {
+            if !state.queued {
+                state.queued = true;
                 self.limit.waiting.push_back(idx);
             }
             return;
@@ -417,7 +423,10 @@ impl CatchUp {
         // A learner's poll does not count as in flight: a peer with nothing new does not respond.
         let expects_response = group.replica.votes() || known_chosen > chosen;
         let mut share = 0;
-        if let Some(peer) = peers.peer_of(group, to).filter(|_| expects_response && timeouts == 0) {
+        if expects_response
+            && timeouts == 0
+            && let Some(peer) = peers.peer_of(group, to)
+        {
             self.limit.round_trip_ns = peers[peer].link.round_trip_ns();
             // The smallest sizes have other meanings on the wire.
             share = self.limit.share(cx.now_ns) / LEARN_BYTES * LEARN_BYTES;
@@ -446,13 +455,14 @@ impl CatchUp {
         if newly_chosen > 0 {
             self.limit.record_commit(cx.now_ns);
         }
+        let is_next = slot == group.replica.log().chosen().next();
         if is_throttled {
             self.limit.charge(bytes, cx.now_ns);
             if state.has_backlog() {
-                self.limit.deficit.count(slot == group.replica.log().chosen().next(), newly_chosen, cx.now_ns);
+                self.limit.deficit.count(is_next, newly_chosen, cx.now_ns);
             }
         }
-        if slot == group.replica.log().chosen().next() && chosen.0.saturating_sub(slot.0) <= LAG_MAX {
+        if is_next && chosen.0.saturating_sub(slot.0) <= LAG_MAX {
             state.reached_ns = Some(cx.now_ns);
         }
         state.response_bytes += bytes;

@@ -31,7 +31,8 @@ impl CatchUp {
     ) -> bool {
         let group = &mut groups[idx];
         let checkpoints = &group.checkpoints;
-        if is_recent && !(checkpoints.on_demand && checkpoints.slot() < group.retention.reclaimed_to) {
+        let is_log_trimmed_past = checkpoints.on_demand && checkpoints.slot() < group.retention.reclaimed_to;
+        if is_recent && !is_log_trimmed_past {
             return true;
         }
         if checkpoints.on_demand && !checkpoints.writing {
@@ -54,6 +55,7 @@ impl CatchUp {
         if !checkpoints.on_demand || checkpoints.retained.is_empty() || !is_unused {
             return;
         }
+        // A restart needs the checkpoint until the state machine has persisted all entries that it covers.
         if group.durable_index() >= checkpoints.index() {
             let uid = group.ids.uid;
             let unused = group.checkpoints.retained.drain(..).map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });

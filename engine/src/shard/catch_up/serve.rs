@@ -5,7 +5,7 @@ use synod_wal::ops::DiskError;
 
 use super::CatchUp;
 use super::checkpoints::retain_for_peer;
-use super::fetch::{TRANSFER_READS_MAX, send_checkpoint};
+use super::fetch::{ChunkRead, TRANSFER_READS_MAX, send_checkpoint};
 use crate::checkpoint::format::FormatError;
 use crate::checkpoint::{CheckpointInfo, FetchId, StoreOp};
 use crate::codec::checkpoints::CheckpointMessage;
@@ -26,6 +26,13 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{Payload, PayloadLocation};
 use crate::state::peer_idx::PeerIdx;
 
+/// A peer's request for a chunk of a checkpoint.
+pub(super) struct Pull {
+    pub(super) part: FetchId,
+    pub(super) offset: u64,
+    pub(super) bytes: u32,
+}
+
 fn value_bytes(body: &Body<Payload>) -> usize {
     match body {
         Body::Batch(payload) => payload.header().bytes as usize,
@@ -39,14 +46,14 @@ impl CatchUp {
         &mut self,
         idx: GroupIdx,
         peer: PeerIdx,
-        (part, offset, bytes): (FetchId, u64, u32),
+        Pull { part, offset, bytes }: Pull,
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
         let group = &mut groups[idx];
         let is_retained =
-            group.checkpoints.retained.iter().any(|kept| (kept.slot().0, kept.id) == (part.slot, part.id));
+            group.checkpoints.retained.iter().any(|kept| kept.slot().0 == part.slot && kept.id == part.id);
         if !is_retained {
             return offer_newest(group, peer, cx, peers);
         }
@@ -54,7 +61,7 @@ impl CatchUp {
         retain_for_peer(group, peer, Slot(part.slot), cx);
         // Ignore duplicates: the peer retries even while the store is still verifying a large file.
         let transfers = &mut self.checkpoints.transfers;
-        let read = (peer, idx, part, offset);
+        let read = ChunkRead { peer, idx, part, offset };
         let is_new = bytes > 0 && !transfers.reads.values().any(|in_flight| *in_flight == read);
         if is_new && transfers.reads.len() < TRANSFER_READS_MAX {
             let request = transfers.next_read;
@@ -72,7 +79,9 @@ impl CatchUp {
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let Some((peer, idx, part, offset)) = self.checkpoints.transfers.reads.remove(&request) else { return };
+        let Some(ChunkRead { peer, idx, part, offset }) = self.checkpoints.transfers.reads.remove(&request) else {
+            return;
+        };
         match result {
             Ok(bytes) if bytes.is_empty() => {}
             Ok(bytes) => {
@@ -186,14 +195,19 @@ pub(crate) fn on_learn_read(
 /// The chosen values in memory from slot `from` on: as many as fit `bytes_max`, but at least one if there is any.
 pub(super) fn cached_values(group: &Group, from: Slot, bytes_max: usize) -> Vec<(Slot, Value<Payload>)> {
     let log = group.replica.log();
-    let mut bytes = 0;
+    // The log may hold accepted values above this slot. They may never be chosen, so they must not be served.
     let last = log.chosen();
-    let value_in = |slot| {
+    let mut bytes = 0;
+    let mut values = Vec::new();
+    for slot in (from.0..=last.0).map(Slot) {
         let value = &log.get(slot).expect("slots above the floor are in memory").value;
         bytes += value_bytes(&value.body);
-        (bytes <= bytes_max || slot == from).then(|| (slot, value.clone()))
-    };
-    (from.0..=last.0).map(Slot).map_while(value_in).collect()
+        if bytes > bytes_max && slot != from {
+            break;
+        }
+        values.push((slot, value.clone()));
+    }
+    values
 }
 
 /// Queues a catch-up response, which may span several wire frames.

@@ -7,7 +7,7 @@ use synod_wal::ops::RecordPlace;
 use super::checkpoints::{checkpoint_failed, extend_peer_retention};
 use super::install::ENTRY_FETCH_TIMEOUT_NS;
 use super::limit::{CatchUpProgress, Pacing, WINDOW_BYTES_MAX};
-use super::serve::{cached_values, offer_checkpoint, offer_newest, send_learned, send_state};
+use super::serve::{Pull, cached_values, offer_checkpoint, offer_newest, send_learned, send_state};
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::api::machine::StateMachine;
 use crate::checkpoint::reading::RestoreError;
@@ -20,7 +20,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
-use crate::shard::group::{GroupKind, ReplicaPlacement};
+use crate::shard::group::GroupKind;
 use crate::shard::storage::cursor_sharing::send_readers;
 use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::apply::ApplyState;
@@ -73,9 +73,9 @@ impl Shard {
                 }
             }
             CheckpointMessage::Pull { part, offset, bytes } => {
-                catch_up.on_pull(idx, peer, (part, offset, bytes), cx, groups, peers)
+                catch_up.on_pull(idx, peer, Pull { part, offset, bytes }, cx, groups, peers)
             }
-            CheckpointMessage::Chunk { part, offset, bytes } => catch_up.on_chunk(idx, peer, (part, offset, bytes), cx),
+            CheckpointMessage::Chunk { part, offset, bytes } => catch_up.on_chunk(idx, peer, part, offset, bytes, cx),
         }
     }
 
@@ -218,8 +218,9 @@ impl Shard {
                 let is_from_leader = group.replica.leader().is_some_and(|ballot| ballot.member() == from);
                 match *pacing {
                     Pacing::Throttled | Pacing::Queued if is_from_leader && stalled => {
-                        let was_queued = std::mem::replace(pacing, Pacing::Urgent) == Pacing::Queued;
-                        if let Some(to) = group.replica.learning_source().filter(|_| was_queued) {
+                        let was_queued = *pacing == Pacing::Queued;
+                        *pacing = Pacing::Urgent;
+                        if was_queued && let Some(to) = group.replica.learning_source() {
                             mark(Mark::LearnHurries);
                             self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
                             self.arm_timer(idx, true);
@@ -236,8 +237,9 @@ impl Shard {
     pub(crate) fn send_queued_learns(&mut self) {
         while let Some(idx) = self.catch_up.limit.waiting.front().copied() {
             let group = &self.groups[idx];
-            let source =
-                group.replica.learning_source().filter(|_| self.catch_up.learning[idx].pacing == Pacing::Queued);
+            // The entry is stale if the group's request was sent or withdrawn in the meantime.
+            let is_queued = self.catch_up.learning[idx].pacing == Pacing::Queued;
+            let source = if is_queued { group.replica.learning_source() } else { None };
             if source.is_some() && !self.catch_up.may_send_learn(idx, &self.cx, &self.groups) {
                 return;
             }
@@ -273,7 +275,9 @@ impl Shard {
             StoreDone::Streamed { uid, result, reply } => {
                 catch_up.checkpoints.transfers.streams -= 1;
                 let idx = groups.find_uid(uid).filter(|idx| !groups[*idx].frozen && groups[*idx].awaits_upload());
-                if let (Some(idx), Ok(Streamed::Complete(kept))) = (idx, &result) {
+                if let Some(idx) = idx
+                    && let Ok(Streamed::Complete(kept)) = &result
+                {
                     catch_up.cancel_fetch(idx);
                     self.install_checkpoint(idx, (**kept).clone());
                 }
@@ -301,69 +305,91 @@ impl Shard {
 
     /// Installs a peer's apply state in place of slots that the peer has trimmed and this replica lacks.
     pub(crate) fn on_peer_state(&mut self, idx: GroupIdx, peer: PeerIdx, state: ApplyState) {
-        let replica_peers = self.peers.replica_peers(&self.groups[idx]);
+        let group = &self.groups[idx];
         // A lagging state machine still needs the current log. The replica will retry.
-        let is_behind = self.applier.is_applying(idx, &self.groups)
-            && self.groups[idx].delivery.machine_next < self.groups[idx].apply.next_index;
-        let group = &mut self.groups[idx];
+        let is_behind =
+            self.applier.is_applying(idx, &self.groups) && group.delivery.machine_next < group.apply.next_index;
         let is_restoring = group.checkpoints.restoring || group.checkpoints.restore.is_some();
         if !group.replica.can_install(state.slot) || is_restoring || is_behind {
             return;
         }
         // The first index that this replica lacks. If this peer has trimmed it, another peer may still have it.
         let first_missing = if group.has_machine() { group.delivery.machine_next } else { group.apply.next_index };
-        if first_missing < state.next_index && !group.replica.is_witness() {
-            let now_ns = self.cx.now_ns;
-            let has_machine = group.has_machine();
-            let missing = &mut self.catch_up.missing[idx];
-            let is_new_report = missing.on_trimmed(first_missing, peer, state.next_index, now_ns);
-            let has_longest_log = missing.lowest_first_index == state.next_index;
-            let trimmed_by = &missing.trimmed_by;
-            let since_ns = missing.since_ns;
-            let has_trimmed = |peer: PeerIdx| trimmed_by.contains(&peer);
-            if has_machine {
-                if !replica_peers.into_iter().all(has_trimmed) {
-                    return;
-                }
-                if (group.placed.is_some() || group.incarnation > 0) && !group.replica.votes() {
-                    // Not fatal: the group continues on its current nodes, and this node's other groups are unaffected.
-                    if is_new_report {
-                        tracing::error!(
-                            group = group.ids.id,
-                            "cannot move a replica to this node: its log is trimmed, and its state machine takes no \
-                             checkpoints"
-                        );
-                    }
-                    return;
-                }
-                let id = group.ids.id;
-                let trimmed = state.next_index - 1;
-                self.cx.fail(format!(
-                    "the state machine of group {id} needs index {first_missing}, and the other replicas have trimmed \
-                     their logs up to index {trimmed}: restore its data from a backup that holds index {trimmed} or \
-                     later"
-                ));
-                return;
+        let skips_entries = first_missing < state.next_index && !group.replica.is_witness();
+        if skips_entries {
+            let is_new_report =
+                self.catch_up.missing[idx].on_trimmed(first_missing, peer, state.next_index, self.cx.now_ns);
+            if group.has_machine() {
+                // A state machine must apply every entry, so the state is not installed.
+                return self.report_if_trimmed_everywhere(idx, first_missing, state.next_index, is_new_report);
             }
-            let is_new = |placed: &&ReplicaPlacement| {
-                group.incarnation > 0 && placed.assignment.wants(self.cx.node) && !group.replica.votes()
-            };
-            // Bound the wait: this replica may be a voter without knowing it, and be needed to elect a leader.
-            if group.placed.as_deref().map_or(group.incarnation > 0, |of| is_new(&of) && !of.may_skip(trimmed_by))
-                && now_ns < since_ns + 6 * ENTRY_FETCH_TIMEOUT_NS
-            {
-                return;
-            }
-            // Installing leaves a gap for readers, so first try the peers that may have the entries, up to a timeout.
-            if missing.may_arrive(&replica_peers, &self.peers, now_ns) {
-                return;
-            }
-            // The peer whose log begins earliest is preferred.
-            if now_ns < since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS && !has_longest_log {
+            if self.awaits_missing_entries(idx, state.next_index) {
                 return;
             }
         }
         self.install_state(idx, state);
+    }
+
+    /// Reports a state machine whose next entry all other replicas have trimmed. That stops the node, unless the replica
+    /// is a learner of a placed group.
+    fn report_if_trimmed_everywhere(
+        &mut self,
+        idx: GroupIdx,
+        first_missing: u64,
+        peer_first_index: u64,
+        is_new_report: bool,
+    ) {
+        let group = &self.groups[idx];
+        let trimmed_by = &self.catch_up.missing[idx].trimmed_by;
+        if !self.peers.replica_peers(group).iter().all(|peer| trimmed_by.contains(peer)) {
+            return;
+        }
+        let id = group.ids.id;
+        let is_placed = group.placed.is_some() || group.incarnation > 0;
+        if is_placed && !group.replica.votes() {
+            // Not fatal: the group continues on its current nodes, and this node's other groups are unaffected.
+            if is_new_report {
+                tracing::error!(
+                    group = id,
+                    "cannot move a replica to this node: its log is trimmed, and its state machine takes no \
+                     checkpoints"
+                );
+            }
+            return;
+        }
+        let trimmed = peer_first_index - 1;
+        self.cx.fail(format!(
+            "the state machine of group {id} needs index {first_missing}, and the other replicas have trimmed \
+             their logs up to index {trimmed}: restore its data from a backup that holds index {trimmed} or \
+             later"
+        ));
+    }
+
+    /// Whether a replica without a state machine keeps asking for its missing entries, instead of skipping to a peer's
+    /// log that begins at `peer_first_index`.
+    fn awaits_missing_entries(&self, idx: GroupIdx, peer_first_index: u64) -> bool {
+        let group = &self.groups[idx];
+        let missing = &self.catch_up.missing[idx];
+        let now_ns = self.cx.now_ns;
+        let joins_and_needs_entries = match group.placed.as_deref() {
+            Some(placed) => {
+                let is_joining =
+                    group.incarnation > 0 && placed.assignment.wants(self.cx.node) && !group.replica.votes();
+                is_joining && !placed.may_skip(&missing.trimmed_by)
+            }
+            None => group.incarnation > 0,
+        };
+        // Bound the wait: this replica may be a voter without knowing it, and be needed to elect a leader.
+        if joins_and_needs_entries && now_ns < missing.since_ns + 6 * ENTRY_FETCH_TIMEOUT_NS {
+            return true;
+        }
+        // Installing leaves a gap for readers, so first try the peers that may have the entries, up to a timeout.
+        if missing.may_arrive(&self.peers.replica_peers(group), &self.peers, now_ns) {
+            return true;
+        }
+        // The peer whose log begins earliest is preferred.
+        let has_longest_log = missing.lowest_first_index == peer_first_index;
+        now_ns < missing.since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS && !has_longest_log
     }
 
     /// Like [`Shard::on_peer_state`], but unconditional: the state machine needs no skipped entry, or is restored.
@@ -380,12 +406,12 @@ impl Shard {
         }
         group.apply = state;
         self.storage.skip_to(group, slot);
-        // A restart would not replay the requests before the skipped slots if their segment went.
+        // A restart would not replay the requests before the skipped slots if their segment were reclaimed.
         self.storage.save_requests(group, group.apply.next_index);
         self.writes.forwarding.upkeep.schedule(group);
         tracing::info!(group = group.ids.id, %slot, "installed a peer's state in place of trimmed slots");
-        self.step_replica(idx, &[], |r, out| {
-            r.install(slot, configuration, out);
+        self.step_replica(idx, &[], |replica, out| {
+            replica.install(slot, configuration, out);
         });
         let group = &self.groups[idx];
         if group.kind == GroupKind::Catalog {
@@ -398,12 +424,11 @@ impl Shard {
     /// progress. A learner that polls often does not: a response may be in flight, and each response triggers another
     /// request.
     fn on_peer_progress(&mut self, idx: GroupIdx, from: MemberId) {
-        // Replica moves wait for a catalog's learners, and catalog entries are so small that duplicates cost nothing.
         let group = &self.groups[idx];
-        if self.catch_up.polls_rarely(group, &self.cx, &self.peers)
-            || group.kind == GroupKind::Catalog
-                && self.catch_up.learning[idx].known_chosen <= group.replica.log().chosen()
-        {
+        // Replica moves wait for a catalog's learners, and catalog entries are so small that duplicates cost nothing.
+        let is_idle_catalog = group.kind == GroupKind::Catalog
+            && self.catch_up.learning[idx].known_chosen <= group.replica.log().chosen();
+        if self.catch_up.polls_rarely(group, &self.cx, &self.peers) || is_idle_catalog {
             self.catch_up.learning[idx].timeouts = 0;
             self.redirect_learner(idx, from);
         }
@@ -412,7 +437,7 @@ impl Shard {
     /// Makes a learner catch up from `source`, which is ahead. That restarts the timer by which the learner would turn
     /// to the next peer, so a learner that makes no progress asks another replica as well.
     pub(crate) fn redirect_learner(&mut self, idx: GroupIdx, source: MemberId) {
-        self.step_replica(idx, &[], |r, out| r.learn_now(source, out));
+        self.step_replica(idx, &[], |replica, out| replica.learn_now(source, out));
         self.catch_up.ask_elsewhere_if_stalled(&self.groups[idx], source, &self.cx, &mut self.peers);
     }
 

@@ -23,8 +23,8 @@ impl Group {
     }
 
     pub(super) fn record_offer(&mut self, node: u64, index: u64) {
-        if self.is_loading() && index + 1 >= self.apply.next_index && !self.checkpoints.streams.holders.contains(&node)
-        {
+        let is_first_checkpoint = self.is_loading() && index + 1 >= self.apply.next_index;
+        if is_first_checkpoint && !self.checkpoints.streams.holders.contains(&node) {
             self.checkpoints.streams.holders.push(node);
         }
     }
