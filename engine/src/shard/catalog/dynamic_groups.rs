@@ -17,6 +17,7 @@
 //!   then the WAL keeps the group's records, from which a restart learns to finish the deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use synod_core::{Configuration, Recovered, Replica, ReplicaId, Slot};
@@ -112,6 +113,15 @@ impl GroupFactory {
     }
 }
 
+/// Identifies a replica that this shard is about to create.
+#[derive(Clone, Copy)]
+pub(super) struct NewReplica {
+    pub(super) id: GroupId,
+    /// The catalog slot that created the group; 0 for a static group.
+    pub(super) slot: Slot,
+    pub(super) incarnation: u64,
+}
+
 /// An in-flight admin command to create, drop or migrate a group.
 pub(crate) struct PendingGroupCommand {
     pub(super) change: GroupChange,
@@ -125,16 +135,42 @@ pub(crate) struct PendingGroupCommand {
     pub(super) reply: ReplyTo<GroupOutcome>,
 }
 
-/// A shard's dynamic groups. Most maps are keyed by (catalog number, creation slot).
+/// Identifies a dynamic group by the command that created it. Sorts by catalog, and then by slot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct CreationKey {
+    /// The catalog's number.
+    pub(super) catalog: u64,
+    pub(super) slot: Slot,
+}
+
+impl CreationKey {
+    pub(super) fn new(catalog: u64, slot: Slot) -> Self {
+        Self { catalog, slot }
+    }
+
+    /// The keys of all groups of one catalog.
+    pub(super) fn all_in(catalog: u64) -> Range<Self> {
+        Self::new(catalog, Slot::ZERO)..Self::new(catalog + 1, Slot::ZERO)
+    }
+}
+
+/// A group that has migrated to this shard, but has no replica here.
+pub(super) struct VacatedGroup {
+    pub(super) id: GroupId,
+    /// The group's migration number on this node.
+    migration: u64,
+}
+
+/// A shard's dynamic groups.
 pub(crate) struct DynamicGroups {
     pub(crate) factory: GroupFactory,
     pub(super) receipts: Receipts,
     /// The dynamic groups whose home (default) shard is this one.
-    pub(super) by_slot: BTreeMap<(u64, Slot), GroupIdx>,
+    pub(super) by_slot: BTreeMap<CreationKey, GroupIdx>,
     /// Creation parameters of migrated groups, whose catalogs are on other shards.
-    migrated: BTreeMap<(u64, Slot), InitialConfig>,
-    /// Groups that have migrated here but have no replica, as after a move or a WAL reset: id and migration number.
-    pub(super) vacated: BTreeMap<(u64, Slot), (GroupId, u64)>,
+    migrated: BTreeMap<CreationKey, InitialConfig>,
+    /// Groups that have migrated here but have no replica, as after a move or a WAL reset.
+    pub(super) vacated: BTreeMap<CreationKey, VacatedGroup>,
     /// The initial members of each of the cluster's original shards, once known.
     initial_members: BTreeMap<u64, Configuration>,
     /// Whether [peers may supply](super::initial_members) them.
@@ -146,12 +182,12 @@ pub(crate) struct DynamicGroups {
     /// The WAL frame that records the latest group deletions. No segment is reclaimed until it is durable.
     pub(super) deleting: Option<u64>,
     /// Groups that are being dropped.
-    pub(super) dropping: BTreeMap<(u64, Slot), GroupIdx>,
+    pub(super) dropping: BTreeMap<CreationKey, GroupIdx>,
     pub(super) commands: Vec<PendingGroupCommand>,
     /// Dropped groups that still have their state machines, each with the WAL frame that records the drop.
     pub(super) lingering: BTreeMap<GroupIdx, u64>,
     /// When to retry the command that removes a dropped group from the catalog.
-    pub(super) finish_drop_retry_ns: BTreeMap<(u64, Slot), u64>,
+    pub(super) finish_drop_retry_ns: BTreeMap<CreationKey, u64>,
 }
 
 impl DynamicGroups {
@@ -161,7 +197,7 @@ impl DynamicGroups {
         entries: &[MigratedGroup],
         (shard_map, shard): (ShardMap, usize),
     ) -> Self {
-        let key = |entry: &MigratedGroup| (shard_map.catalog(entry.group), entry.made());
+        let key = |entry: &MigratedGroup| CreationKey::new(shard_map.catalog(entry.group), entry.made());
         let migrated =
             migrated_dynamic_groups(entries, shard_map, shard).map(|(entry, _, initial)| (key(entry), initial.clone()));
         let arrived = entries.iter().filter(|entry| entry.is_on(shard) && entry.made.is_some());
@@ -170,7 +206,9 @@ impl DynamicGroups {
             receipts: Receipts::default(),
             by_slot: BTreeMap::new(),
             migrated: migrated.collect(),
-            vacated: arrived.map(|entry| (key(entry), (entry.group, entry.number))).collect(),
+            vacated: arrived
+                .map(|entry| (key(entry), VacatedGroup { id: entry.group, migration: entry.number }))
+                .collect(),
             // Startup skips groups that are on other shards.
             unfinished: shard_map.catalogs(shard).collect(),
             initial_members: BTreeMap::new(),
@@ -190,7 +228,7 @@ impl DynamicGroups {
 
     fn register(&mut self, idx: GroupIdx, group: &Group) {
         let GroupKind::Dynamic(slot) = group.kind else { return };
-        let key = (group.ids.home, slot);
+        let key = CreationKey::new(group.ids.home, slot);
         if !self.migrated.contains_key(&key) {
             self.by_slot.insert(key, idx);
         }
@@ -202,15 +240,17 @@ impl DynamicGroups {
 
     /// Registers a group that has migrated here. `initial` is given if its catalog is on another shard.
     pub(super) fn register_migrated(&mut self, idx: GroupIdx, group: &Group, initial: Option<InitialConfig>) {
-        if let (GroupKind::Dynamic(slot), Some(initial)) = (group.kind, initial) {
-            self.migrated.insert((group.ids.home, slot), initial);
+        if let GroupKind::Dynamic(slot) = group.kind
+            && let Some(initial) = initial
+        {
+            self.migrated.insert(CreationKey::new(group.ids.home, slot), initial);
         }
         self.register(idx, group);
         self.on_migration_ended(group.ids.home);
     }
 
     /// Unregisters a group that was deleted or has left this shard.
-    pub(super) fn unregister(&mut self, key: (u64, Slot)) {
+    pub(super) fn unregister(&mut self, key: CreationKey) {
         self.by_slot.remove(&key);
         self.migrated.remove(&key);
         self.dropping.remove(&key);
@@ -220,12 +260,14 @@ impl DynamicGroups {
     /// Unregisters a replica that moves to another node. Any `meta` file entry stays until the group is dropped.
     pub(super) fn unregister_moved(&mut self, group: &Group, slot: Slot) {
         let id = group.ids.id;
-        let key = (group.ids.home, slot);
-        let initial = self.migrated.remove_entry(&key);
+        let key = CreationKey::new(group.ids.home, slot);
+        let initial = self.migrated.remove(&key);
         self.unregister(key);
-        self.migrated.extend(initial);
+        if let Some(initial) = initial {
+            self.migrated.insert(key, initial);
+        }
         if group.migration > 0 {
-            self.vacated.insert(key, (id, group.migration));
+            self.vacated.insert(key, VacatedGroup { id, migration: group.migration });
         }
     }
 
@@ -269,7 +311,8 @@ impl Catalog {
     pub(super) fn claim_machine(&mut self, id: GroupId, slot: Slot, cx: &mut Context) -> Option<Machine> {
         let factory = &self.dynamic.factory;
         let replica = factory.replica_id(cx.config.uid_of_group(id, slot), cx.shard_map.home(id));
-        let initial = self.dynamic.initial_members_of(cx.shard_map.catalog(id)).and_then(|all| all.voter_on(cx.node));
+        let initial =
+            self.dynamic.initial_members_of(cx.shard_map.catalog(id)).and_then(|members| members.voter_on(cx.node));
         let old_data = match initial {
             _ if slot == Slot::ZERO => OldData::Keep,
             Some(voter) if voter.replica == replica => OldData::DeleteIfSeen,
@@ -290,11 +333,10 @@ impl Catalog {
         }
     }
 
-    /// Adds an empty replica of the group created in catalog slot `slot` (0 for a static group).
+    /// Adds an empty replica of a group.
     pub(super) fn add_group(
         &mut self,
-        (id, slot): (GroupId, Slot),
-        incarnation: u64,
+        NewReplica { id, slot, incarnation }: NewReplica,
         machine: Machine,
         cx: &Context,
         groups: &mut Groups,
@@ -321,7 +363,8 @@ impl Catalog {
         group.kind = kind;
         group.incarnation = incarnation;
         group.retention.first_generation = storage.writer().newest_generation();
-        group.migration = self.dynamic.vacated.get(&(home, slot)).map_or(0, |(_, number)| *number);
+        group.migration =
+            self.dynamic.vacated.get(&CreationKey::new(home, slot)).map_or(0, |vacated| vacated.migration);
         let idx = groups.push(group);
         self.dynamic.register(idx, &groups[idx]);
         idx
@@ -336,7 +379,7 @@ impl Catalog {
     ) -> Option<&'a InitialConfig> {
         match groups.catalog(number) {
             Some(idx) => groups[idx].apply.catalog.get(slot).map(|group| &group.initial),
-            None => self.dynamic.migrated.get(&(number, slot)),
+            None => self.dynamic.migrated.get(&CreationKey::new(number, slot)),
         }
     }
 
@@ -344,8 +387,9 @@ impl Catalog {
     pub(super) fn begin_drop(&mut self, idx: GroupIdx, groups: &mut Groups, writes: &mut Writes) {
         let group = &mut groups[idx];
         let GroupKind::Dynamic(slot) = group.kind else { unreachable!("only dynamic groups are dropped") };
-        self.dynamic.dropping.insert((group.ids.home, slot), idx);
-        if !std::mem::replace(&mut group.dropping, true) {
+        self.dynamic.dropping.insert(CreationKey::new(group.ids.home, slot), idx);
+        if !group.dropping {
+            group.dropping = true;
             writes.reject_open(idx, Rejection::GroupDropped);
         }
     }
@@ -358,6 +402,13 @@ impl Catalog {
                 Some(outcome) => clients.send_response(command.reply, outcome, cx),
             }
         }
+    }
+
+    /// Whether this node is about to delete its replica of a dropped group. A state machine that is in use may hang, so
+    /// its deletion does not count.
+    pub(super) fn is_about_to_delete(&self, id: GroupId, groups: &Groups) -> bool {
+        let Some(idx) = groups.find(id) else { return false };
+        self.dynamic.lingering.contains_key(&idx) && !groups[idx].is_machine_in_use()
     }
 
     /// An admin command's outcome, or `None` if it must keep waiting.
@@ -378,14 +429,22 @@ impl Catalog {
             (Some(Err(_)), _) => Some(Err(GroupError::Unknown)),
             (Some(Ok(done)), created) if matches!(command.change, GroupChange::Migrate(..)) => {
                 let placed = catalog.placed_by(id, created).is_some_and(|slot| slot.0 >= done.slot);
-                let error = if created.is_some() { GroupError::UnknownGroup(id) } else { GroupError::TooManyPlaced };
-                Some(placed.then(|| describe(created.unwrap_or(Slot::ZERO), false)).ok_or(error))
+                if placed {
+                    Some(Ok(describe(created.unwrap_or(Slot::ZERO), false)))
+                } else if created.is_some() {
+                    Some(Err(GroupError::UnknownGroup(id)))
+                } else {
+                    Some(Err(GroupError::TooManyPlaced))
+                }
             }
             (Some(Ok(done)), None)
                 if catalog.get(Slot(done.slot)).is_some() || self.dynamic.receipts.covers(id, Slot(done.slot)) =>
             {
                 // The caller may use this node's replica next.
-                (timed_out || !self.is_opening(id)).then(|| Ok(describe(Slot(done.slot), false)))
+                if !timed_out && self.is_opening(id) {
+                    return None;
+                }
+                Some(Ok(describe(Slot(done.slot), false)))
             }
             (Some(Ok(_)), None) if catalog.find(id).is_some() => Some(Err(GroupError::Exists(id))),
             (Some(Ok(_)), None) if catalog.is_full() => Some(Err(GroupError::TooMany)),
@@ -398,9 +457,10 @@ impl Catalog {
                 timed_out.then_some(Err(GroupError::Ending))
             }
             (Some(Ok(_)), Some(created)) if catalog.get(created).is_none() => {
-                // Wait for this node's deletion, but not for a state machine that may hang.
-                let is_near = |idx| self.dynamic.lingering.contains_key(&idx) && !groups[idx].is_machine_in_use();
-                (timed_out || !groups.find(id).is_some_and(is_near)).then(|| Ok(describe(created, true)))
+                if !timed_out && self.is_about_to_delete(id, groups) {
+                    return None;
+                }
+                Some(Ok(describe(created, true)))
             }
             (Some(Ok(_)), Some(_)) => timed_out.then_some(Err(GroupError::Ending)),
             (None, _) => timed_out.then_some(Err(GroupError::Unknown)),
@@ -411,9 +471,18 @@ impl Catalog {
 /// If a drop command names a group's uid but another group now has the id, returns that group. Leader only.
 pub(super) fn mismatched_group(change: GroupChange, cx: &Context, groups: &Groups) -> Option<DynamicGroup> {
     let GroupChange::Drop(id, Some(uid)) = change else { return None };
-    let (_, catalog) = groups.catalog_of(id).filter(|(idx, _)| groups[*idx].epoch().is_some())?;
-    let slot = catalog.find(id).map(|(slot, _)| slot).or(catalog.assignment(id).map(|_| Slot::ZERO))?;
-    Some(describe_group(id, slot, catalog.is_dropping(id), cx)).filter(|found| found.uid != uid)
+    let (catalog_idx, catalog) = groups.catalog_of(id)?;
+    let is_leader = groups[catalog_idx].epoch().is_some();
+    if !is_leader {
+        return None;
+    }
+    let slot = match catalog.find(id) {
+        Some((slot, _)) => slot,
+        None if catalog.assignment(id).is_some() => Slot::ZERO,
+        None => return None,
+    };
+    let found = describe_group(id, slot, catalog.is_dropping(id), cx);
+    if found.uid == uid { None } else { Some(found) }
 }
 
 pub(super) fn describe_group(id: GroupId, slot: Slot, ending: bool, cx: &Context) -> DynamicGroup {

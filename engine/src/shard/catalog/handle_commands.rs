@@ -35,7 +35,7 @@ enum Stage {
     },
 }
 
-/// What the shard must do for a command.
+/// The shard's next action for a command.
 pub(crate) enum Step {
     Wait,
     Attempt,
@@ -102,7 +102,7 @@ impl HandleCommand {
                 }
                 Some(outcome) => Step::Respond(outcome),
             },
-            Stage::CatchingUp { outcome, is_read } if is_over || is_read.get().is_some() && is_settled => {
+            Stage::CatchingUp { outcome, is_read } if is_over || (is_read.get().is_some() && is_settled) => {
                 Step::Respond(outcome.clone())
             }
             Stage::CatchingUp { .. } => Step::Wait,
@@ -149,10 +149,8 @@ impl HandleCommands {
 }
 
 impl Catalog {
-    /// Whether this node is neither opening a replica of the group, nor about to delete one. A state machine that is in
-    /// use may hang, so its deletion does not count.
+    /// Whether this node is neither opening a replica of the group, nor about to delete one.
     pub(crate) fn is_settled(&self, id: GroupId, groups: &Groups) -> bool {
-        let is_ending = |idx| self.dynamic.lingering.contains_key(&idx) && !groups[idx].is_machine_in_use();
-        !self.is_opening(id) && !groups.find(id).is_some_and(is_ending)
+        !self.is_opening(id) && !self.is_about_to_delete(id, groups)
     }
 }

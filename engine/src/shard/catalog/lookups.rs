@@ -70,24 +70,31 @@ pub(crate) fn needs_lookup(
         }
         _ => return None,
     };
-    (!is_known(id, uid, cx, groups) && deadline_ns > cx.now_ns).then_some((uid, deadline_ns))
+    if is_known(id, uid, cx, groups) || deadline_ns <= cx.now_ns {
+        return None;
+    }
+    Some((uid, deadline_ns))
 }
 
 /// Whether the shard can serve or redirect a call without a lookup.
 fn is_known(id: GroupId, uid: Option<u128>, cx: &Context, groups: &Groups) -> bool {
-    match groups.find(id).map(|idx| &groups[idx]) {
-        Some(group) => {
-            uid.map_or(!group.dropping, |uid| uid == group.ids.uid || cx.config.precedes(uid, group.ids.uid))
-        }
-        // There is no catalog to read here, and a drop may be waiting for this call of an archiver.
-        None if uid.is_some() && groups.listings.get(id).is_some_and(|(_, of)| !of.wants(cx.node)) => {
-            uid.zip(groups.current_uid(id, cx)).is_some_and(|(uid, now)| uid == now || cx.config.precedes(uid, now))
-        }
-        None => {
-            let is_elsewhere = groups.assignment_of(id).is_some_and(|assignment| !assignment.wants(cx.node));
-            is_elsewhere && groups.is_listed(id) && uid.is_none_or(|uid| groups.current_uid(id, cx) == Some(uid))
-        }
+    let is_same_or_older = |uid: u128, current: u128| uid == current || cx.config.precedes(uid, current);
+    if let Some(idx) = groups.find(id) {
+        let group = &groups[idx];
+        return match uid {
+            Some(uid) => is_same_or_older(uid, group.ids.uid),
+            None => !group.dropping,
+        };
     }
+    // There is no catalog to read here, and a drop may be waiting for this call of an archiver.
+    if let Some(uid) = uid
+        && let Some((_, assignment)) = groups.listings.get(id)
+        && !assignment.wants(cx.node)
+    {
+        return groups.current_uid(id, cx).is_some_and(|current| is_same_or_older(uid, current));
+    }
+    let is_elsewhere = groups.assignment_of(id).is_some_and(|assignment| !assignment.wants(cx.node));
+    is_elsewhere && groups.is_listed(id) && uid.is_none_or(|uid| groups.current_uid(id, cx) == Some(uid))
 }
 
 impl Lookup {
@@ -102,7 +109,7 @@ impl Lookup {
             || cx.now_ns >= self.call.deadline_ns
             || cx.shard_table.shard(id) != cx.shard
             || is_known(id, uid, cx, groups)
-            || self.is_read.load(Ordering::Relaxed) && !awaits_replica()
+            || (self.is_read.load(Ordering::Relaxed) && !awaits_replica())
     }
 }
 
@@ -142,10 +149,11 @@ impl Lookups {
 
     /// Takes the calls whose lookups have ended.
     pub(crate) fn take_done(&mut self, cx: &Context, groups: &Groups) -> Vec<(GroupId, WaitingCall)> {
-        let release = |Lookup { id, call, .. }| {
+        let mut done = Vec::new();
+        for Lookup { id, call, .. } in self.waiting.extract_if(.., |lookup| lookup.is_done(cx, groups)) {
             self.bytes -= call.request.weight();
-            (id, call)
-        };
-        self.waiting.extract_if(.., |lookup| lookup.is_done(cx, groups)).map(release).collect()
+            done.push((id, call));
+        }
+        done
     }
 }

@@ -37,6 +37,7 @@ use synod_core::{Configuration, ReplicaId, Slot};
 use synod_wal::record::RecordHeader;
 
 use super::Catalog;
+use super::dynamic_groups::CreationKey;
 use super::lookups::WaitingCall;
 use super::placement::layout::redirect;
 use crate::api::machine::StateMachine;
@@ -177,7 +178,7 @@ pub(crate) struct Migrations {
     blocked: Option<room::Blocked>,
     meta_deletions: Vec<MetaDeletion>,
     /// Migrated groups that a local catalog no longer lists, and the WAL frame that records this.
-    dropped_frames: BTreeMap<(u64, Slot), u64>,
+    dropped_frames: BTreeMap<CreationKey, u64>,
     pub(super) write_meta: Option<MetaWriter>,
 }
 
@@ -230,7 +231,7 @@ impl Catalog {
             return None;
         }
         // Persist the catalog first. Otherwise recovery would look for the deleted group on its home shard.
-        let frame = self.migrations.dropped_frames.entry((number, created_slot));
+        let frame = self.migrations.dropped_frames.entry(CreationKey::new(number, created_slot));
         let frame = *frame.or_insert_with(|| storage.push_summary(idx, groups));
         storage.is_durable(frame).then_some(DropStatus::Dropped)
     }
@@ -274,7 +275,8 @@ impl Catalog {
         let is_elsewhere = cx.shard_table.shard(id) != cx.shard;
         let exists = (1..=cx.shard_map.groups).contains(&id) || cx.shard_table.route(id).is_some();
         let awaits_listing = groups.catalog_of(id).is_none() && groups.assignment_of(id).is_none();
-        if self.migrations.arriving.contains_key(&id) || exists && (is_elsewhere || awaits_listing) {
+        let may_be_migrating = exists && (is_elsewhere || awaits_listing);
+        if self.migrations.arriving.contains_key(&id) || may_be_migrating {
             Rejection::NotLeader { leader: None }
         } else {
             let starts_soon = self.is_opening(id) && groups.is_listed(id);

@@ -32,7 +32,7 @@ pub(crate) fn open(factory: Option<&MachineFactory>, id: GroupId, old_data: OldD
     let Some(factory) = factory else { return Ok(None) };
     let open = || factory(id).map_err(|error| format!("cannot create the state machine of group {id}: {error}"));
     let Some(mut machine) = open()? else { return Ok(None) };
-    if old_data == OldData::Keep || old_data == OldData::DeleteIfSeen && machine.durable_index() == 0 {
+    if old_data == OldData::Keep || (old_data == OldData::DeleteIfSeen && machine.durable_index() == 0) {
         return Ok(Some(machine));
     }
     machine.dropped();
@@ -100,8 +100,9 @@ impl Openings {
         old_data: OldData,
         cx: &mut Context,
     ) -> Option<Machine> {
-        let Some(factory) = factory.filter(|_| self.has_threads) else {
-            return open(factory, id, old_data).map_err(|reason| cx.fail(reason)).ok();
+        let factory = match factory {
+            Some(factory) if self.has_threads => factory,
+            _ => return open(factory, id, old_data).map_err(|reason| cx.fail(reason)).ok(),
         };
         if !self.contains(id) {
             self.in_flight.insert(id);
@@ -120,7 +121,7 @@ impl Openings {
         while let Some((id, machine)) = self.opened.pop_first() {
             // A static group's data may be current: a node whose WAL was reset replays past placements.
             let deletes = id > cx.shard_map.groups;
-            if let Some(mut machine) = machine.filter(|_| deletes) {
+            if deletes && let Some(mut machine) = machine {
                 machine.dropped();
             }
         }

@@ -102,9 +102,12 @@ impl Catalog {
         peers[peer].push_control(|out| append_greeting(out, lacks_initial_members));
         let moved = groups.iter().filter(|group| group.incarnation > 0);
         let incarnations: Vec<_> = moved.map(|group| (group.ids.uid, group.incarnation)).collect();
-        // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
-        for chunk in incarnations.chunks(INCARNATIONS_PER_FRAME).chain(self.placing.in_use.then_some(&[][..])) {
+        for chunk in incarnations.chunks(INCARNATIONS_PER_FRAME) {
             peers.send_placement(peer, &PlacementMessage::Stays(chunk.to_vec()));
+        }
+        // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
+        if self.placing.in_use {
+            peers.send_placement(peer, &PlacementMessage::Stays(Vec::new()));
         }
         peers[peer].needed_by_peer = true;
         peers[peer].needed_ns = cx.now_ns;
@@ -130,7 +133,8 @@ impl Catalog {
         if all {
             self.placing.changed.extend(placements.groups.keys());
         }
-        if !std::mem::replace(&mut self.placing.in_use, true) {
+        if !self.placing.in_use {
+            self.placing.in_use = true;
             peers.broadcast_placement(&PlacementMessage::Stays(Vec::new()));
         }
     }

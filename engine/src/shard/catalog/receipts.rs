@@ -49,7 +49,7 @@ impl Receipts {
 
     /// Whether it is known which request created the group in this slot.
     pub(crate) fn covers(&self, group: GroupId, slot: Slot) -> bool {
-        self.0.iter().any(|receipt| (receipt.group, receipt.slot) == (group, slot))
+        self.0.iter().any(|receipt| receipt.group == group && receipt.slot == slot)
     }
 }
 

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 use synod_core::{Configuration, ReplicaId, Slot};
 
 use super::Catalog;
-use super::dynamic_groups::{FINISH_DROP_RETRY_NS, PendingGroupCommand, describe_group, mismatched_group};
+use super::dynamic_groups::{
+    CreationKey, FINISH_DROP_RETRY_NS, NewReplica, PendingGroupCommand, describe_group, mismatched_group,
+};
 use super::migration::DropStatus;
 use super::receipts::token_entries;
 use crate::api::groups::{CATALOG_IDS_START, DynamicGroup, GroupChange, GroupError, GroupOutcome};
@@ -76,7 +78,7 @@ impl Shard {
                 },
                 GroupKind::Catalog | GroupKind::Vacant => genesis.clone(),
             };
-            self.step_replica(idx, &[], |r, out| r.set_genesis(genesis, out));
+            self.step_replica(idx, &[], |replica, out| replica.set_genesis(genesis, out));
         }
     }
 
@@ -96,16 +98,22 @@ impl Shard {
         self.catalog.schedule_placed(catalog_idx, true, groups, peers);
         let Catalog { dynamic, migrations, .. } = &mut self.catalog;
         let ApplyState { slot: applied, catalog, .. } = &groups[catalog_idx].apply;
-        let keys = (number, Slot::ZERO)..(number + 1, Slot::ZERO);
-        let gone = dynamic.by_slot.range(keys.clone()).filter(|((_, slot), _)| catalog.get(*slot).is_none());
+        let keys = CreationKey::all_in(number);
+        let gone = dynamic.by_slot.range(keys.clone()).filter(|(key, _)| catalog.get(key.slot).is_none());
         let mut gone: Vec<GroupIdx> = gone.map(|(_, idx)| *idx).collect();
         let has_migrated = |slot: Slot, id: GroupId| cx.shard_table.away(id).is_some_and(|to| to.created_slot == slot);
-        let mut new: Vec<(Slot, GroupId)> = catalog
-            .iter()
-            .map(|(slot, group)| (slot, group.id))
-            .filter(|&(slot, id)| !dynamic.by_slot.contains_key(&(number, slot)) && !has_migrated(slot, id))
-            .filter(|&(slot, id)| catalog.assignment(id).is_none() && cx.shard_table.roster_entry((id, slot)).is_none())
-            .collect();
+        let mut new: Vec<(Slot, GroupId)> = Vec::new();
+        for (slot, group) in catalog.iter() {
+            let id = group.id;
+            if dynamic.by_slot.contains_key(&CreationKey::new(number, slot)) || has_migrated(slot, id) {
+                continue;
+            }
+            // `reconcile_replicas` creates the replicas of placed groups.
+            let is_placed = catalog.assignment(id).is_some() || cx.shard_table.roster_entry((id, slot)).is_some();
+            if !is_placed {
+                new.push((slot, id));
+            }
+        }
         for idx in gone.iter().filter(|idx| groups[**idx].has_machine()) {
             dynamic.lingering.entry(*idx).or_insert_with(|| self.storage.persist_catalog_slot(&groups[catalog_idx]));
         }
@@ -122,12 +130,14 @@ impl Shard {
             dynamic.unfinished.insert(number);
         }
         // Dropped groups of which only the entry in the `meta` file is left.
-        let orphans = dynamic.vacated.range(keys.clone()).map(|((_, slot), (id, _))| (*slot, *id));
+        let orphans = dynamic.vacated.range(keys.clone()).map(|(key, vacated)| (key.slot, vacated.id));
         let orphans: Vec<_> = orphans.filter(|(slot, _)| slot <= applied && catalog.get(*slot).is_none()).collect();
         let is_unlisted =
             |id| id > cx.shard_map.groups && cx.shard_map.catalog(id) == number && catalog.find(id).is_none();
         self.writes.forwarding.forget_groups(is_unlisted);
 
+        // The catalog's slot enters the WAL before a new group's first record, so recovery knows each group whose votes
+        // it finds. After a deletion, `deleting` keeps all segments until that record is durable.
         if !gone.is_empty() || !new.is_empty() || !orphans.is_empty() {
             let frame = self.storage.persist_catalog_slot(&groups[catalog_idx]);
             if !gone.is_empty() || !orphans.is_empty() {
@@ -142,13 +152,14 @@ impl Shard {
         }
         for (slot, id) in new {
             if let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) {
-                let idx = self.catalog.add_group((id, slot), 0, machine, &self.cx, &mut self.groups, &self.storage);
+                let replica = NewReplica { id, slot, incarnation: 0 };
+                let idx = self.catalog.add_group(replica, machine, &self.cx, &mut self.groups, &self.storage);
                 self.leadership.add_group(&self.groups[idx], &self.cx.config);
                 self.start_group(idx);
             }
         }
         let is_dropping = |slot| self.groups[catalog_idx].apply.catalog.get(slot).is_none_or(|group| group.dropping);
-        let dropping = self.catalog.dynamic.by_slot.range(keys).filter(|((_, slot), _)| is_dropping(*slot));
+        let dropping = self.catalog.dynamic.by_slot.range(keys).filter(|(key, _)| is_dropping(key.slot));
         let dropping: Vec<GroupIdx> = dropping.map(|(_, idx)| *idx).collect();
         for idx in dropping {
             self.catalog.begin_drop(idx, &mut self.groups, &mut self.writes);
@@ -157,7 +168,7 @@ impl Shard {
 
     /// Forgets a dropped group that has migrated to this shard, if only its entry in the `meta` file is left.
     fn forget_vacated(&mut self, id: GroupId, slot: Slot) {
-        let key = (self.cx.shard_map.catalog(id), slot);
+        let key = CreationKey::new(self.cx.shard_map.catalog(id), slot);
         if self.catalog.dynamic.vacated.remove(&key).is_some() {
             self.catalog.dynamic.unregister(key);
             // No migration uses the first index, and deletions with one index complete in order.
@@ -198,7 +209,7 @@ impl Shard {
         let has_migrated = group.migration > 0;
         let change = MembershipError::Rejected(Rejection::UnknownGroup);
         self.remove_group(idx, TransferError::UnknownGroup(id), change, &ReadError::UnknownGroup(id));
-        self.catalog.dynamic.unregister((home, slot));
+        self.catalog.dynamic.unregister(CreationKey::new(home, slot));
         self.catalog.withdraw_replica_id(uid, &mut self.peers);
         for peer in self.peers.indexes() {
             self.peers.identity_mut(peer).replica_ids.forget(uid);
@@ -292,10 +303,10 @@ impl Shard {
     }
 
     /// Periodically notifies the catalog's shard that a dropped group's final slot is chosen.
-    fn report_final_slot(&mut self, key: (u64, Slot), idx: GroupIdx) {
+    fn report_final_slot(&mut self, key: CreationKey, idx: GroupIdx) {
         if self.catalog.dynamic.finish_drop_retry_ns.get(&key).is_none_or(|due_ns| *due_ns <= self.cx.now_ns) {
             self.catalog.dynamic.finish_drop_retry_ns.insert(key, self.cx.now_ns + FINISH_DROP_RETRY_NS);
-            self.send_final_slot(self.groups[idx].ids.id, key.1);
+            self.send_final_slot(self.groups[idx].ids.id, key.slot);
         }
     }
 
@@ -400,7 +411,8 @@ impl Shard {
         }
         let outcome = Arc::clone(outcome);
         let reply = move |result| *outcome.lock().expect("no holder panics") = Some(result);
-        if let Some(&Assignment { version, policy, .. }) = assignment.filter(|_| is_static) {
+        // Only a drop gets here for a placed static group. The drop assigns the group to no nodes.
+        if is_static && let Some(&Assignment { version, policy, .. }) = assignment {
             self.propose_command(idx, &Command::Set { id, version, policy, nodes: Vec::new() }, reply)?;
             return Ok((idx, Some(Slot::ZERO)));
         }

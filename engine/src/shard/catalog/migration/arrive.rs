@@ -62,10 +62,16 @@ pub(crate) enum ArrivalStage {
     AwaitingRecords,
     /// The copy is durable, and the node's `meta` file is being updated.
     Committing {
-        found: Box<(Recovered<Payload>, RecoveredGroup)>,
+        found: Box<VerifiedCopy>,
         /// When to retry a failed update of the `meta` file.
         retry_ns: Option<u64>,
     },
+}
+
+/// The state that recovery builds from the target shard's copy of a group.
+pub(crate) struct VerifiedCopy {
+    pub(super) replica: Recovered<Payload>,
+    pub(super) group: RecoveredGroup,
 }
 
 impl Arriving {
@@ -127,6 +133,7 @@ impl Catalog {
                 continue;
             }
             let ArrivalStage::Persisting { last } = arriving.stage else { continue };
+            // Recovery ignores the source's copy after the commit, so this shard's copy must be durable first.
             if !storage.is_durable(arriving.frame) {
                 continue;
             }
@@ -146,12 +153,12 @@ impl Catalog {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
         let uid = arriving.ids.uid;
         let number = arriving.number;
-        let recovered = arriving.matches_source().then(|| arriving.recoverer.finish(id, uid).ok()).flatten();
-        let Some(found) = recovered else {
+        let recovered = if arriving.matches_source() { arriving.recoverer.finish(id, uid).ok() } else { None };
+        let Some((replica, group)) = recovered else {
             let reason = "the copy does not recover to the source's state: this is a bug";
             return self.abort_arrival(id, number, reason, cx, storage, catch_up);
         };
-        arriving.stage = ArrivalStage::Committing { found: Box::new(found), retry_ns: None };
+        arriving.stage = ArrivalStage::Committing { found: Box::new(VerifiedCopy { replica, group }), retry_ns: None };
         self.persist_migration(id, cx, catch_up);
     }
 

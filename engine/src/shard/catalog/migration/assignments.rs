@@ -60,7 +60,7 @@ pub(super) fn evaluate(catalog: &Group, cx: &Context, peers: &Peers, catch_up: &
 
 /// Whether the releases without keys ignore an assignment.
 fn needs_keys(on: TargetShard, is_placed: bool, cx: &Context) -> bool {
-    on.shards() != cx.shards || is_placed && !on.is_for_placed()
+    on.shards() != cx.shards || (is_placed && !on.is_for_placed())
 }
 
 /// Whether some nodes can reach a group only at its home: shard counts differ while a node runs an earlier release.
@@ -80,7 +80,7 @@ pub(super) fn recalls(catalog: &Group, cx: &Context, peers: &Peers) -> Vec<Catal
     for ShardAssignment { id, made, on: current } in catalog.apply.catalog.placed() {
         let on = current.recalled(cx.shard_map.home(id));
         let is_placed = catalog.apply.catalog.assignment(id).is_some();
-        let is_ignored = needs_keys(current, is_placed, cx) || recalls_placed && current.is_for_placed();
+        let is_ignored = needs_keys(current, is_placed, cx) || (recalls_placed && current.is_for_placed());
         if on != current && (recalls_all || is_ignored) {
             commands.push(match made {
                 Slot::ZERO => CatalogCommand::MigrateStatic { id, on },

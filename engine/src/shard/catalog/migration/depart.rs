@@ -58,7 +58,9 @@ impl Unsent {
 
 impl Catalog {
     pub(super) fn take_departing(&mut self, id: GroupId, number: u64) -> Option<Departing> {
-        self.migrations.departing.get(&id).filter(|departing| departing.number == number)?;
+        if self.migrations.departing.get(&id)?.number != number {
+            return None;
+        }
         self.migrations.departing.remove(&id)
     }
 
@@ -102,8 +104,11 @@ impl Catalog {
                 return self.request_abort(id, format!("slot {next} is not in the WAL index"), cx);
             }
             // Include the apply state before the first record, for lagging replicas.
-            let base = group.anchor_at(reclaimed_to).filter(|_| next == reclaimed_to.next());
-            locations.splice(0..0, base.map(|base| base.location));
+            if next == reclaimed_to.next()
+                && let Some(base) = group.anchor_at(reclaimed_to)
+            {
+                locations.insert(0, base.location);
+            }
             self.set_stage(id, DepartureStage::Reading { next }, cx);
             storage.read_disk(locations, ReadPurpose::Migration { group: idx });
             return;
@@ -139,24 +144,26 @@ impl Catalog {
         cx: &Context,
         groups: &Groups,
     ) {
-        let Some((id, Departing { stage: DepartureStage::Reading { next }, .. })) = self.departing_at(idx) else {
+        let Some((id, Departing { stage: DepartureStage::Reading { mut next }, .. })) = self.departing_at(idx) else {
             return;
         };
         let uid = groups[idx].ids.uid;
-        let (mut next, mut records): (Slot, Vec<(RecordHeader, Vec<u8>)>) = (next, Vec::new());
+        let mut records: Vec<(RecordHeader, Vec<u8>)> = Vec::new();
         for record in result {
             let record = match record {
                 Ok(record) => record,
                 Err(error) => return self.request_abort(id, error.to_string(), cx),
             };
-            let base =
-                split_record(&record).filter(|(header, _)| header.uid == uid && split_value_record(&record).is_none());
-            if let Some((state, known)) = base.and_then(|(header, body)| base_of(&header, body)) {
+            if let Some((header, body)) = split_record(&record)
+                && header.uid == uid
+                && split_value_record(&record).is_none()
+                && let Some((state, known)) = base_of(&header, body)
+            {
                 records.push(base_record(uid, &state, known));
                 continue;
             }
             let found =
-                split_value_record(&record).filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, next.0));
+                split_value_record(&record).filter(|(header, _)| header.uid == uid && header.numbers[0] == next.0);
             let Some((header, body)) = found else {
                 return self.request_abort(id, format!("the record of slot {next} does not match the WAL index"), cx);
             };

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use synod_core::{Replica, Slot};
 
-use super::arrive::{ArrivalStage, Arriving};
+use super::arrive::{ArrivalStage, Arriving, VerifiedCopy};
 use super::depart::{Departing, DepartureStage, Unsent};
 use super::{
     CHECK_NS, Handoff, HandoffMemory, MIGRATIONS_MAX, MigrationBody, MigrationMessage, REPLICA_IDS_MAX, RETRY_NS,
@@ -25,6 +25,7 @@ use crate::codec::wire;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
+use crate::shard::catalog::dynamic_groups::CreationKey;
 use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
@@ -69,16 +70,14 @@ impl Shard {
         }
         self.catalog.refresh_listings(keyed, &self.cx, &self.groups, &self.catch_up);
         let migrated = self.cx.shard_table.migrated_dynamic_groups();
-        let keys: HashSet<(u64, Slot)> =
-            migrated.iter().map(|(id, to)| (self.cx.shard_map.catalog(*id), to.created_slot)).collect();
+        let keys: HashSet<CreationKey> =
+            migrated.iter().map(|(id, to)| CreationKey::new(self.cx.shard_map.catalog(*id), to.created_slot)).collect();
         self.catalog.migrations.dropped_frames.retain(|key, _| keys.contains(key));
         for (id, MigratedTo { created_slot, shard }) in migrated {
             if let Some(status) = self.catalog.drop_status(id, created_slot, &self.cx, &self.groups, &mut self.storage)
             {
-                messages.push((
-                    shard,
-                    migration_message(id, 0, MigrationBody::DropStatus { created_slot, status }, &self.cx),
-                ));
+                let body = MigrationBody::DropStatus { created_slot, status };
+                messages.push((shard, migration_message(id, 0, body, &self.cx)));
             }
         }
         for (to, message) in messages {
@@ -210,7 +209,9 @@ impl Shard {
         let idx = self.groups.find_uid(uid);
         let before = idx.map(|idx| self.peers.member_id_of(&self.groups[idx], peer));
         change(self.peers.identity_mut(peer));
-        if let (Some(idx), Some(before)) = (idx, before) {
+        if let Some(idx) = idx
+            && let Some(before) = before
+        {
             self.groups[idx].replica.disconnected(before);
             self.notify_connected(idx, peer);
         }
@@ -276,7 +277,8 @@ impl Shard {
             unreachable!("the source sends its memory only after the commit")
         };
         mark(Mark::GroupArrived);
-        let (state, RecoveredGroup { apply, indexes, reclaimed_to, incarnation, .. }) = *found;
+        let VerifiedCopy { replica: state, group: RecoveredGroup { apply, indexes, reclaimed_to, incarnation, .. } } =
+            *found;
         let HandoffMemory { machine, machine_next, responses, pins, requests, dropping, promises_from_ns } = memory;
         if let Some(members) = &initial_members {
             self.catalog.dynamic.set_initial_members(self.cx.shard_map.catalog(id) as usize, members);
@@ -306,10 +308,12 @@ impl Shard {
         self.storage.save_requests(group, group.apply.next_index);
         self.writes.forwarding.upkeep.schedule(group);
         self.leadership.add_group(&self.groups[idx], &self.cx.config);
+        // A lease that the voter granted on the source shard binds it here too.
         self.leadership.withhold_promises_until(idx, promises_from_ns);
         let is_home = self.cx.shard_map.shard(id) == self.cx.shard;
         if let Some((_, initial)) = creation {
-            self.catalog.dynamic.register_migrated(idx, &self.groups[idx], Some(initial).filter(|_| !is_home));
+            let initial = if is_home { None } else { Some(initial) };
+            self.catalog.dynamic.register_migrated(idx, &self.groups[idx], initial);
         }
         tracing::info!(group = id, number, shard = self.cx.shard, "group migrated to this shard");
         self.catalog.placing.schedule(id);
@@ -409,19 +413,7 @@ impl Shard {
     fn step_departures(&mut self) {
         for (id, Departing { idx, number, stage, progress_ns, .. }) in self.catalog.migrations.departing.clone() {
             if stage == DepartureStage::Draining && self.is_group_drained(idx) {
-                let group = &self.groups[idx];
-                match group.checkpoints.newest().filter(|_| group.checkpoints.supported) {
-                    _ if self.catch_up.awaits_checkpoint_repair(group) => {
-                        self.abort_departure(id, number, "its damaged checkpoint is not replaced yet")
-                    }
-                    Some(kept) => {
-                        let uid = group.ids.uid;
-                        let slot = kept.slot();
-                        self.catch_up.store_ops().push(StoreOp::Export { group: idx, uid, slot: slot.0 });
-                        self.catalog.set_stage(id, DepartureStage::Exporting { slot }, &self.cx);
-                    }
-                    None => self.begin_departure(id, None),
-                }
+                self.export_or_depart(id, idx, number);
             } else if self.cx.now_ns >= progress_ns + STUCK_NS {
                 let reason = "timed out without progress";
                 match stage {
@@ -434,6 +426,22 @@ impl Shard {
                     }
                 }
             }
+        }
+    }
+
+    /// Continues the migration of a drained group. If the group has a checkpoint, the store first opens it.
+    fn export_or_depart(&mut self, id: GroupId, idx: GroupIdx, number: u64) {
+        let group = &self.groups[idx];
+        if self.catch_up.awaits_checkpoint_repair(group) {
+            self.abort_departure(id, number, "its damaged checkpoint is not replaced yet");
+        } else if group.checkpoints.supported
+            && let Some(kept) = group.checkpoints.newest()
+        {
+            let slot = kept.slot();
+            self.catch_up.store_ops().push(StoreOp::Export { group: idx, uid: group.ids.uid, slot: slot.0 });
+            self.catalog.set_stage(id, DepartureStage::Exporting { slot }, &self.cx);
+        } else {
+            self.begin_departure(id, None);
         }
     }
 
@@ -513,7 +521,7 @@ impl Shard {
         }
         self.remove_group(idx, TransferError::Busy, MembershipError::Unknown, &ReadError::Moving);
         if let GroupKind::Dynamic(slot) = kind {
-            self.catalog.dynamic.unregister((home, slot));
+            self.catalog.dynamic.unregister(CreationKey::new(home, slot));
         }
         self.catalog.withdraw_replica_id(uid, &mut self.peers);
         self.writes.forwarding.forget_groups(|other| other == id);

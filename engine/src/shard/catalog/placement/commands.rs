@@ -90,7 +90,8 @@ impl Catalog {
             peers.counterparts(&groups[idx]).filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
         for (node, groups_max) in others.chain([(cx.node, profile(cx).groups_max)]) {
             if let Ok(position) = nodes.binary_search_by_key(&node, |layout| layout.node) {
-                nodes[position].full |= counts.replicas(node) as u64 >= groups_max;
+                let is_crowded = counts.replicas(node) as u64 >= groups_max;
+                nodes[position].full |= is_crowded;
             }
         }
     }
@@ -105,7 +106,7 @@ impl Catalog {
         }
         let bytes = 8 * state.catalog.encode_words().count();
         *usage = CatalogUsage { until: state.slot.0 + (bytes >> 12) as u64, bytes, counts: Counts::default() };
-        for assignment in state.catalog.placements().iter().flat_map(|all| all.groups.values()) {
+        for assignment in state.catalog.placements().iter().flat_map(|placements| placements.groups.values()) {
             usage.counts.add(assignment.wanted.iter().map(|holder| holder.node));
         }
         for pending in commands.pending.iter().filter(|pending| pending.catalog == idx) {
@@ -149,14 +150,21 @@ impl Catalog {
     ) -> Result<(), String> {
         let is_static = id <= cx.shard_map.groups;
         let is_dynamic = catalog.find(id).is_some();
-        let errors = [
-            (id == 0 || id >= CATALOG_IDS_START, GroupError::BadNumber(id)),
-            (is_new && is_static, GroupError::Configured(id)),
-            (is_new && is_dynamic, GroupError::Exists(id)),
-            (self.placing.has_command_for(id), GroupError::Busy),
-            (!is_new && !is_static && !is_dynamic || catalog.is_dropping(id), GroupError::UnknownGroup(id)),
-        ];
-        if let Some((_, error)) = errors.into_iter().find(|(holds, _)| *holds) {
+        let is_unknown = !is_new && !is_static && !is_dynamic;
+        let error = if id == 0 || id >= CATALOG_IDS_START {
+            Some(GroupError::BadNumber(id))
+        } else if is_new && is_static {
+            Some(GroupError::Configured(id))
+        } else if is_new && is_dynamic {
+            Some(GroupError::Exists(id))
+        } else if self.placing.has_command_for(id) {
+            Some(GroupError::Busy)
+        } else if is_unknown || catalog.is_dropping(id) {
+            Some(GroupError::UnknownGroup(id))
+        } else {
+            None
+        };
+        if let Some(error) = error {
             return Err(error.to_string());
         }
         let is_apart = |shards: usize| !ShardMap { shards: shards as u64, ..cx.shard_map }.is_with_catalog(id);
@@ -168,7 +176,8 @@ impl Catalog {
                  divides {first}, and it has {shards}: upgrade it"
             ));
         }
-        if usage.bytes >= DIRECTORY_BYTES_MAX + catalog.assignment(id).map_or(0, |_| MOVES_BYTES_MAX) {
+        let reserve_bytes = if catalog.assignment(id).is_some() { MOVES_BYTES_MAX } else { 0 };
+        if usage.bytes >= DIRECTORY_BYTES_MAX + reserve_bytes {
             return Err(format!("directory {} is full: drop some of its groups", cx.shard_map.catalog(id)));
         }
         Ok(())
@@ -179,7 +188,8 @@ impl Catalog {
         let is_done = |pending: &mut PendingPlacement| {
             // The creator of a group may use this node's replica next.
             let is_opening = matches!(pending.command, Command::Create { id, .. } if self.openings.contains(id));
-            pending.outcome.get().is_some() && !is_opening || pending.deadline_ns <= cx.now_ns || cx.stopping
+            let is_complete = pending.outcome.get().is_some() && !is_opening;
+            is_complete || pending.deadline_ns <= cx.now_ns || cx.stopping
         };
         for pending in self.placing.commands.pending.extract_if(.., is_done) {
             let catalog = &groups[pending.catalog].apply.catalog;

@@ -14,7 +14,11 @@ pub(super) const LINGER_NS: u64 = 5_000_000_000;
 
 /// Marks the nodes that a group needs connections to. Returns false if it needs all nodes.
 pub(super) fn mark_needed(group: &Group, needed: &mut [bool], peers: &Peers) -> bool {
-    let mut mark = |node| peers.nodes().index_of(node).into_iter().for_each(|node_idx| needed[node_idx] = true);
+    let mut mark = |node| {
+        if let Some(node_idx) = peers.nodes().index_of(node) {
+            needed[node_idx] = true;
+        }
+    };
     let voters = &group.replica.configuration().voters;
     for voter in voters.iter() {
         mark(voter.node);
@@ -22,10 +26,14 @@ pub(super) fn mark_needed(group: &Group, needed: &mut [bool], peers: &Peers) -> 
     match (group.kind, &group.placed) {
         (GroupKind::Vacant, _) => true,
         (GroupKind::Catalog, _) if group.replica.votes() => {
-            let known = |node| group.apply.catalog.placements()?.nodes.get(&node);
-            // A node drained of its replicas may be gone permanently. If not, it dials this node.
-            let nodes = peers.iter().map(|peer| peer.node);
-            nodes.filter(|node| known(*node).is_none_or(|known| !known.drained)).for_each(mark);
+            let placements = group.apply.catalog.placements();
+            for peer in peers.iter() {
+                let known = placements.and_then(|placements| placements.nodes.get(&peer.node));
+                // A node drained of its replicas may be gone permanently. If not, it dials this node.
+                if known.is_none_or(|known| !known.drained) {
+                    mark(peer.node);
+                }
+            }
             true
         }
         (GroupKind::Catalog, _) => !voters.is_empty(),

@@ -1,8 +1,9 @@
 //! Answers queries about which nodes host which groups.
 
 use super::profile;
-use crate::api::outcome::{GroupId, Rejection};
+use crate::api::outcome::{GroupId, NodeId, Rejection};
 use crate::api::placement::{GroupLayout, NodeLayout};
+use crate::codec::wire::placement::Profile;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::leadership::membership::membership;
@@ -26,15 +27,14 @@ pub(crate) fn node_layouts(
     storage: &Storage,
 ) -> Vec<NodeLayout> {
     let group = &groups[catalog_idx];
-    // Only a catalog's voters are connected to all nodes.
     let catalog = &group.apply.catalog;
     let is_voter = group.replica.votes();
-    let own = (cx.node, Some(profile(cx)), true, storage.writer().out_of_space().is_some());
-    let others = peers.counterparts(group).map(|peer| (peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
-    let nodes = others.chain([own]).map(|(node, profile, up, full)| {
-        let known = catalog.placements().and_then(|all| all.nodes.get(&node));
+    let describe = |node: NodeId, profile: Option<Profile>, is_connected: bool, full: bool| {
+        let known = catalog.placements().and_then(|placements| placements.nodes.get(&node));
         let drained = known.is_some_and(|known| known.drained);
-        let is_reachable = up && profile.is_some() || !up && !drained && !is_voter && peers.is_up(node, cx);
+        // Only a catalog's voters are connected to all nodes.
+        let is_reachable =
+            if is_connected { profile.is_some() } else { !drained && !is_voter && peers.is_up(node, cx) };
         NodeLayout {
             node,
             up: is_reachable && !peers.is_banned(node, cx),
@@ -44,8 +44,11 @@ pub(crate) fn node_layouts(
             full,
             drained,
         }
-    });
-    let mut nodes: Vec<NodeLayout> = nodes.collect();
+    };
+    let own = describe(cx.node, Some(profile(cx)), true, storage.writer().out_of_space().is_some());
+    let others =
+        peers.counterparts(group).map(|peer| describe(peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
+    let mut nodes: Vec<NodeLayout> = others.chain([own]).collect();
     nodes.sort_unstable_by_key(|layout| layout.node);
     nodes
 }
@@ -59,9 +62,9 @@ pub(super) fn group_layout(
     peers: &Peers,
 ) -> GroupLayout {
     let assignment = catalog.assignment(group);
-    let voters = || {
-        let idx = groups.find(group).filter(|_| !catalog.is_dropping(group));
-        idx.map(|idx| membership(&groups[idx], cx, peers).voters).unwrap_or_default()
+    let voters = || match groups.find(group) {
+        Some(idx) if !catalog.is_dropping(group) => membership(&groups[idx], cx, peers).voters,
+        _ => Vec::new(),
     };
     let leaving = |placed: &Assignment| match placed.stage {
         Stage::Everywhere => cx.config.nodes().into_iter().filter(|node| !placed.wants(*node)).collect(),
@@ -80,9 +83,9 @@ pub(super) fn group_layout(
 /// The redirect for a group placed only on other nodes: to a node with a replica, normally the preferred leader.
 pub(crate) fn redirect(id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> Option<Rejection> {
     let assignment = groups.assignment_of(id).filter(|assignment| !assignment.wanted.is_empty())?;
-    let others = assignment.holders().filter(|holder| holder.node != cx.node && peers.is_up(holder.node, cx));
+    let mut others: Vec<_> =
+        assignment.holders().filter(|holder| holder.node != cx.node && peers.is_up(holder.node, cx)).collect();
     // The target of a replica move in progress may have no data yet.
-    let mut others: Vec<_> = others.collect();
     others.sort_by_key(|holder| assignment.stage != Stage::Settled && holder.incarnation == assignment.version);
     // Without a connection, this node cannot tell which nodes are down, so it rotates through them.
     let is_connected = |node| peers.peers_on(node).any(|peer| peer.is_up());

@@ -26,6 +26,12 @@ struct Publication {
     target: usize,
 }
 
+impl Publication {
+    fn is_for(self, shard: usize) -> bool {
+        self.host == shard || self.target == shard
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Publisher {
     sent: BTreeMap<GroupId, Publication>,
@@ -52,14 +58,26 @@ impl Catalog {
             return false;
         }
         let previous = self.placing.publisher.sent.remove(&id);
-        self.placing.publisher.sent.extend(next.map(|next| (id, next)));
-        let receives = |of: Option<Publication>, shard| of.is_some_and(|of| of.host == shard || of.target == shard);
-        for shard in (0..cx.shards).filter(|to| *to != own && (receives(previous, *to) || receives(next, *to))) {
-            let listing = listing.filter(|_| receives(next, shard)).map(|(slot, of)| (slot, of.clone()));
-            self.mail.forward(id, shard, MigrationBody::Listing(listing.map(Box::new)), cx);
+        if let Some(next) = next {
+            self.placing.publisher.sent.insert(id, next);
         }
-        let remote = listing.filter(|(slot, of)| *slot > Slot::ZERO && of.incarnation_of(cx.node).is_none());
-        let route = remote.zip(next).map(|((created_slot, _), next)| MigratedTo { created_slot, shard: next.target });
+        for shard in (0..cx.shards).filter(|shard| *shard != own) {
+            if next.is_some_and(|next| next.is_for(shard)) {
+                let listing = listing.map(|(slot, assignment)| Box::new((slot, assignment.clone())));
+                self.mail.forward(id, shard, MigrationBody::Listing(listing), cx);
+            } else if previous.is_some_and(|previous| previous.is_for(shard)) {
+                self.mail.forward(id, shard, MigrationBody::Listing(None), cx);
+            }
+        }
+        // Only a dynamic group without a replica on this node gets a route.
+        let route = if let Some((created_slot, assignment)) = listing
+            && created_slot > Slot::ZERO
+            && assignment.incarnation_of(cx.node).is_none()
+        {
+            next.map(|next| MigratedTo { created_slot, shard: next.target })
+        } else {
+            None
+        };
         cx.shard_table.set_route(id, route);
         true
     }

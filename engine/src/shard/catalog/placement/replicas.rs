@@ -6,7 +6,8 @@
 
 use synod_core::Slot;
 
-use crate::api::roster::{GroupKey, RosterEntry};
+use crate::api::outcome::GroupId;
+use crate::api::roster::RosterEntry;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
@@ -33,7 +34,13 @@ pub(super) enum Clearance {
 
 impl Catalog {
     /// Checks that this shard hosts the group, and brings the roster up to date if the group needs it.
-    pub(super) fn clear(&mut self, (id, slot): GroupKey, assignment: &Assignment, cx: &Context) -> Clearance {
+    pub(super) fn request_clearance(
+        &mut self,
+        id: GroupId,
+        slot: Slot,
+        assignment: &Assignment,
+        cx: &Context,
+    ) -> Clearance {
         let away = cx.shard_table.away(id);
         let entry = cx.shard_table.roster_entry((id, slot));
         // An earlier group with this id may still be on another shard.
@@ -53,7 +60,8 @@ impl Catalog {
         }
         let current = entry.unwrap_or_default();
         let next = assignment.roster_entry(cx.node);
-        if entry.is_none() && cx.shard_map.is_with_catalog(id) || next.incarnation() == current.incarnation() {
+        let needs_no_roster = entry.is_none() && cx.shard_map.is_with_catalog(id);
+        if needs_no_roster || next.incarnation() == current.incarnation() {
             Clearance::Now
         } else if next.supersedes(current) {
             self.placing.roster_writer.request((id, slot), next, cx);
@@ -65,10 +73,19 @@ impl Catalog {
 
     /// Whether a replica can be deleted now. The first call persists the catalog slot that removes it.
     pub(super) fn may_evict(&mut self, idx: GroupIdx, groups: &Groups, storage: &mut Storage) -> bool {
-        let frame = groups.catalog_of(groups[idx].ids.id).map(|(catalog, _)| {
-            *self.placing.evicting.entry(idx).or_insert_with(|| storage.persist_catalog_slot(&groups[catalog]))
-        });
-        !groups[idx].is_machine_in_use() && frame.is_none_or(|frame| storage.is_durable(frame))
+        let is_removal_durable = match groups.catalog_of(groups[idx].ids.id) {
+            Some((catalog_idx, _)) => {
+                let frame = self
+                    .placing
+                    .evicting
+                    .entry(idx)
+                    .or_insert_with(|| storage.persist_catalog_slot(&groups[catalog_idx]));
+                storage.is_durable(*frame)
+            }
+            // The catalog is on another shard, so the roster has recorded the removal.
+            None => true,
+        };
+        !groups[idx].is_machine_in_use() && is_removal_durable
     }
 
     /// Clears the placement state of a deleted replica, and notifies the peers.

@@ -47,10 +47,11 @@ impl RosterWriter {
 
     /// The write for this turn's requests, if there were any.
     pub(super) fn start(&mut self, write_meta: Option<&MetaWriter>) -> Option<StoreOp> {
-        (!self.requested.is_empty()).then(|| {
-            self.in_flight = std::mem::take(&mut self.requested);
-            meta_op(write_meta, Self::ticket(), MigrationUpdate::Roster(self.in_flight.clone()))
-        })
+        if self.requested.is_empty() {
+            return None;
+        }
+        self.in_flight = std::mem::take(&mut self.requested);
+        Some(meta_op(write_meta, Self::ticket(), MigrationUpdate::Roster(self.in_flight.clone())))
     }
 
     /// After an error, the file may hold either version. Both are safe, as no replica was created or deleted yet.

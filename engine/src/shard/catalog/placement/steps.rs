@@ -24,6 +24,7 @@ use crate::codec::wire::placement::PlacementMessage;
 use crate::protocol::log_requests::check_reader_name;
 use crate::protocol::texts::ALREADY_MOVING;
 use crate::shard::Shard;
+use crate::shard::catalog::dynamic_groups::NewReplica;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::clients::replies::Callback;
 use crate::shard::context::Notice;
@@ -69,9 +70,12 @@ impl Shard {
             }
             PlacementMessage::Stays(incarnations) => {
                 for (uid, incarnation) in incarnations {
-                    self.change_peer_replica(peer, uid, |peer| match incarnation {
-                        0 => _ = peer.incarnations.remove(&uid),
-                        _ => _ = peer.incarnations.insert(uid, incarnation),
+                    self.change_peer_replica(peer, uid, |identity| {
+                        if incarnation == 0 {
+                            identity.incarnations.remove(&uid);
+                        } else {
+                            identity.incarnations.insert(uid, incarnation);
+                        }
                     });
                 }
             }
@@ -135,7 +139,9 @@ impl Shard {
         for peer in self.peers.iter_mut() {
             if peer.needed || peer.needed_by_peer {
                 peer.needed_ns = self.cx.now_ns;
-            } else if let Some(connection) = peer.connection.filter(|_| peer.needed_ns + LINGER_NS <= self.cx.now_ns) {
+            } else if let Some(connection) = peer.connection
+                && peer.needed_ns + LINGER_NS <= self.cx.now_ns
+            {
                 self.cx.notices.push(Notice::Close(connection));
             }
         }
@@ -155,15 +161,21 @@ impl Shard {
             peer.is_up() && peer.needed_by_peer && !peer.needed
         });
         let is_voter_up = voters.clone().any(|peer| self.peers[peer].is_up());
-        let sources = voters.chain(dialers).filter(|_| is_voter_up).map(|peer| self.peers[peer].node_idx).collect();
+        let sources = if is_voter_up {
+            voters.chain(dialers).map(|peer| self.peers[peer].node_idx).collect()
+        } else {
+            Vec::new()
+        };
         let unchanged = configuration
             .resize(configuration.phase_2)
             .filter(|next| next.version == 1 && self.peers.has_quorums(&self.groups[idx], next, &self.cx));
         let group = &mut self.groups[idx];
         group.replica.learn_only_from(sources);
-        if let Some(unchanged) = unchanged.filter(|_| {
-            group.replica.leads() && !self.leadership.has_change(group.idx) && self.writes[group.idx].open().is_empty()
-        }) {
+        if let Some(unchanged) = unchanged
+            && group.replica.leads()
+            && !self.leadership.has_change(group.idx)
+            && self.writes[group.idx].open().is_empty()
+        {
             self.reconfigure(idx, unchanged);
         }
     }
@@ -208,7 +220,9 @@ impl Shard {
     ) -> Result<(), Rejection> {
         let pieces = command.pieces();
         let (last, others) = pieces.split_last().expect("a command has bytes");
-        others.iter().try_for_each(|piece| self.propose_catalog_command(idx, CatalogCommand::Piece(*piece), drop))?;
+        for piece in others {
+            self.propose_catalog_command(idx, CatalogCommand::Piece(*piece), drop)?;
+        }
         self.propose_catalog_command_with(idx, CatalogCommand::Piece(*last), token, reply)
     }
 
@@ -240,11 +254,14 @@ impl Shard {
     fn on_catalog_message(&mut self, message: PlacementMessage) {
         let validated = match message {
             PlacementMessage::Wish(wish) => self.command_for(&PlacementCommand::Move(wish), Some(Policy::Pinned)).ok(),
-            PlacementMessage::Settled { id, version } => self.led_catalog_idx(id).ok().and_then(|idx| {
-                let assignment = self.groups[idx].apply.catalog.assignment(id)?;
-                let is_needed = assignment.stage != Stage::Settled && !self.catalog.placing.has_command_for(id);
-                is_needed.then_some((idx, Command::Settle { id, version }))
-            }),
+            PlacementMessage::Settled { id, version } => {
+                let Ok(idx) = self.led_catalog_idx(id) else { return };
+                let Some(assignment) = self.groups[idx].apply.catalog.assignment(id) else { return };
+                if assignment.stage == Stage::Settled || self.catalog.placing.has_command_for(id) {
+                    return;
+                }
+                Some((idx, Command::Settle { id, version }))
+            }
             _ => None,
         };
         if let Some((idx, command)) = validated {
@@ -321,11 +338,11 @@ impl Shard {
         let replica = peer
             .map_or(&self.catalog.dynamic.factory.replica_ids, |peer| &peer.identity().replica_ids)
             .of(group.ids.home);
-        let known = group.apply.catalog.placements().and_then(|all| all.nodes.get(&node));
-        let is_known = known.is_some_and(|known| (known.replica, &known.zone) == (replica, &zone));
+        let known = group.apply.catalog.placements().and_then(|placements| placements.nodes.get(&node));
+        let is_known = known.is_some_and(|known| known.replica == replica && known.zone == zone);
         let command = Command::Node { node, replica, zone };
         let pending = &self.catalog.placing.commands.pending;
-        if !is_known && !pending.iter().any(|other| (other.catalog, &other.command) == (idx, &command)) {
+        if !is_known && !pending.iter().any(|other| other.catalog == idx && other.command == command) {
             self.submit_placement(idx, command, None, self.cx.now_ns + INTERNAL_TIMEOUT_NS, Box::new(drop));
         }
     }
@@ -400,7 +417,7 @@ impl Shard {
     /// Makes one group's local replica match the catalog. Returns false if it must be retried.
     fn reconcile_replica(&mut self, id: GroupId) -> bool {
         let Some((slot, assignment)) = self.groups.listing_of(id) else { return true };
-        let assignment = match self.catalog.clear((id, slot), assignment, &self.cx) {
+        let assignment = match self.catalog.request_clearance(id, slot, assignment, &self.cx) {
             Clearance::Now => assignment.clone(),
             Clearance::Later => return false,
             Clearance::Never => return true,
@@ -421,14 +438,17 @@ impl Shard {
             self.evict(idx);
         }
         let Some(incarnation) = incarnation else { return true };
-        if self.cx.started {
-            self.create_replica((id, slot), incarnation, assignment);
+        if !self.cx.started {
+            return false;
         }
-        self.cx.started
+        self.create_replica(NewReplica { id, slot, incarnation }, assignment);
+        true
     }
 
-    fn create_replica(&mut self, (id, slot): (GroupId, Slot), incarnation: u64, assignment: Assignment) {
+    fn create_replica(&mut self, replica: NewReplica, assignment: Assignment) {
+        let NewReplica { id, slot, incarnation } = replica;
         let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) else { return };
+        // The catalog's slot enters the WAL before the replica's first record, so recovery knows the replica.
         if let Some((catalog_idx, _)) = self.groups.catalog_of(id) {
             self.storage.persist_catalog_slot(&self.groups[catalog_idx]);
         }
@@ -437,7 +457,7 @@ impl Shard {
             self.storage.persist_incarnation(uid, incarnation);
             self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]));
         }
-        let idx = self.catalog.add_group((id, slot), incarnation, machine, &self.cx, &mut self.groups, &self.storage);
+        let idx = self.catalog.add_group(replica, machine, &self.cx, &mut self.groups, &self.storage);
         self.leadership.add_group(&self.groups[idx], &self.cx.config);
         self.storage.push_summary(idx, &self.groups);
         self.assign(idx, assignment);
@@ -452,8 +472,8 @@ impl Shard {
         let preferred = config.preferred_leader.filter(|node| assignment.wants(*node)).or(first);
         self.leadership.prefer(idx, preferred.unwrap_or(0));
         if group.placed.is_none() {
-            self.leadership
-                .campaign_early(idx, self.leadership.preferred(idx) == self.cx.node && group.incarnation == 0);
+            let campaigns_early = self.leadership.preferred(idx) == self.cx.node && group.incarnation == 0;
+            self.leadership.campaign_early(idx, campaigns_early);
         }
         if assignment.stage != Stage::Settled {
             self.catalog.placing.moving.insert(idx);
@@ -469,12 +489,13 @@ impl Shard {
                 awaited_by: None,
             }));
         }
-        if is_dropping && !std::mem::replace(&mut group.dropping, true) {
+        if is_dropping && !group.dropping {
+            group.dropping = true;
             self.writes.reject_open(idx, Rejection::GroupDropped);
         }
         let sources: Vec<usize> =
             self.peers.replica_peers(&self.groups[idx]).into_iter().map(|peer| self.peers[peer].node_idx).collect();
-        for node_idx in sources.iter() {
+        for node_idx in &sources {
             self.peers.set_needed(*node_idx, true);
         }
         self.groups[idx].replica.learn_only_from(sources);
@@ -491,7 +512,9 @@ impl Shard {
         group.forget_cursors(&mut self.cx);
         // After a WAL reset, the node replays the catalog's past evictions. These must not delete current data.
         let owns_data = group.apply.next_index > 1 || group.kind != GroupKind::Static;
-        if let Some(machine) = group.delivery.machine_mut().filter(|_| owns_data) {
+        if let Some(machine) = group.delivery.machine_mut()
+            && owns_data
+        {
             machine.dropped();
         }
         if let GroupKind::Dynamic(slot) = group.kind {
@@ -547,6 +570,25 @@ impl Shard {
     /// Takes one step of a replica move, towards the voters that the catalog specifies.
     fn step_towards_target(&mut self, idx: GroupIdx) {
         let assignment = self.groups[idx].placed().assignment.clone();
+        let ready = self.poll_wanted_nodes(idx, &assignment);
+        let current = self.groups[idx].replica.configuration();
+        let joining: Vec<&Holder> =
+            assignment.wanted.iter().filter(|holder| current.voter_on(holder.node).is_none()).collect();
+        let leaving: Vec<&Voter> = current.voters.iter().filter(|voter| !assignment.wants(voter.node)).collect();
+        if joining.is_empty() && leaving.is_empty() {
+            return self.report_move_if_done(idx, &assignment, &ready);
+        }
+        let Some(next) = self.next_configuration(idx, &assignment, &joining, leaving, &ready) else { return };
+        // A leadership transfer is faster than the election after a leader removes itself.
+        let removes_leader = next.voter_on(self.cx.node).is_none();
+        if removes_leader && self.try_transfer_once(idx, &assignment) {
+            return;
+        }
+        self.reconfigure(idx, next);
+    }
+
+    /// Returns this node and the wanted nodes whose replicas have caught up. Asks the other replicas to catch up.
+    fn poll_wanted_nodes(&mut self, idx: GroupIdx, assignment: &Assignment) -> Vec<NodeId> {
         let mut ready = vec![self.cx.node];
         for node in assignment.wanted.iter().map(|holder| holder.node) {
             let Some(peer) = self.peers.peer_on(&self.groups[idx], node) else { continue };
@@ -558,22 +600,34 @@ impl Shard {
                 await_peer(&mut self.groups[idx], peer, &self.cx, &mut self.peers);
             }
         }
+        ready
+    }
+
+    /// Reports a move as done once the old replicas may be deleted. The voters already match the assignment.
+    fn report_move_if_done(&mut self, idx: GroupIdx, assignment: &Assignment, ready: &[NodeId]) {
+        let group = &self.groups[idx];
+        let wanted = &assignment.wanted;
+        let is_durable = group.replica.low() > group.replica.configured_at();
+        // The old replicas are deleted next, and may have the only copies of the data that this replica lacks.
+        let keeps_sole_copies = group.sole_copies().all(|(node, _)| assignment.wants(node));
+        let is_complete = !group.lacks_state() && !group.lacks_unarchived() && keeps_sole_copies;
+        if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node)) {
+            self.report_move_done(idx);
+        }
+    }
+
+    /// The first change of one voter that advances a move and keeps the quorums reachable. Only `ready` nodes join.
+    fn next_configuration(
+        &self,
+        idx: GroupIdx,
+        assignment: &Assignment,
+        joining: &[&Holder],
+        mut leaving: Vec<&Voter>,
+        ready: &[NodeId],
+    ) -> Option<Configuration> {
         let Self { cx, groups, peers, .. } = self;
         let group = &groups[idx];
-        let wanted = &assignment.wanted;
         let current = group.replica.configuration();
-        let joining: Vec<&Holder> = wanted.iter().filter(|holder| current.voter_on(holder.node).is_none()).collect();
-        let mut leaving: Vec<&Voter> = current.voters.iter().filter(|voter| !assignment.wants(voter.node)).collect();
-        if joining.is_empty() && leaving.is_empty() {
-            let is_durable = group.replica.low() > group.replica.configured_at();
-            // The old replicas are deleted next, and may have the only copies of what this one lacks.
-            let keeps_sole_copies = group.sole_copies().all(|(node, _)| assignment.wants(node));
-            let is_complete = !group.lacks_state() && !group.lacks_unarchived() && keeps_sole_copies;
-            if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node)) {
-                self.report_move_done(idx);
-            }
-            return;
-        }
         // Remove unreachable voters first, and the leader last.
         leaving.sort_by_key(|voter| (voter.node == cx.node, peers.is_up(voter.node, cx)));
         let mut steps = Vec::new();
@@ -586,25 +640,35 @@ impl Shard {
         }
         // Never drop below both the old and the new replica count. But a witness may have to leave to make room for
         // another.
-        let may_leave = |old: &&&Voter| joining.is_empty() || old.is_witness() && current.voters.len() > wanted.len();
-        steps.extend(leaving.iter().filter(may_leave).filter_map(|old| current.remove(old.node)));
-        let Some(next) = steps.into_iter().find(|next| peers.has_quorums(group, next, cx)) else { return };
-        // A leadership transfer is faster than the election after a leader removes itself.
-        if next.voter_on(cx.node).is_none()
-            && !std::mem::replace(&mut groups[idx].placed().transfer_attempted, true)
-            && wanted
-                .iter()
-                .any(|to| self.leadership.begin_transfer(idx, to.node, TRANSFER_TIMEOUT_NS, cx, groups, peers).is_ok())
-        {
-            return;
+        let has_surplus = current.voters.len() > assignment.wanted.len();
+        for old in &leaving {
+            if joining.is_empty() || (old.is_witness() && has_surplus) {
+                steps.extend(current.remove(old.node));
+            }
         }
-        self.reconfigure(idx, next);
+        steps.into_iter().find(|next| peers.has_quorums(group, next, cx))
+    }
+
+    /// Tries, once per assignment, to transfer the leadership to a wanted node. Returns whether a transfer has begun.
+    fn try_transfer_once(&mut self, idx: GroupIdx, assignment: &Assignment) -> bool {
+        let Self { cx, groups, peers, leadership, .. } = self;
+        let placed = groups[idx].placed();
+        if placed.transfer_attempted {
+            return false;
+        }
+        placed.transfer_attempted = true;
+        for holder in &assignment.wanted {
+            if leadership.begin_transfer(idx, holder.node, TRANSFER_TIMEOUT_NS, cx, groups, peers).is_ok() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Proposes a configuration. A rejection is ignored: the callers retry on ticks.
     pub(crate) fn reconfigure(&mut self, idx: GroupIdx, next: Configuration) {
-        self.step_replica(idx, &[], |r, out| {
-            r.reconfigure(next, out);
+        self.step_replica(idx, &[], |replica, out| {
+            replica.reconfigure(next, out);
         });
     }
 
@@ -624,7 +688,7 @@ impl Shard {
         let chosen = group.replica.log().chosen();
         cursors.truncate(if self.cx.is_witness() { 0 } else { PINS_MAX });
         // No new cursor can precede a truncation.
-        for (_, index) in cursors.iter_mut() {
+        for (_, index) in &mut cursors {
             *index = group.apply.control().first_index().max(*index);
         }
         let is_complete = group.has_cursors(&cursors) && !group.lacks_state() && group.missing_requests().is_none();
@@ -634,15 +698,14 @@ impl Shard {
             let leader = self.peers.member_id_of(&self.groups[idx], peer);
             self.redirect_learner(idx, leader);
         }
-        for placed in self.groups[idx].placed.iter_mut() {
+        if let Some(placed) = &mut self.groups[idx].placed {
             placed.awaited_by = Some(peer);
         }
         if is_complete {
             self.peers.send_placement(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 });
         }
-        self.catalog
-            .placing
-            .cursor_updates
-            .extend(cursors.into_iter().map(|(name, index)| (id, uid, name, Some(index))));
+        for (name, index) in cursors {
+            self.catalog.placing.cursor_updates.push((id, uid, name, Some(index)));
+        }
     }
 }
