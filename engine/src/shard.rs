@@ -121,6 +121,15 @@ pub(crate) struct ShardParts<'a> {
     pub(crate) shard: usize,
 }
 
+/// The record in which a peer's message arrived.
+struct ReceivedRecord<'a> {
+    header: &'a RecordHeader,
+    /// The size of the record, with its header.
+    bytes: usize,
+    /// The receive buffer, which holds the message's values.
+    buffer: &'a [u8],
+}
+
 /// How long a stopping shard waits for in-flight proposals and WAL writes.
 pub(crate) const SHUTDOWN_TIMEOUT_NS: u64 = 1_000_000_000;
 
@@ -218,6 +227,7 @@ impl Shard {
         self.leadership.new_leaders.report_ready(&self.cx, &self.groups);
         self.deliver_completions();
         self.step_submitters();
+        // Reads come after `apply_chosen`: a leader issues a read index only once it has applied all chosen slots.
         if self.is_due(Part::Reads) {
             self.serve_reads();
         }
@@ -311,7 +321,9 @@ impl Shard {
     fn flush_peer(&mut self, peer: PeerIdx) {
         let log_end = self.storage.essential_end();
         let fits = self.peers[peer].flush(log_end);
-        if let (true, Some(connection)) = (self.peers[peer].send_stalled, self.peers[peer].connection) {
+        if self.peers[peer].send_stalled
+            && let Some(connection) = self.peers[peer].connection
+        {
             self.peers[peer].close_reason = Some("send stalled: the peer is connected but is not reading");
             self.cx.notices.push(Notice::Close(connection));
         } else if !fits {
@@ -404,7 +416,9 @@ impl Shard {
             if !peer.lost {
                 due_ns = due_ns.min(peer.heartbeat_ns + peer.timeouts(&self.cx).scaled(PEER_LOST_NS));
             }
-            due_ns = due_ns.min(peer.connection.map_or(u64::MAX, |_| peer.heartbeat_due_ns));
+            if peer.connection.is_some() {
+                due_ns = due_ns.min(peer.heartbeat_due_ns);
+            }
         }
         let maintenance_ns = if self.is_replicating() { self.maintenance_due_ns } else { u64::MAX };
         due_ns.min(maintenance_ns).min(self.storage.idle_marker_due_ns().unwrap_or(u64::MAX))
@@ -415,7 +429,7 @@ impl Shard {
         self.leadership.has_change(idx) || self.leadership.transfer(idx).is_some()
     }
 
-    /// Whether rounds are under way. Messages and completions drive them, so maintenance ticks are enough.
+    /// Whether rounds are in progress. Messages and completions drive them, so maintenance ticks are enough.
     fn is_replicating(&self) -> bool {
         self.leadership.has_active_groups() || self.writes.has_slots_in_flight() || !self.storage.frames().is_idle()
     }
@@ -561,8 +575,12 @@ impl Shard {
             }
             let Ok((header, record_body, range)) = record else { return Err(wire::Malformed("a record")) };
             let idx = self.groups.find_uid_again(header.uid, idx_at(step));
-            if idx.filter(|_| takes_accepts).and_then(|idx| self.accept_next(idx, peer, &header, record_body)).is_none()
-            {
+            // The fast path handles the leader's next Accept. Any other record takes the general path.
+            let is_accepted = match idx {
+                Some(idx) if takes_accepts => self.accept_next(idx, peer, &header, record_body).is_some(),
+                _ => false,
+            };
+            if !is_accepted {
                 self.on_record(idx, peer, may_vote, body, range)?;
             }
         }
@@ -618,17 +636,20 @@ impl Shard {
             }
             Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
             Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.is_reserve_spent() => {}
-            Incoming::Hint(hint) => self.step_replica(idx, &[], |r, out| r.receive_hint(member, hint, out)),
+            Incoming::Hint(hint) => self.step_replica(idx, &[], |replica, out| replica.receive_hint(member, hint, out)),
             Incoming::Vote(vote, _)
                 if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
-            Incoming::Message(message) => self.on_message(idx, (peer, member), message, (&header, range.len()), body),
+            Incoming::Message(message) => {
+                let record = ReceivedRecord { header: &header, bytes: range.len(), buffer: body };
+                self.on_message(idx, peer, member, message, record);
+            }
             Incoming::Vote(vote, log_end) => {
                 self.peers.record_peer_log_end(peer, log_end);
                 self.leadership.defer_to_transfer_target(&self.groups[idx], &vote);
                 if matches!(vote, Vote::Report { .. }) {
                     self.on_report(idx);
                 }
-                self.step_replica(idx, body, |r, out| r.receive_vote(member, vote, out));
+                self.step_replica(idx, body, |replica, out| replica.receive_vote(member, vote, out));
             }
             // A witness's apply state is useless to a replica that lacks the trimmed entries.
             Incoming::State(_) if self.peers.replica_of(&self.groups[idx], peer).is_witness() => {}
@@ -643,14 +664,13 @@ impl Shard {
     }
 
     /// Passes a peer's message to a replica, unless a lease or backpressure forbids it: the sender retransmits.
-    /// `header` and `bytes` describe the message's record in the `received` buffer.
     fn on_message(
         &mut self,
         idx: GroupIdx,
-        (peer, member): (PeerIdx, MemberId),
+        peer: PeerIdx,
+        member: MemberId,
         message: Message<Payload>,
-        (header, bytes): (&RecordHeader, usize),
-        received: &[u8],
+        record: ReceivedRecord<'_>,
     ) {
         let Self { cx, groups, peers, storage, catch_up, leadership, .. } = self;
         if let Message::PreVote { .. } = message {
@@ -664,10 +684,10 @@ impl Shard {
         if !storage.has_memory_for(&groups[idx], &message) {
             return mark(Mark::MemoryFull);
         }
-        let progress = CatchUpProgress::from_message(&message, header);
-        catch_up.account_learned(&mut groups[idx], progress, bytes, cx);
+        let progress = CatchUpProgress::from_message(&message, record.header);
+        catch_up.account_learned(&mut groups[idx], progress, record.bytes, cx);
         leadership.pin_if_manual_transfer(&groups[idx], &message, peers);
-        self.step_replica(idx, received, |replica, out| replica.receive(member, message, out));
+        self.step_replica(idx, record.buffer, |replica, out| replica.receive(member, message, out));
         self.update_catch_up(idx, member, progress);
         self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
     }
@@ -765,7 +785,7 @@ impl Shard {
     /// Steps down in all groups for shutdown, and fails all pending requests.
     pub(crate) fn resign_all(&mut self) {
         for idx in self.groups.indexes() {
-            self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
+            self.step_replica(idx, &[], |replica, out| replica.quorum_lost(out));
             self.wake_readers(idx);
         }
         self.writes.forwarding.fail_all();

@@ -1,12 +1,19 @@
 //! Delivers chosen entries to the state machines, in order: from memory, or replayed from the WAL.
 //!
+//! The way of a chosen slot:
+//!
+//! 1. `Shard::on_chosen` schedules the group, and `Shard::apply_chosen` applies its chosen slots in order.
+//! 2. The group's apply state decides the slot's effect. A duplicate or void batch has no entries to deliver.
+//! 3. `Applier::deliver` passes a batch on only if it contains the state machine's next index. So no entry is applied
+//!    twice or out of order, whether the batch is newly chosen or [replayed](replay).
+//! 4. The proposer's outcome is deferred while [`Applier::awaits_machine`] holds for the slot's last index.
+//!
 //! Invariants:
 //! - Slots are applied one at a time, in order, and only once chosen.
 //! - A state machine receives entries in index order, without gaps, and a large entry only complete.
 //! - A group has at most one replay in progress: a WAL read or a reassembly.
 
 pub(crate) mod delivery;
-
 pub(crate) mod reassembly;
 pub(crate) mod replay;
 pub(crate) mod stalls;

@@ -1,5 +1,5 @@
-//! What every component of a shard needs: the clock, the node's config, and the ways to report to the driver and to the
-//! embedder.
+//! The state that every component of a shard needs: the clock, the node's config, and the ways to report to the
+//! driver and to the embedder.
 //!
 //! Invariant: time and randomness come only from the driver and the seed, so the simulator can replay a run.
 
@@ -118,7 +118,10 @@ impl Context {
 
     /// Returns the fatal error, if there is one.
     pub(crate) fn check_failure(&self) -> Result<(), String> {
-        self.fatal.clone().map_or(Ok(()), Err)
+        match &self.fatal {
+            Some(reason) => Err(reason.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Whether this node is a witness: its replicas store votes but no entries.

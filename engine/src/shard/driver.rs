@@ -159,9 +159,12 @@ impl Shard {
 
     /// In a new cluster: fails if a state machine claims to have entries.
     pub(crate) fn check_empty_machines(&self) -> Result<(), String> {
-        let ahead =
-            self.groups.iter().find_map(|group| Some(ahead_of_history(group.ids.id, group.machine_beyond_log()?, 0)));
-        ahead.map_or(Ok(()), Err)
+        for group in self.groups.iter() {
+            if let Some(durable_index) = group.machine_beyond_log() {
+                return Err(ahead_of_history(group.ids.id, durable_index, 0));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn set_apply_scheduler(&mut self, scheduler: ApplyScheduler) {
@@ -208,14 +211,17 @@ impl Shard {
             ),
         };
         // A frame that is already due waits for another event, such as a vote.
-        let frame_ns = Some(self.writes.next_frame_ns(&self.storage, now_ns)).filter(|frame_ns| *frame_ns > now_ns);
-        let due_ns = due_ns.min(self.storage.next_read_ns());
-        Wake { at_ns: due_ns.min(self.tick_due_ns()).min(frame_ns.unwrap_or(u64::MAX)), proposals }
+        let next_frame_ns = self.writes.next_frame_ns(&self.storage, now_ns);
+        let frame_ns = if next_frame_ns > now_ns { next_frame_ns } else { u64::MAX };
+        let at_ns = due_ns.min(self.storage.next_read_ns()).min(self.tick_due_ns()).min(frame_ns);
+        Wake { at_ns, proposals }
     }
 
     /// The time of [`Shard::next_wake`] has come.
     pub(crate) fn on_wake(&mut self) {
-        self.producers.due |= self.producers.due_ns() <= self.cx.now_ns;
+        if self.producers.due_ns() <= self.cx.now_ns {
+            self.producers.due = true;
+        }
         if self.tick_due_ns() <= self.cx.now_ns {
             self.tick();
         }
@@ -249,7 +255,9 @@ impl Shard {
     /// Calls `send` for each connection that may have new bytes to send.
     pub(crate) fn flush_outboxes(&mut self, mut send: impl FnMut(u64, &mut PeerOutbox)) {
         for peer in self.peers.iter_mut() {
-            if let Some(connection) = peer.connection.filter(|_| !peer.outbox.is_empty()) {
+            if let Some(connection) = peer.connection
+                && !peer.outbox.is_empty()
+            {
                 send(connection, &mut peer.outbox);
             }
         }
@@ -258,7 +266,7 @@ impl Shard {
 
     /// The outbox of a connection to a peer or a client.
     pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut PeerOutbox> {
-        if let Some(peer) = self.peers.iter_mut().find(|p| p.connection == Some(connection)) {
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.connection == Some(connection)) {
             return Some(&mut peer.outbox);
         }
         self.clients.outbox(connection)
@@ -267,9 +275,11 @@ impl Shard {
 
 /// Most queues are empty in most turns, and even an empty `Drain` costs a call.
 #[inline]
-fn drain<T>(queue: &mut Vec<T>, take: impl FnMut(T)) {
+fn drain<T>(queue: &mut Vec<T>, mut take: impl FnMut(T)) {
     if !queue.is_empty() {
-        queue.drain(..).for_each(take);
+        for item in queue.drain(..) {
+            take(item);
+        }
     }
 }
 

@@ -217,6 +217,7 @@ impl Group {
             .map(Slot)
             .filter_map(|slot| log.get(slot).map(|entry| (slot, entry.accepted, entry.value.origin)));
         Summary {
+            // The WAL segment with the record of the promise may be deleted, so the summary must carry the promise.
             promised: self.replica.promised(),
             chosen: log.chosen(),
             apply: self.apply.at_entry_boundary(),
@@ -245,18 +246,16 @@ impl Group {
     #[inline]
     pub(crate) fn check_writer(&self, kind_fields: Option<KindFields>, entries: usize) -> Result<(), Rejection> {
         if !self.apply.has_control() {
-            Ok(())
-        } else if self
-            .apply
-            .refusal(BatchKind::of(self.convert_session_id(kind_fields).unwrap_or(KindFields::PLAIN)), entries)
-            .is_some()
-        {
-            Err(Rejection::Refused)
-        } else if self.apply.backup().is_restoring() && !is_restored(kind_fields) {
-            Err(Overload::Machine.rejection())
-        } else {
-            Ok(())
+            return Ok(());
         }
+        let kind = BatchKind::of(self.convert_session_id(kind_fields).unwrap_or(KindFields::PLAIN));
+        if self.apply.refusal(kind, entries).is_some() {
+            return Err(Rejection::Refused);
+        }
+        if self.apply.backup().is_restoring() && !is_restored(kind_fields) {
+            return Err(Overload::Machine.rejection());
+        }
+        Ok(())
     }
 
     /// The last index that survives a restart without the WAL: in the state machine's storage or in a checkpoint.

@@ -136,8 +136,10 @@ impl Groups {
     /// replica that [`Self::find`] returns may be of a dropped predecessor.
     #[inline(always)]
     pub(crate) fn current_uid(&self, id: GroupId, cx: &Context) -> Option<u128> {
-        let local = self.find(id).map(|idx| &self[idx]);
-        if let Some(group) = local.filter(|group| !group.dropping || self.catalog_of(id).is_none()) {
+        if let Some(idx) = self.find(id)
+            && let group = &self[idx]
+            && (!group.dropping || self.catalog_of(id).is_none())
+        {
             return Some(group.ids.uid);
         }
         self.listed_uid(id, cx)
@@ -146,7 +148,10 @@ impl Groups {
     fn listed_uid(&self, id: GroupId, cx: &Context) -> Option<u128> {
         let created_slot = match self.catalog_of(id) {
             _ if (1..=self.shard_map.groups).contains(&id) => Slot::ZERO,
-            Some((_, catalog)) => catalog.find(id)?.0,
+            Some((_, catalog)) => {
+                let (created_slot, _) = catalog.find(id)?;
+                created_slot
+            }
             None => cx.shard_table.route(id)?.created_slot,
         };
         Some(cx.config.uid_of_group(id, created_slot))
@@ -159,8 +164,14 @@ impl Groups {
 
     /// Whether the shard knows that a catalog lists a dynamic group that is not being dropped.
     pub(crate) fn is_listed(&self, id: GroupId) -> bool {
-        self.catalog_of(id).and_then(|(_, catalog)| catalog.find(id)).is_some_and(|(_, group)| !group.dropping)
-            || self.listings.get(id).is_some_and(|(slot, of)| slot > Slot::ZERO && !of.wanted.is_empty())
+        if let Some((_, catalog)) = self.catalog_of(id)
+            && let Some((_, group)) = catalog.find(id)
+            && !group.dropping
+        {
+            return true;
+        }
+        let Some((created_slot, assignment)) = self.listings.get(id) else { return false };
+        created_slot > Slot::ZERO && !assignment.wanted.is_empty()
     }
 
     pub(crate) fn find_uid(&self, uid: u128) -> Option<GroupIdx> {
@@ -233,7 +244,9 @@ impl Groups {
     pub(crate) fn push(&mut self, group: Group) -> GroupIdx {
         let idx =
             self.free.pop().or(GroupIdx::new(self.all.len()).successor()).expect("a new position has a successor");
-        self.tombstones.extend(group.is_vacant().then_some(idx));
+        if group.is_vacant() {
+            self.tombstones.push(idx);
+        }
         if let Some(tombstone) = self.all.get_mut(idx.position()) {
             // The removed group's uid may be in use again, after a move back to this shard.
             tombstone.ids.uid = u128::MAX;
@@ -274,7 +287,9 @@ impl Groups {
         if self.find(id) == Some(idx) {
             match self.dense_position(id) {
                 Some(position) => self.by_number[position] = None,
-                None => drop(self.others.remove(&id)),
+                None => {
+                    self.others.remove(&id);
+                }
             }
         }
         self.by_uid.remove(&uid);
@@ -306,8 +321,12 @@ impl Groups {
         let Group { kind, ref ids, .. } = self.all[idx.position()];
         match (kind, self.dense_position(ids.id)) {
             (GroupKind::Vacant, _) => return,
-            (GroupKind::Catalog, _) => drop(self.catalogs.insert(ids.home, idx)),
-            (_, None) => drop(self.others.insert(ids.id, idx)),
+            (GroupKind::Catalog, _) => {
+                self.catalogs.insert(ids.home, idx);
+            }
+            (_, None) => {
+                self.others.insert(ids.id, idx);
+            }
             (_, Some(position)) => {
                 self.by_number.resize(self.by_number.len().max(position + 1), None);
                 self.by_number[position] = Some(idx);
@@ -320,9 +339,13 @@ impl Groups {
     /// The position in `by_number`, for a static group that belongs to this shard by default.
     fn dense_position(&self, id: GroupId) -> Option<usize> {
         let is_dense = id <= self.shard_map.groups && self.shard_map.shard_of(id) == self.shard;
+        if !is_dense {
+            return None;
+        }
         // A division is slow, and each proposal comes here.
         let shards = self.shard_map.shards;
-        is_dense.then(|| if shards.is_power_of_two() { id >> shards.ilog2() } else { id / shards } as usize)
+        let position = if shards.is_power_of_two() { id >> shards.ilog2() } else { id / shards };
+        Some(position as usize)
     }
 }
 

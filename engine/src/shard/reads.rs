@@ -38,6 +38,7 @@ pub(crate) struct GroupReads {
 }
 
 impl Reads {
+    /// Whether any tailing read or index read waits in the group.
     pub(crate) fn wait_in(&self, idx: GroupIdx) -> bool {
         !self.groups[idx].waiters.is_empty() || !self.groups[idx].index_reads.is_empty()
     }

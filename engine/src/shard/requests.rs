@@ -45,16 +45,17 @@ impl Shard {
             ShardRequest::Submit(ref submission) => self.writes.scheduler.on_proposals(submission.calls()),
             _ => {}
         }
-        if let Some(call) = needs_lookup(group, &request, &self.cx, &self.groups) {
-            return self.start_lookup(group, request, call);
+        if let Some((uid, deadline_ns)) = needs_lookup(group, &request, &self.cx, &self.groups) {
+            return self.start_lookup(group, request, uid, deadline_ns);
         }
         self.dispatch(group, request);
     }
 
-    fn start_lookup(&mut self, group: GroupId, request: ShardRequest, call: (Option<u128>, u64)) {
+    /// Holds a request until its lookup has ended, or rejects the request if too many wait.
+    fn start_lookup(&mut self, group: GroupId, request: ShardRequest, uid: Option<u128>, deadline_ns: u64) {
         let Self { cx, groups, peers, reads, catalog, clients, .. } = self;
         cx.due.mark(Part::Catalog);
-        match catalog.lookups.start((group, request), call, cx, groups, peers, reads) {
+        match catalog.lookups.start((group, request), (uid, deadline_ns), cx, groups, peers, reads) {
             None => {}
             Some(ShardRequest::Submit(mut submission)) => submission.fail(Overload::Group.rejection().into()),
             Some(ShardRequest::LogCall(request)) => self.respond_to(request.caller, Overload::Group.rejection().into()),
@@ -90,7 +91,8 @@ impl Shard {
             ShardRequest::Uid { reply } => {
                 let is_live = self.groups.is_listed(group)
                     || self.groups.find(group).is_some_and(|idx| !self.groups[idx].dropping);
-                reply(self.groups.current_uid(group, &self.cx).filter(|_| is_live));
+                let uid = if is_live { self.groups.current_uid(group, &self.cx) } else { None };
+                reply(uid);
             }
             ShardRequest::Bind(binding) => {
                 if let Some(idx) = self.groups.find(group).filter(|idx| !self.groups[*idx].dropping) {

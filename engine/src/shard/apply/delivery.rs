@@ -34,11 +34,20 @@ use crate::state::compression;
 use crate::state::group_idx::GroupIdx;
 use crate::state::requests::block;
 
+/// The byte limits for the batches that wait for apply threads.
+#[derive(Clone, Copy)]
+struct QueueLimits {
+    /// For one group's queue.
+    queue_bytes: usize,
+    /// For all of the shard's queues and jobs together.
+    total_bytes: usize,
+}
+
 /// A shard's apply queues and jobs.
 #[derive(Default)]
 pub(crate) struct ApplyScheduler {
-    /// Byte limits for one queue, and for all queues and jobs together; `None` without apply threads.
-    limits: Option<(usize, usize)>,
+    /// `None` without apply threads.
+    limits: Option<QueueLimits>,
     /// The bytes in all apply queues and jobs.
     bytes: usize,
     /// Groups that may have work for an apply thread. May contain duplicates.
@@ -63,7 +72,7 @@ impl ApplyScheduler {
     }
 
     pub(crate) fn on_threads_with_limits(queue_bytes: usize, total_bytes: usize) -> Self {
-        Self { limits: Some((queue_bytes, total_bytes)), ..Self::default() }
+        Self { limits: Some(QueueLimits { queue_bytes, total_bytes }), ..Self::default() }
     }
 
     pub(crate) fn has_threads(&self) -> bool {
@@ -91,10 +100,11 @@ pub(crate) fn ahead_of_history(group: GroupId, durable_index: u64, last_index: u
 }
 
 impl Applier {
-    /// Notes that a group has newly chosen slots.
+    /// Adds a group with newly chosen slots to the list of groups to apply, unless it is listed already.
     #[inline]
     pub(crate) fn schedule(&mut self, idx: GroupIdx, group: &mut Group) {
-        if !std::mem::replace(&mut group.has_chosen_slots, true) {
+        if !group.has_chosen_slots {
+            group.has_chosen_slots = true;
             self.chosen.push(idx);
         }
     }
@@ -105,9 +115,10 @@ impl Applier {
 
     /// Whether the apply queues have room for the group's next batch. If not, delivery is retried when a job finishes.
     pub(super) fn has_apply_room(&mut self, group: &Group) -> bool {
-        let Some((queue_bytes, total_bytes)) = self.scheduler.limits else { return true };
+        let Some(QueueLimits { queue_bytes, total_bytes }) = self.scheduler.limits else { return true };
         let is_full = group.delivery.queue.as_ref().is_some_and(|queue| queue.bytes() > queue_bytes);
-        let has_room = !is_full && self.scheduler.bytes <= total_bytes || !group.has_machine();
+        let is_within_limits = !is_full && self.scheduler.bytes <= total_bytes;
+        let has_room = is_within_limits || !group.has_machine();
         if !has_room {
             mark(Mark::ApplyQueueFull);
             self.scheduler.blocked.insert(group.idx);
@@ -148,14 +159,17 @@ impl Applier {
         delivery: Delivery<B>,
         cx: &mut Context,
     ) {
-        if group.delivery.machine.is_none() && !group.is_machine_in_job() || cx.has_failed() {
+        let is_machine_absent = group.delivery.machine.is_none() && !group.is_machine_in_job();
+        if is_machine_absent || cx.has_failed() {
             return;
         }
         debug_assert!(group.delivery.machine.is_none() || !group.is_machine_in_job(), "a state machine has one owner");
         let entries = delivery.entries();
         let next = delivery.first_index + entries.len() as u64;
-        // After a power failure, a state machine with its own storage may be ahead of the log: a slot chosen by the
-        // other voters can be applied before it is durable here.
+        // Only the batch with the state machine's next index is delivered, so each entry is applied once and in order.
+        // A later batch would leave a gap, and comes again in a replay. An earlier batch is applied already: after a
+        // power failure, a state machine with its own storage may be ahead of the log, since a slot chosen by the other
+        // voters can be applied before it is durable here.
         if !(delivery.first_index..next).contains(&delivery.needed_index) {
             return;
         }
@@ -164,7 +178,9 @@ impl Applier {
         if is_request && delivery.needed_index == delivery.first_index {
             group.delivery.responses.keep([(delivery.first_index, entries.len())].into_iter());
         }
-        if let (false, Some(machine)) = (self.scheduler.has_threads(), &mut group.delivery.machine) {
+        if !self.scheduler.has_threads()
+            && let Some(machine) = &mut group.delivery.machine
+        {
             let id = group.ids.id;
             let batch = delivery.batch(entries, &**machine, &group.delivery.responses);
             if let Err(error) = self.scheduler.slow_applies.measure(id, || machine.apply(&batch)) {
@@ -205,12 +221,16 @@ impl Applier {
 
     /// Whether an outcome must wait for the state machine to apply `index`.
     pub(crate) fn awaits_machine(&self, group: &Group, index: u64) -> bool {
-        // A replay that awaits a repair goes on with a good copy or a checkpoint.
+        // A replay that awaits a repair continues with a good copy or a checkpoint.
         let awaits_repair = || group.retention.replay_awaits_repair;
         if self.scheduler.has_threads() {
-            group.applied_next() <= index && group.has_machine() && (!group.checkpoints.needs_fetch || awaits_repair())
+            // A delivered entry may still be in a queue or a job, so only `applied_next` shows that it is applied.
+            let is_unapplied = group.applied_next() <= index;
+            is_unapplied && group.has_machine() && (!group.checkpoints.needs_fetch || awaits_repair())
         } else {
-            group.delivery.machine_next <= index && (group.delivery.replaying || group.has_machine() && awaits_repair())
+            // On the shard's thread an entry is applied as it is delivered.
+            let is_unapplied = group.delivery.machine_next <= index;
+            is_unapplied && (group.delivery.replaying || (group.has_machine() && awaits_repair()))
         }
     }
 
@@ -224,10 +244,12 @@ impl Applier {
         while let Some(idx) = self.scheduler.due.pop() {
             let group = &mut groups[idx];
             let GroupDelivery { queue, machine, responses, machine_next, .. } = &mut group.delivery;
-            let ids = (idx, group.ids.id);
-            let job = queue.as_mut().and_then(|queue| queue.start_job(ids, machine, responses, *machine_next));
-            self.scheduler.jobs_in_flight += usize::from(job.is_some());
-            self.scheduler.jobs.extend(job);
+            if let Some(queue) = queue
+                && let Some(job) = queue.start_job(idx, group.ids.id, machine, responses, *machine_next)
+            {
+                self.scheduler.jobs_in_flight += 1;
+                self.scheduler.jobs.push(job);
+            }
             debug_assert!(self.scheduler.jobs.len() <= self.scheduler.jobs_in_flight);
         }
     }

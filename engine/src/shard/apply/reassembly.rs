@@ -116,17 +116,25 @@ impl Applier {
         debug_assert!(first < last, "a large entry has several parts");
         let number = self.reassembly.next_job;
         self.reassembly.next_job += 1;
-        let next = first;
-        let bytes = Vec::new();
-        let job = ReassemblyJob { number, group: idx, index, first, last, next, bytes, reading: false, consumer };
+        let job = ReassemblyJob {
+            number,
+            group: idx,
+            index,
+            first,
+            last,
+            next: first,
+            bytes: Vec::new(),
+            reading: false,
+            consumer,
+        };
         self.reassembly.jobs.push_back(job);
     }
 
-    /// Appends a large entry's parts from memory, at most `parts` of them, or starts a WAL read for the next ones.
+    /// Appends a large entry's parts from memory, at most `parts_left` of them, or starts a WAL read for the next ones.
     pub(super) fn step_reassembly(
         &mut self,
         job: &mut ReassemblyJob,
-        parts: &mut usize,
+        parts_left: &mut usize,
         groups: &Groups,
         storage: &mut Storage,
     ) -> ReassemblyStep {
@@ -136,7 +144,7 @@ impl Applier {
             return if job.reading { ReassemblyStep::Pending } else { ReassemblyStep::Trimmed };
         }
         while !job.reading && job.next <= job.last {
-            if *parts == 0 {
+            if *parts_left == 0 {
                 self.reassembly.has_more_work = true;
                 return ReassemblyStep::Pending;
             }
@@ -146,15 +154,13 @@ impl Applier {
                 let Body::Batch(payload) = &entry.value.body else { unreachable!("parts are batches") };
                 payload.with_body(|body| job.bytes.extend_from_slice(body));
                 job.next = job.next.next();
-                *parts -= 1;
+                *parts_left -= 1;
                 continue;
             }
             // Slots above the log's floor (the last slot evicted from memory) may not be on disk yet.
             let end = job.last.min(log.floor()).min(Slot(job.next.0 + GATHER_PARTS_PER_TURN as u64 - 1));
-            let locations = (job.next.0..=end.0).map(|slot| storage.index().get(group.ids.uid, slot));
-            let Some(locations) =
-                locations.map(|location| Some(location?.record())).collect::<Option<Vec<RecordPlace>>>()
-            else {
+            let locate = |slot| Some(storage.index().get(group.ids.uid, slot)?.record());
+            let Some(locations) = (job.next.0..=end.0).map(locate).collect::<Option<Vec<RecordPlace>>>() else {
                 return ReassemblyStep::Missing;
             };
             mark(Mark::LargeFromLog);
@@ -186,11 +192,8 @@ impl Applier {
                 group.delivery.reassembling_from = None;
                 let needed_index = group.delivery.machine_next;
                 let large = Some((bytes.len() as u32).to_le_bytes());
-                self.deliver(
-                    &mut groups[idx],
-                    Delivery { slot: last, first_index: index, needed_index, large, bytes },
-                    cx,
-                );
+                let delivery = Delivery { slot: last, first_index: index, needed_index, large, bytes };
+                self.deliver(group, delivery, cx);
                 self.replay_to_machine(idx, cx, groups, peers, storage);
             }
             ReassemblyConsumer::Reader(request) => {

@@ -7,6 +7,7 @@ use super::Applier;
 use crate::api::limits::READ_BYTES_MAX;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
@@ -26,44 +27,22 @@ impl Applier {
         let group = &groups[idx];
         // With apply threads, a migrating group must keep replaying: outcomes are waiting for its state machine.
         let is_paused = group.frozen && !self.scheduler.has_threads();
-        let waits =
-            group.delivery.replaying || group.checkpoints.restore.is_some() || group.checkpoints.restoring || is_paused;
-        let has_all = group.delivery.machine_next >= group.apply.next_index;
-        if !group.has_machine() || waits || has_all || cx.has_failed() || !self.has_apply_room(&groups[idx]) {
+        let is_restoring = group.checkpoints.restore.is_some() || group.checkpoints.restoring;
+        let must_wait = group.delivery.replaying || is_restoring || is_paused;
+        let is_caught_up = group.delivery.machine_next >= group.apply.next_index;
+        if !group.has_machine() || must_wait || is_caught_up || cx.has_failed() {
+            return;
+        }
+        if !self.has_apply_room(group) {
             return;
         }
         let group = &mut groups[idx];
         if storage.repair_of_entry(idx, group.delivery.machine_next, group).is_some() {
-            return group.retention.replay_awaits_repair = true;
+            group.retention.replay_awaits_repair = true;
+            return;
         }
         if group.delivery.machine_next < group.first_index() {
-            let id = group.ids.id;
-            let next = group.delivery.machine_next;
-            let first = group.first_index();
-            if group.checkpoints.supported && group.is_loading() {
-                group.checkpoints.needs_fetch = true;
-            } else if group.checkpoints.supported && !peers.is_empty() {
-                mark(Mark::CheckpointLacks);
-                tracing::error!(
-                    group = id,
-                    next,
-                    first,
-                    "entries that the state machine needs were trimmed, and there is no intact checkpoint: \
-                     requesting one from the other nodes"
-                );
-                group.checkpoints.needs_fetch = true;
-            } else if group.dropping || group.replica.configuration().is_end() {
-                // `dropped` may have deleted the data just before a crash.
-            } else if group.checkpoints.supported {
-                cx.fail(group.describe_missing_state());
-            } else {
-                cx.fail(format!(
-                    "the state machine of group {id} needs index {next}, but the log begins at {first}: restore its \
-                     data from a backup that holds index {} or later",
-                    first - 1
-                ));
-            }
-            return;
+            return on_needed_entries_trimmed(group, cx, peers);
         }
         let start = group.indexes.partition_point(|(_, first)| *first <= group.delivery.machine_next) - 1;
         let (slot, _) = group.indexes.at(start);
@@ -94,5 +73,36 @@ impl Applier {
             let Body::Batch(payload) = &value.body else { unreachable!("only batches have indexes") };
             payload.with_body(|body| self.deliver_batch(&mut groups[idx], slot, first, body, cx));
         }
+    }
+}
+
+/// Handles a state machine whose next entry is before the log's start. Skipping the gap would make the replica diverge,
+/// so the group fetches a checkpoint. If it cannot, the shard stops, unless the group is ending anyway.
+fn on_needed_entries_trimmed(group: &mut Group, cx: &mut Context, peers: &Peers) {
+    let id = group.ids.id;
+    let next = group.delivery.machine_next;
+    let first = group.first_index();
+    if group.checkpoints.supported && group.is_loading() {
+        group.checkpoints.needs_fetch = true;
+    } else if group.checkpoints.supported && !peers.is_empty() {
+        mark(Mark::CheckpointLacks);
+        tracing::error!(
+            group = id,
+            next,
+            first,
+            "entries that the state machine needs were trimmed, and there is no intact checkpoint: \
+             requesting one from the other nodes"
+        );
+        group.checkpoints.needs_fetch = true;
+    } else if group.dropping || group.replica.configuration().is_end() {
+        // `dropped` may have deleted the data just before a crash.
+    } else if group.checkpoints.supported {
+        cx.fail(group.describe_missing_state());
+    } else {
+        cx.fail(format!(
+            "the state machine of group {id} needs index {next}, but the log begins at {first}: restore its \
+             data from a backup that holds index {} or later",
+            first - 1
+        ));
     }
 }

@@ -11,7 +11,7 @@ use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::context::due::Part;
-use crate::shard::group::apply_job::ApplyDone;
+use crate::shard::group::apply_job::{ApplyDone, TakenSnapshot};
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor};
 use crate::shard::storage::batches::{batches_within, expansion_of};
@@ -47,10 +47,8 @@ impl Shard {
                 let far = self.applier.chosen.iter().nth_back(FAR).copied();
                 if near.replica.leads() {
                     self.prefetch(PrefetchFor::Apply, far);
-                } else {
-                    if let Some(idx) = far {
-                        self.groups.prefetch(PrefetchFor::Apply, idx);
-                    }
+                } else if let Some(far) = far {
+                    self.groups.prefetch(PrefetchFor::Apply, far);
                 }
                 near.prefetch_next_batch();
                 self.writes.forwarding.prefetch(near.ids.id);
@@ -58,12 +56,15 @@ impl Shard {
             let group = &mut self.groups[idx];
             group.has_chosen_slots = false;
             let chosen = group.replica.log().chosen();
+            // Every slot up to the commit index is chosen, and each step applies the slot after the last applied one.
+            // So all replicas apply the same values in the same order.
             while self.groups[idx].apply.slot < chosen {
                 self.apply_next(idx);
                 if self.cx.has_failed() {
                     return;
                 }
             }
+            // Readers see only the entries below the apply state's next index, so they are woken last.
             self.wake_readers(idx);
             self.reads.hint_subscribers(idx, &self.cx, &self.groups, &mut self.peers);
         }
@@ -83,6 +84,8 @@ impl Shard {
             Body::Batch(batch) if !value.is_stub() => Some(batch.header()),
             _ => None,
         };
+        // The apply state decides whether the batch takes effect, before the state machine sees any entry. So a session's
+        // batch that is chosen a second time is not delivered again.
         let effect = match batch {
             Some(batch) if batch.client == 0 || is_session(batch.client) => {
                 group.apply.apply_batch(slot, origin, batch)
@@ -91,11 +94,8 @@ impl Shard {
         };
         match (effect, batch) {
             (Effect::Entries { first_index }, Some(batch)) => {
-                self.deliver_entries(
-                    idx,
-                    (batch, origin),
-                    Committed { slot: slot.0, first_index, count: batch.entries },
-                );
+                let committed = Committed { slot: slot.0, first_index, count: batch.entries };
+                self.deliver_entries(idx, batch, origin, committed);
                 if self.cx.has_failed() {
                     return;
                 }
@@ -113,6 +113,8 @@ impl Shard {
         catch_up.record_checksum(group, cx, peers);
         debug_assert!(leads || writes[idx].in_flight().is_empty(), "stepping down fails all proposals");
         if leads {
+            // The proposals are decided only after the delivery. `origin` tells whether the chosen value is this
+            // leader's own batch.
             writes.resolve_slot(group, (slot, origin), effect, cx, applier);
         }
     }
@@ -123,8 +125,10 @@ impl Shard {
         let Self { cx, groups, peers, storage, applier, writes, catalog, .. } = self;
         let group = &mut groups[idx];
         let value = group.replica.log().get(slot).expect("the slot is in memory").value.clone();
-        let sizes = |of: &CatalogState| (of.len(), of.placements().map_or(0, |all| all.groups.len()));
-        let (listed, placed) = sizes(&group.apply.catalog);
+        let placed_groups =
+            |catalog: &CatalogState| catalog.placements().map_or(0, |placements| placements.groups.len());
+        let listed_before = group.apply.catalog.len();
+        let placed_before = placed_groups(&group.apply.catalog);
         let kind = if let Body::Batch(batch) = &value.body { batch.header().kind() } else { BatchKind::Plain };
         let replaced = if let BatchKind::Request(key) = kind { group.last_request_of(key.client()) } else { None };
         let span_end = group.apply.request_span().end;
@@ -137,8 +141,9 @@ impl Shard {
                 // A placement command affects one group, so avoid rescanning a catalog that may have very many. But a
                 // drop and a repair's reset make the catalog shrink.
                 let is_piece = matches!(kind, BatchKind::Catalog(CatalogCommand::Piece(_)));
-                let after = sizes(&group.apply.catalog);
-                if !is_piece || after.0 < listed || after.1 < placed {
+                let has_shrunk =
+                    group.apply.catalog.len() < listed_before || placed_groups(&group.apply.catalog) < placed_before;
+                if !is_piece || has_shrunk {
                     catalog.on_catalog_changed(group.ids.home);
                 }
                 if let (Some(created), Body::Batch(batch)) = (group.apply.catalog.get(slot), &value.body) {
@@ -176,9 +181,9 @@ impl Shard {
         effect
     }
 
-    /// Passes entries that have just taken effect to the state machine, and tells a submitter that watches them.
+    /// Passes entries that have just taken effect to the state machine, and notifies a submitter that watches them.
     #[inline(always)]
-    fn deliver_entries(&mut self, idx: GroupIdx, (batch, origin): (BatchHeader, Ballot), committed: Committed) {
+    fn deliver_entries(&mut self, idx: GroupIdx, batch: BatchHeader, origin: Ballot, committed: Committed) {
         let Self { cx, groups, peers, storage, applier, catch_up, writes, .. } = self;
         let group = &mut groups[idx];
         let slot = Slot(committed.slot);
@@ -188,9 +193,11 @@ impl Shard {
             writes.expect_responses(group, slot, origin, first_index);
         }
         let is_watched = batch.client != 0 && writes.forwarding.has_watchers();
-        let watcher = if is_watched { watch(writes, group, (batch, origin), committed) } else { None };
+        let watcher = if is_watched { watcher_reply(writes, group, batch, origin, committed) } else { None };
         catch_up.count_towards_checkpoint(group, batch.entries.into(), batch.bytes.into(), cx);
+        // Entries that are not delivered here are not lost: `machine_next` stays behind, and a replay continues there.
         if batch.part.is_some() {
+            // This slot completes a large entry, which the replay reassembles from its parts.
             if group.delivery.machine_next == first_index {
                 applier.replay_to_machine(idx, cx, groups, peers, storage);
             }
@@ -215,7 +222,7 @@ impl Shard {
         match result {
             Err(reason) => return self.cx.fail(reason),
             Ok(None) => {}
-            Ok(Some((state, snapshot))) => {
+            Ok(Some(TakenSnapshot { state, snapshot })) => {
                 self.catch_up.write_view(idx, state, snapshot, &mut self.cx, &mut self.groups, &mut self.storage)
             }
         }
@@ -227,12 +234,12 @@ impl Shard {
     /// Advances the reassemblies of large entries. Called once per event loop turn.
     pub(crate) fn step_reassemblies(&mut self) {
         let mut position = 0;
-        let mut parts = GATHER_PARTS_PER_TURN;
+        let mut parts_left = GATHER_PARTS_PER_TURN;
         self.applier.reassembly.has_more_work = false;
         while position < GATHERS_MAX.min(self.applier.reassembly.jobs.len())
             && let Some(mut job) = self.applier.reassembly.jobs.remove(position)
         {
-            match self.applier.step_reassembly(&mut job, &mut parts, &self.groups, &mut self.storage) {
+            match self.applier.step_reassembly(&mut job, &mut parts_left, &self.groups, &mut self.storage) {
                 ReassemblyStep::Pending => {
                     self.applier.reassembly.jobs.insert(position, job);
                     position += 1;
@@ -263,11 +270,13 @@ impl Shard {
             return;
         }
         for record in result {
-            let part = record.map_err(|error| error.to_string()).and_then(|record| {
-                part_payload(&record, job.next)
-                    .map(<[u8]>::to_vec)
-                    .ok_or("a record does not match the WAL index".into())
-            });
+            let part = match record {
+                Ok(record) => match part_payload(&record, job.next) {
+                    Some(payload) => Ok(payload.to_vec()),
+                    None => Err("a record does not match the WAL index".into()),
+                },
+                Err(error) => Err(error.to_string()),
+            };
             match part {
                 Ok(part) => {
                     job.bytes.extend_from_slice(&part);
@@ -343,14 +352,15 @@ impl Shard {
 }
 
 /// The reply for a submitter that waits for this replica's responses to a batch, unless the slot's own proposal gives them.
-fn watch(
+fn watcher_reply(
     writes: &mut Writes,
     group: &Group,
-    (batch, origin): (BatchHeader, Ballot),
+    batch: BatchHeader,
+    origin: Ballot,
     committed: Committed,
 ) -> Option<ProposalReply> {
     let slot = Slot(committed.slot);
-    let is_own = || writes[group.idx].in_flight().front().is_some_and(|own| (own.slot, own.origin) == (slot, origin));
+    let is_own = || writes[group.idx].in_flight().front().is_some_and(|own| own.slot == slot && own.origin == origin);
     let reply = match batch.kind() {
         BatchKind::Request(_) | BatchKind::SharedRequests if is_own() => None,
         BatchKind::Request(key) => {

@@ -54,10 +54,19 @@ pub(crate) fn apply_error(group: GroupId, slot: Slot, error: &MachineError) -> S
 pub(crate) type AtReadIndex<'a> = Result<(ReadPoint, Option<&'a dyn StateMachine>), ReadError>;
 
 /// A read of the state machine, and the read index at which it runs.
-pub(crate) type Query = (ReadPoint, Box<dyn FnOnce(AtReadIndex<'_>) + Send>);
+pub(crate) struct Query {
+    pub(crate) point: ReadPoint,
+    pub(crate) run: Box<dyn FnOnce(AtReadIndex<'_>) + Send>,
+}
 
 /// A snapshot of the state machine, and the formats needed to read it.
 pub(crate) type MachineSnapshot = Result<(Box<dyn Checkpoint>, Vec<Format>), String>;
+
+/// The snapshot that a job has taken for a checkpoint, and the apply state that belongs to it.
+pub(crate) struct TakenSnapshot {
+    pub(crate) state: ApplyState,
+    pub(crate) snapshot: MachineSnapshot,
+}
 
 pub(crate) fn take_snapshot(machine: &mut dyn StateMachine) -> MachineSnapshot {
     let formats = machine.formats_of_state();
@@ -81,7 +90,7 @@ pub(crate) struct ApplyDone {
     pub(crate) idx: GroupIdx,
     pub(crate) machine: Box<dyn StateMachine>,
     /// An error stops the node.
-    pub(crate) result: Result<Option<(ApplyState, MachineSnapshot)>, String>,
+    pub(crate) result: Result<Option<TakenSnapshot>, String>,
 }
 
 impl ApplyJob {
@@ -91,10 +100,15 @@ impl ApplyJob {
 
     /// Runs the job. Blocks for as long as the state machine does.
     pub(crate) fn run(mut self) -> ApplyDone {
-        for (read_index, query) in std::mem::take(&mut self.queries) {
-            query(Ok((read_index, Some(&*self.machine))));
+        // The queries run first: the batches would move the state machine past their read point.
+        for Query { point, run } in std::mem::take(&mut self.queries) {
+            run(Ok((point, Some(&*self.machine))));
         }
-        let result = self.apply().map(|()| self.checkpoint.map(|state| (state, take_snapshot(&mut *self.machine))));
+        let result = match (self.apply(), self.checkpoint) {
+            (Ok(()), Some(state)) => Ok(Some(TakenSnapshot { state, snapshot: take_snapshot(&mut *self.machine) })),
+            (Ok(()), None) => Ok(None),
+            (Err(reason), _) => Err(reason),
+        };
         ApplyDone { idx: self.idx, machine: self.machine, result }
     }
 

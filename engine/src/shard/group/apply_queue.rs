@@ -26,6 +26,12 @@ struct JobInFlight {
     bytes: usize,
 }
 
+/// A slot whose proposers wait for the state machine.
+struct BacklogSlot {
+    last_index: u64,
+    bytes: usize,
+}
+
 #[derive(Default)]
 pub(crate) struct ApplyQueue {
     batches: VecDeque<Delivery<Vec<u8>>>,
@@ -36,8 +42,7 @@ pub(crate) struct ApplyQueue {
     job: Option<JobInFlight>,
     /// When this group's last job finished, as a position among the shard's finished jobs.
     last_job: u64,
-    /// The last index and the bytes of each slot whose proposers wait for the state machine.
-    backlog: VecDeque<(u64, usize)>,
+    backlog: VecDeque<BacklogSlot>,
     backlog_bytes: usize,
 }
 
@@ -91,26 +96,33 @@ impl ApplyQueue {
     /// the queued batches.
     pub(crate) fn start_job(
         &mut self,
-        (idx, group): (GroupIdx, GroupId),
+        idx: GroupIdx,
+        group: GroupId,
         machine: &mut Option<Box<dyn StateMachine>>,
         responses: &Arc<Answers>,
         delivered_next: u64,
     ) -> Option<ApplyJob> {
         let end = self.checkpoint.as_ref().map_or(u64::MAX, |state| state.next_index);
         let takes_checkpoint = end <= delivered_next;
-        let machine = machine.take_if(|_| self.is_busy() || takes_checkpoint)?;
+        if !self.is_busy() && !takes_checkpoint {
+            return None;
+        }
+        // The job owns the state machine, so no second job can start and overtake this one.
+        let machine = machine.take()?;
         assert!(self.job.is_none(), "a group has one job at a time");
+        // The job ends at a planned checkpoint, so that the snapshot matches the apply state of that checkpoint.
         let count = self.batches.partition_point(|batch| batch.first_index < end);
         let batches: Vec<_> = self.batches.drain(..count).collect();
         let bytes = batches.iter().map(|batch| batch.bytes.len() + OVERHEAD_BYTES).sum();
         self.bytes -= bytes;
         assert_eq!(self.batches.is_empty(), self.bytes == 0);
+        // The shard cannot query the state machine during the job, and uses this earlier value meanwhile.
         let durable_index = machine.durable_index();
-        self.job =
-            Some(JobInFlight { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
+        let needed_index = batches.first().map(|batch| batch.needed_index);
+        self.job = Some(JobInFlight { needed_index, durable_index, bytes });
         let responses = Arc::clone(responses);
         let queries = std::mem::take(&mut self.queries);
-        let checkpoint = self.checkpoint.take_if(|_| takes_checkpoint);
+        let checkpoint = if takes_checkpoint { self.checkpoint.take() } else { None };
         Some(ApplyJob { idx, group, machine, responses, queries, batches, checkpoint })
     }
 
@@ -126,14 +138,16 @@ impl ApplyQueue {
 
     /// Charges `bytes` to the backlog of unapplied proposals until the state machine has applied `index`.
     pub(crate) fn charge_backlog(&mut self, index: u64, bytes: usize) {
-        self.backlog.push_back((index, bytes));
+        self.backlog.push_back(BacklogSlot { last_index: index, bytes });
         self.backlog_bytes += bytes;
     }
 
     /// Removes the proposals below `next_index`, which are now applied, from the backlog.
     pub(crate) fn release_backlog(&mut self, next_index: u64) {
-        while let Some((_, bytes)) = self.backlog.front().filter(|(index, _)| *index < next_index) {
-            self.backlog_bytes -= bytes;
+        while let Some(oldest) = self.backlog.front()
+            && oldest.last_index < next_index
+        {
+            self.backlog_bytes -= oldest.bytes;
             self.backlog.pop_front();
             debug_assert!(!self.backlog.is_empty() || self.backlog_bytes == 0);
         }

@@ -125,25 +125,30 @@ impl GroupCheckpoints {
 /// A checkpoint is retained for this long after a client's last request. A client may wait for a slow bucket.
 const DOWNLOAD_NS: u64 = 60_000_000_000;
 
+/// A checkpoint that a client downloads, and the end of its retention.
+struct Download {
+    slot: Slot,
+    until_ns: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct GroupStreams {
-    /// The checkpoints that clients download, each with the end of its retention.
-    pub(crate) downloads: Vec<(Slot, u64)>,
+    downloads: Vec<Download>,
     /// The nodes that have offered the first checkpoint.
     pub(crate) holders: Vec<u64>,
 }
 
 impl GroupStreams {
     pub(crate) fn retain(&mut self, slot: Slot, cx: &Context) {
-        self.downloads.retain(|(other, until_ns)| *other != slot && *until_ns > cx.now_ns);
-        self.downloads.push((slot, cx.now_ns + DOWNLOAD_NS));
+        self.downloads.retain(|download| download.slot != slot && download.until_ns > cx.now_ns);
+        self.downloads.push(Download { slot, until_ns: cx.now_ns + DOWNLOAD_NS });
     }
 
     pub(crate) fn release(&mut self, slot: Slot) {
-        self.downloads.retain(|(other, _)| *other != slot);
+        self.downloads.retain(|download| download.slot != slot);
     }
 
     pub(crate) fn retains(&self, slot: Slot, cx: &Context) -> bool {
-        self.downloads.iter().any(|(other, until_ns)| *other == slot && *until_ns > cx.now_ns)
+        self.downloads.iter().any(|download| download.slot == slot && download.until_ns > cx.now_ns)
     }
 }

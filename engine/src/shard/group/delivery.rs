@@ -86,7 +86,8 @@ impl GroupDelivery {
 
     /// Puts the state machine back. `restored`: the index of its new checkpoint, unless the restore failed.
     pub(crate) fn return_machine(&mut self, machine: Box<dyn StateMachine>, restored: Option<u64>) {
-        assert!(self.machine.replace(machine).is_none(), "a group has one state machine");
+        let previous = self.machine.replace(machine);
+        assert!(previous.is_none(), "a group has one state machine");
         if let Some(index) = restored {
             self.machine_next = index + 1;
             self.responses_from = index + 1;
@@ -134,7 +135,9 @@ impl Group {
             _ => 0,
         };
         let unapplied: u64 = (self.apply.slot.0 + 1..=log.last().0).map(entries_in).sum();
-        Some(self.durable_index()).filter(|index| *index >= self.apply.next_index + unapplied)
+        let durable_index = self.durable_index();
+        let is_beyond_log = durable_index >= self.apply.next_index + unapplied;
+        is_beyond_log.then_some(durable_index)
     }
 
     /// The first index that the state machine has not applied.
@@ -145,15 +148,17 @@ impl Group {
     /// Shrinks the backlog of unapplied proposals after the state machine has applied entries or was restored.
     pub(crate) fn on_machine_progress(&mut self) {
         let next_index = self.applied_next();
-        for queue in self.delivery.queue.iter_mut() {
+        if let Some(queue) = &mut self.delivery.queue {
             queue.release_backlog(next_index);
         }
     }
 
     /// The last index that the state machine has persisted.
     pub(crate) fn durable_index(&self) -> u64 {
-        let at_job_start = || self.delivery.queue.as_deref().map_or(0, ApplyQueue::durable_index);
-        self.delivery.machine.as_ref().map_or_else(at_job_start, |machine| machine.durable_index())
+        match &self.delivery.machine {
+            Some(machine) => machine.durable_index(),
+            None => self.delivery.queue.as_deref().map_or(0, ApplyQueue::durable_index),
+        }
     }
 
     /// Paxos values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry

@@ -25,7 +25,8 @@ impl VoterRoutes {
     }
 
     pub(crate) fn peer_at(&self, position: usize) -> Option<PeerIdx> {
-        Some(self.peers[position]).filter(|peer| *peer != NO_PEER)
+        let peer = self.peers[position];
+        if peer == NO_PEER { None } else { Some(peer) }
     }
 
     #[inline]

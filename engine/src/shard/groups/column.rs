@@ -10,7 +10,10 @@ use crate::state::group_idx::GroupIdx;
 /// A value and its group.
 #[derive(Debug)]
 #[repr(C)]
-struct Row<T>(GroupIdx, T);
+struct Row<T> {
+    owner: GroupIdx,
+    value: T,
+}
 
 /// Grows when it is written, so a part that no group uses has no memory.
 #[derive(Default, Debug)]
@@ -23,7 +26,7 @@ pub(crate) struct Column<T> {
 
 impl<T: Default> Column<T> {
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
-        self.rows.iter().map(|Row(_, value)| value)
+        self.rows.iter().map(|row| &row.value)
     }
 
     /// Prefetches the first `bytes` of a group's value.
@@ -40,13 +43,15 @@ impl<T: Default> Column<T> {
 
     #[inline(always)]
     fn has_row(&self, idx: GroupIdx) -> bool {
-        self.rows.get(idx.position()).is_some_and(|Row(owner, _)| *owner == idx)
+        self.rows.get(idx.position()).is_some_and(|row| row.owner == idx)
     }
 
     #[cold]
     fn add_row(&mut self, idx: GroupIdx) -> &mut T {
-        self.rows.extend((self.rows.len()..=idx.position()).map(|position| Row(GroupIdx::new(position), T::default())));
-        let Row(owner, value) = &mut self.rows[idx.position()];
+        let default_row = |position| Row { owner: GroupIdx::new(position), value: T::default() };
+        self.rows.extend((self.rows.len()..=idx.position()).map(default_row));
+        let Row { owner, value } = &mut self.rows[idx.position()];
+        // A later group in a position has a higher index, so a removed group cannot take its successor's row.
         *owner = idx.max(*owner);
         let value = if *owner == idx { value } else { &mut self.discarded };
         *value = T::default();
@@ -59,14 +64,14 @@ impl<T: Default> Index<GroupIdx> for Column<T> {
 
     #[inline(always)]
     fn index(&self, idx: GroupIdx) -> &T {
-        if self.has_row(idx) { &self.rows[idx.position()].1 } else { &self.default }
+        if self.has_row(idx) { &self.rows[idx.position()].value } else { &self.default }
     }
 }
 
 impl<T: Default> IndexMut<GroupIdx> for Column<T> {
     #[inline(always)]
     fn index_mut(&mut self, idx: GroupIdx) -> &mut T {
-        if self.has_row(idx) { &mut self.rows[idx.position()].1 } else { self.add_row(idx) }
+        if self.has_row(idx) { &mut self.rows[idx.position()].value } else { self.add_row(idx) }
     }
 }
 

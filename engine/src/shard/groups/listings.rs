@@ -9,13 +9,19 @@ use synod_core::Slot;
 use crate::api::outcome::GroupId;
 use crate::state::placements::Assignment;
 
-/// Each group's creation slot (0 for a static group) and assignment.
+struct Listing {
+    /// 0 for a static group.
+    created_slot: Slot,
+    assignment: Assignment,
+}
+
+/// Each group's creation slot and assignment.
 #[derive(Default)]
-pub(crate) struct Listings(BTreeMap<GroupId, (Slot, Assignment)>);
+pub(crate) struct Listings(BTreeMap<GroupId, Listing>);
 
 impl Listings {
     pub(crate) fn get(&self, id: GroupId) -> Option<(Slot, &Assignment)> {
-        self.0.get(&id).map(|(slot, assignment)| (*slot, assignment))
+        self.0.get(&id).map(|listing| (listing.created_slot, &listing.assignment))
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = GroupId> {
@@ -24,7 +30,7 @@ impl Listings {
 
     pub(crate) fn set(&mut self, id: GroupId, listing: Option<(Slot, Assignment)>) {
         match listing {
-            Some(listing) => self.0.insert(id, listing),
+            Some((created_slot, assignment)) => self.0.insert(id, Listing { created_slot, assignment }),
             None => self.0.remove(&id),
         };
     }

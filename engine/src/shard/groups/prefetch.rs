@@ -66,7 +66,8 @@ impl Groups {
         }
     }
 
-    /// Looks up a loop's groups ahead of it. Empty if prefetching is off.
+    /// Looks up a loop's groups in advance, so that the loop can prefetch them. Returns an empty list, without any
+    /// lookup, unless the groups [are many](Self::are_many).
     pub(crate) fn resolve(&self, lookups: impl Iterator<Item = Option<GroupIdx>>) -> Vec<Option<GroupIdx>> {
         if self.are_many() { lookups.collect() } else { Vec::new() }
     }

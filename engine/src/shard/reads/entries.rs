@@ -108,12 +108,12 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
     for (slot, first) in slots {
         let Some(entry) = group.replica.log().get(slot) else { break };
         let Body::Batch(payload) = &entry.value.body else { unreachable!("only batches have indexes") };
-        let more = payload.with_body(compression::plain_bytes);
-        if !batches.is_empty() && bytes + more > request.bytes_max {
+        let batch_bytes = payload.with_body(compression::plain_bytes);
+        if !batches.is_empty() && bytes + batch_bytes > request.bytes_max {
             break;
         }
         batches.push((payload, first));
-        bytes += more;
+        bytes += batch_bytes;
     }
     // A buffer that grows batch by batch would copy the entries twice.
     let mut entries = Entries::new();
@@ -130,12 +130,17 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
 pub(super) fn is_short_tail(group: &Group, start: usize) -> bool {
     let log = group.replica.log();
     let mut bytes = 0;
-    group.indexes.iter_from(start).all(|(slot, _)| {
-        let entry = (slot > log.floor()).then(|| log.get(slot)).flatten();
-        let Some(Body::Batch(payload)) = entry.map(|entry| &entry.value.body) else { return false };
+    for (slot, _) in group.indexes.iter_from(start) {
+        if slot <= log.floor() {
+            return false;
+        }
+        let Some(Body::Batch(payload)) = log.get(slot).map(|entry| &entry.value.body) else { return false };
         bytes += payload.with_body(compression::plain_bytes);
-        bytes <= UNCOUNTED_BYTES
-    })
+        if bytes > UNCOUNTED_BYTES {
+            return false;
+        }
+    }
+    true
 }
 
 /// The response to a read that found these entries.

@@ -56,8 +56,11 @@ impl Reads {
         let group = &groups[idx];
         let log = group.replica.log();
         let is_awaited = log.last() > log.chosen() && group.replica.votes() && self.wait_in(idx);
-        let ballot = group.replica.leader().filter(|_| is_awaited && !group.replica.leads());
-        let Some(leader) = ballot.and_then(|ballot| peers.peer_of(group, ballot.member())) else { return };
+        if !is_awaited || group.replica.leads() {
+            return;
+        }
+        let Some(ballot) = group.replica.leader() else { return };
+        let Some(leader) = peers.peer_of(group, ballot.member()) else { return };
         if self.hints.leaders.get(&(idx, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
             self.hints.leaders.insert((idx, leader), cx.now_ns + SUBSCRIPTION_NS / 2);
             send_forwarding(leader, group.ids.id, &ForwardMessage::Interest, peers);
@@ -85,7 +88,10 @@ impl Reads {
 /// Sends a voter the commit index, if this replica leads.
 pub(crate) fn send_hint_now(group: &Group, peer: PeerIdx, peers: &mut Peers) {
     let votes = peers.member_id_of(group, peer).learner_peer().is_none();
-    if let Some(hint) = group.replica.hint_in_flight().filter(|_| votes && !group.frozen) {
+    if let Some(hint) = group.replica.hint_in_flight()
+        && votes
+        && !group.frozen
+    {
         mark(Mark::HintAwaited);
         let uid = group.ids.uid;
         peers[peer].push_control(|out| wire::append_hint(out, uid, hint));

@@ -35,10 +35,16 @@ impl PostponedRead {
     }
 }
 
+/// A postponed read. It names its group by id and uid, since the group may leave the shard meanwhile.
+pub(super) struct QueuedRead {
+    pub(super) id: GroupId,
+    pub(super) uid: u128,
+    pub(super) read: PostponedRead,
+}
+
 #[derive(Default)]
 pub(super) struct PostponedReads {
-    /// With each group's id and uid, since a group may leave the shard meanwhile.
-    queue: VecDeque<(GroupId, u128, PostponedRead)>,
+    queue: VecDeque<QueuedRead>,
     /// The read that is being served comes from the queue.
     is_resuming: bool,
 }
@@ -58,17 +64,18 @@ impl PostponedReads {
             return read.fail(ReadError::Overloaded, cx, clients);
         }
         let (PostponedRead::Entries(ReadRequest { client, .. }) | PostponedRead::Part { client, .. }) = &mut read;
+        // A waiting read must not hold the budget that it waits for.
         client.set_charge(0);
-        self.queue.push_back((group.ids.id, group.ids.uid, read));
+        self.queue.push_back(QueuedRead { id: group.ids.id, uid: group.ids.uid, read });
         cx.due.mark(Part::Reads);
     }
 
     pub(super) fn may_resume(&self) -> bool {
-        self.queue.front().is_some_and(|(.., read)| read.client().has_room())
+        self.queue.front().is_some_and(|oldest| oldest.read.client().has_room())
     }
 
     /// Takes the oldest read, if it has room. The caller serves it, and calls again until there is none.
-    pub(super) fn resume_next(&mut self) -> Option<(GroupId, u128, PostponedRead)> {
+    pub(super) fn resume_next(&mut self) -> Option<QueuedRead> {
         self.is_resuming = self.may_resume();
         if self.is_resuming { self.queue.pop_front() } else { None }
     }

@@ -5,6 +5,15 @@
 //! with one message per peer and turn. A follower requests the read index from its leader, and waits until it has
 //! applied that index.
 //!
+//! The way of a linearizable read, which must see every write that completed before the read arrived:
+//!
+//! 1. [`Reads::queue_index_read`] queues the read in its group.
+//! 2. [`Reads::request_read_index`] labels the read with the number of the next round or request. That message has not
+//!    been sent yet, so a response with this number or a higher one was produced after the read arrived.
+//! 3. [`assign_read_indexes`] issues the read index at the leader. The lease or the confirmed round shows that no later
+//!    leader had completed a write when the read arrived, so the leader's commit index covers all completed writes.
+//! 4. `Shard::serve_index_reads` holds the read until the local state machine has applied the read index.
+//!
 //! Invariants:
 //! - Reads are served after all inputs of a turn, using a clock sampled after the last input.
 //! - A leader issues a read index only once its epoch start is chosen, and the index covers all slots it knows are
@@ -55,10 +64,41 @@ pub(crate) enum IndexReadReply {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReadRequestSent {
     None,
-    /// A leadership confirmation round: the leader's ballot, the round number, and when it was last sent.
-    Voters(Ballot, u64, u64),
-    /// A ReadIndex request to the leader: the request number, and when it was last sent.
-    Leader(u64, u64),
+    /// A round in which the voters confirm the leader's ballot. A resend changes only `sent_ns`.
+    Voters {
+        ballot: Ballot,
+        round: u64,
+        sent_ns: u64,
+    },
+    /// A ReadIndex request to the leader. A resend changes only `sent_ns`.
+    Leader {
+        number: u64,
+        sent_ns: u64,
+    },
+}
+
+/// A read index, and the ballot of the leader that issued it.
+#[derive(Clone, Copy)]
+pub(super) struct IssuedIndex {
+    pub(super) index: u64,
+    pub(super) ballot: Ballot,
+}
+
+/// A group's part in the next confirmation round.
+#[derive(Debug)]
+pub(super) struct RoundRequest {
+    pub(super) group: GroupIdx,
+    /// The leader also requests a lease promise.
+    wants_promise: bool,
+}
+
+/// A ReadIndex request to a peer that may lead the group.
+#[derive(Debug)]
+pub(super) struct LeaderRequest {
+    peer: PeerIdx,
+    pub(super) group: GroupIdx,
+    /// The leader must confirm its ballot with a quorum, even if it holds a lease.
+    needs_quorum: bool,
 }
 
 /// A linearizable read that waits for its read index.
@@ -66,8 +106,7 @@ pub(crate) struct IndexRead {
     pub(super) consistency: Consistency,
     pub(super) until_ns: u64,
     pub(super) sent: ReadRequestSent,
-    /// The read index, and the ballot of the leader that issued it.
-    pub(super) read_index: Option<(u64, Ballot)>,
+    pub(super) read_index: Option<IssuedIndex>,
     pub(super) client: ClientLiveness,
     pub(super) reply: IndexReadReply,
 }
@@ -75,6 +114,11 @@ pub(crate) struct IndexRead {
 impl IndexRead {
     pub(crate) fn new(consistency: Consistency, until_ns: u64, client: ClientLiveness, reply: IndexReadReply) -> Self {
         Self { consistency, until_ns, sent: ReadRequestSent::None, read_index: None, client, reply }
+    }
+
+    /// Whether the read's consistency level needs a read index, and no leader has issued one yet.
+    fn lacks_read_index(&self) -> bool {
+        self.read_index.is_none() && matches!(self.consistency, Consistency::Linearizable | Consistency::Quorum)
     }
 }
 
@@ -86,10 +130,10 @@ pub(crate) struct IndexReads {
     pub(super) waiting: usize,
     /// The number of the next confirmation round or ReadIndex request.
     pub(super) next: u64,
-    /// The groups in the next confirmation round, and whether each also requests a lease promise.
-    pub(super) round: Vec<(GroupIdx, bool)>,
-    /// ReadIndex requests to send: the peer, the group, and whether the leader must confirm with a quorum.
-    pub(super) forward: Vec<(PeerIdx, GroupIdx, bool)>,
+    /// The groups in the next confirmation round.
+    pub(super) round: Vec<RoundRequest>,
+    /// The ReadIndex requests to send.
+    pub(super) forward: Vec<LeaderRequest>,
 }
 
 impl Default for IndexReads {
@@ -157,69 +201,62 @@ impl Reads {
         peers: &Peers,
         leadership: &mut Leadership,
     ) {
-        let idx = group.idx;
-        let now_ns = cx.now_ns;
-        let number = self.read_index.next;
-        let needs = |read: &IndexRead| {
-            read.read_index.is_none() && matches!(read.consistency, Consistency::Linearizable | Consistency::Quorum)
+        let Some(ballot) = group.replica.epoch() else {
+            return self.request_from_leader(group, reads, cx, peers);
         };
-        // Restarts the timer of an overdue request. Returns whether the request must be resent.
-        let resend = |sent_ns: &mut u64| {
-            let is_overdue = *sent_ns + RESEND_NS <= now_ns;
-            if is_overdue {
-                *sent_ns = now_ns;
-            }
-            is_overdue
-        };
-        if let Some(ballot) = group.replica.epoch() {
-            let mut due = false;
-            let mut wants_promise = by_lease;
-            for read in reads.iter_mut().filter(|read| needs(read)) {
-                wants_promise |= read.consistency == Consistency::Linearizable;
-                match &mut read.sent {
-                    // Keep the round number: a later round also confirms an earlier read.
-                    ReadRequestSent::Voters(sent_ballot, _, sent_ns) if *sent_ballot == ballot => {
-                        due |= resend(sent_ns)
-                    }
-                    sent => {
-                        *sent = ReadRequestSent::Voters(ballot, number, now_ns);
-                        due = true;
-                    }
+        let mut is_due = false;
+        let mut wants_promise = by_lease;
+        for read in reads.iter_mut().filter(|read| read.lacks_read_index()) {
+            wants_promise |= read.consistency == Consistency::Linearizable;
+            match &mut read.sent {
+                // Keep the round number: a later round also confirms an earlier read.
+                ReadRequestSent::Voters { ballot: sent_ballot, sent_ns, .. } if *sent_ballot == ballot => {
+                    is_due |= restart_if_overdue(sent_ns, cx.now_ns);
+                }
+                // The read waits for a round that is yet to be sent. A round in flight may predate the read.
+                sent => {
+                    *sent = ReadRequestSent::Voters { ballot, round: self.read_index.next, sent_ns: cx.now_ns };
+                    is_due = true;
                 }
             }
-            wants_promise &= leadership.may_lease(group, peers);
-            if wants_promise && let Some(lease) = leadership.lease_state(group, peers) {
-                // Renew a lease in use before the voters' promises expire.
-                due = lease.request_promises(due, now_ns);
-            }
-            if due {
-                self.read_index.round.push((idx, wants_promise));
-            }
-            return;
         }
+        wants_promise &= leadership.may_lease(group, peers);
+        if wants_promise && let Some(lease) = leadership.lease_state(group, peers) {
+            // Renew a lease in use before the voters' promises expire.
+            is_due = lease.request_promises(is_due, cx.now_ns);
+        }
+        if is_due {
+            self.read_index.round.push(RoundRequest { group: group.idx, wants_promise });
+        }
+    }
+
+    /// On a replica that cannot issue a read index: schedules a ReadIndex request for the reads that need one.
+    fn request_from_leader(&mut self, group: &Group, reads: &mut [IndexRead], cx: &Context, peers: &Peers) {
         let leaders = possible_leaders(group, peers);
         if leaders.is_empty() {
             return;
         }
-        let mut due = false;
-        let mut quorum = false;
-        for read in reads.iter_mut().filter(|read| needs(read)) {
+        let mut is_due = false;
+        let mut needs_quorum = false;
+        for read in reads.iter_mut().filter(|read| read.lacks_read_index()) {
             if matches!(read.reply, IndexReadReply::Peer(..)) {
                 // The requesting follower finds the new leader itself.
                 continue;
             }
-            quorum |= read.consistency == Consistency::Quorum;
+            needs_quorum |= read.consistency == Consistency::Quorum;
             match &mut read.sent {
-                ReadRequestSent::Leader(_, sent_ns) => due |= resend(sent_ns),
+                ReadRequestSent::Leader { sent_ns, .. } => is_due |= restart_if_overdue(sent_ns, cx.now_ns),
+                // The read waits for a request that is yet to be sent. A request in flight may predate the read.
                 sent => {
-                    *sent = ReadRequestSent::Leader(number, now_ns);
-                    due = true;
+                    *sent = ReadRequestSent::Leader { number: self.read_index.next, sent_ns: cx.now_ns };
+                    is_due = true;
                 }
             }
         }
-        if due {
+        if is_due {
             mark(Mark::PointForwarded);
-            self.read_index.forward.extend(leaders.into_iter().map(|peer| (peer, idx, quorum)));
+            let requests = leaders.into_iter().map(|peer| LeaderRequest { peer, group: group.idx, needs_quorum });
+            self.read_index.forward.extend(requests);
         }
     }
 
@@ -229,14 +266,15 @@ impl Reads {
             return;
         }
         let header = ListHeader { number: self.read_index.next, sent_ns: cx.now_ns, grant_id: 0 };
+        // Reads that arrive from now on get a higher number, so the responses to these messages do not serve them.
         self.read_index.next += 1;
         let round = std::mem::take(&mut self.read_index.round);
-        let entry = |(idx, wants_promise): &(GroupIdx, bool)| {
-            let group = &groups[*idx];
+        let entry_if_leading = |request: &RoundRequest| {
+            let group = &groups[request.group];
             let ballot = group.replica.epoch()?;
-            Some((*idx, ListEntry { uid: group.ids.uid, ballot, number: u64::from(*wants_promise) }))
+            Some((request.group, ListEntry { uid: group.ids.uid, ballot, number: u64::from(request.wants_promise) }))
         };
-        let round: Vec<(GroupIdx, ListEntry)> = round.iter().filter_map(entry).collect();
+        let round: Vec<(GroupIdx, ListEntry)> = round.iter().filter_map(entry_if_leading).collect();
         for peer in peers.indexes() {
             let shared = round.iter().filter(|(idx, _)| peers.peer_has_replica(&groups[*idx], peer));
             let entries: Vec<ListEntry> = shared.map(|(_, entry)| *entry).collect();
@@ -244,11 +282,11 @@ impl Reads {
         }
         let forward = std::mem::take(&mut self.read_index.forward);
         for peer in peers.indexes() {
-            let requests = forward.iter().filter(|(to, ..)| *to == peer);
-            let entry = |(_, idx, quorum): &(PeerIdx, GroupIdx, bool)| ListEntry {
-                uid: groups[*idx].ids.uid,
+            let requests = forward.iter().filter(|request| request.peer == peer);
+            let entry = |request: &LeaderRequest| ListEntry {
+                uid: groups[request.group].ids.uid,
                 ballot: Ballot::ZERO,
-                number: u64::from(*quorum),
+                number: u64::from(request.needs_quorum),
             };
             let entries: Vec<ListEntry> = requests.map(entry).collect();
             push_list(peer, read_index::READ_INDEX, &header, &entries, peers);
@@ -273,12 +311,23 @@ impl Reads {
             if groups[idx].leader_node() != Some(cx.node) || self.read_index.waiting >= POINT_READS_MAX || cx.stopping {
                 continue;
             }
-            let consistency = if entry.number == 1 { Consistency::Quorum } else { Consistency::Linearizable };
+            // The follower's request waits like a local read, so the same lease or round must cover it.
+            let needs_quorum = entry.number == 1;
+            let consistency = if needs_quorum { Consistency::Quorum } else { Consistency::Linearizable };
             let reply = IndexReadReply::Peer(RequestAddress { connection, request: header.number });
             let read = IndexRead::new(consistency, cx.now_ns + FOLLOWER_TIMEOUT_NS, ClientLiveness::default(), reply);
             self.queue_index_read(idx, read, cx, groups, peers);
         }
     }
+}
+
+/// Restarts the timer of an overdue request. Returns whether the request must be resent.
+fn restart_if_overdue(sent_ns: &mut u64, now_ns: u64) -> bool {
+    let is_overdue = *sent_ns + RESEND_NS <= now_ns;
+    if is_overdue {
+        *sent_ns = now_ns;
+    }
+    is_overdue
 }
 
 /// The last applied index. A catalog's commands have no indexes, so its reads count slots.
@@ -295,9 +344,13 @@ pub(super) fn assign_read_indexes(
     peers: &Peers,
     leadership: &Leadership,
 ) -> bool {
-    let Some(ballot) = group.replica.epoch().filter(|_| group.apply.slot == group.replica.log().chosen()) else {
+    // A leader has an epoch only once its epoch start is chosen. Its chosen prefix then includes every slot that an
+    // earlier leader has acknowledged.
+    let Some(ballot) = group.replica.epoch() else { return false };
+    // The read index is taken from the apply state, which must therefore include every chosen slot.
+    if group.apply.slot != group.replica.log().chosen() {
         return false;
-    };
+    }
     let leased = leadership.holds_lease(group, cx, peers);
     let confirmed = leadership.confirmed_round(group, peers);
     let mut by_lease = false;
@@ -306,16 +359,21 @@ pub(super) fn assign_read_indexes(
             (Consistency::Stale | Consistency::AtLeast(_), _) => continue,
             // This leader was elected after its state machine was opened, and has not committed an entry yet.
             _ if matches!(read.reply, IndexReadReply::Audit(_)) => {}
+            // While the lease holds, no other leader can be elected.
             (Consistency::Linearizable, _) if leased => {
                 mark(Mark::LeaseRead);
                 by_lease = true;
             }
-            (_, ReadRequestSent::Voters(sent_ballot, round, _)) if sent_ballot == ballot && round <= confirmed => {
+            // After the read arrived, a phase-2 quorum still had not promised a higher ballot. Every election needs
+            // one of these voters, so no later leader existed when the read arrived.
+            (_, ReadRequestSent::Voters { ballot: sent_ballot, round, .. })
+                if sent_ballot == ballot && round <= confirmed =>
+            {
                 mark(Mark::QuorumRead);
             }
             _ => continue,
         }
-        read.read_index = Some((read_position(group), ballot));
+        read.read_index = Some(IssuedIndex { index: read_position(group), ballot });
     }
     by_lease
 }

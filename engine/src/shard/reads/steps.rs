@@ -5,9 +5,10 @@ use synod_core::{Ballot, Body, Slot};
 
 use super::entries::{is_short_tail, read_memory, response_to};
 use super::hints::send_hint_now;
-use super::postponed::PostponedRead;
+use super::postponed::{PostponedRead, QueuedRead};
 use super::read_index::{
-    IndexRead, IndexReadReply, ReadRequestSent, assign_read_indexes, possible_leaders, push_list, read_position,
+    IndexRead, IndexReadReply, IssuedIndex, ReadRequestSent, assign_read_indexes, possible_leaders, push_list,
+    read_position,
 };
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
@@ -23,6 +24,7 @@ use crate::shard::Shard;
 use crate::shard::apply::delivery::ahead_of_history;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::clients::replies::{ReadRequest, ReplyTo, RequestAddress};
+use crate::shard::group::apply_job::Query;
 use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
@@ -52,10 +54,10 @@ impl Shard {
             return self.clients.send_response(reply, ReplyV1::Trimmed { first_index }, &mut self.cx);
         }
         let position = group.indexes.partition_point(|(_, first)| *first < index);
-        let large = group.indexes.get(position).filter(|(_, first)| *first == index);
-        let Some((first, slots)) = large.map(|(first, _)| (first, group.indexes.slots(first))) else {
+        let Some((first_slot, _)) = group.indexes.get(position).filter(|(_, first)| *first == index) else {
             return self.clients.send_response(reply, failed("there is no large entry at this index"), &mut self.cx);
         };
+        let slots = group.indexes.slots(first_slot);
         if u64::from(part) >= slots || slots == 1 {
             return self.clients.send_response(reply, failed("the entry has no such part"), &mut self.cx);
         }
@@ -63,7 +65,7 @@ impl Shard {
             let read = PostponedRead::Part { index, part, client, reply };
             return self.reads.postponed.push(group, read, &mut self.cx, &mut self.clients);
         }
-        let slot = Slot(first.0 + u64::from(part));
+        let slot = Slot(first_slot.0 + u64::from(part));
         let response = |bytes| ReplyV1::Part { index, part, parts: slots as u32, next_index, bytes };
         let log = group.replica.log();
         if slot > log.floor() {
@@ -122,6 +124,7 @@ impl Shard {
         debug_assert_eq!(self.reads.read_index.groups.is_empty(), self.reads.read_index.waiting == 0);
     }
 
+    /// Serves a group's reads that are ready, fails the expired ones, and requests a read index for the others.
     fn serve_group_index_reads(&mut self, idx: GroupIdx) {
         let now_ns = self.cx.now_ns;
         let mut reads = std::mem::take(&mut self.reads.groups[idx].index_reads);
@@ -136,23 +139,31 @@ impl Shard {
         let defers_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
         let is_restoring = group.checkpoints.restoring || group.lacks_state() || group.apply.backup().hides(ready + 1);
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
+        // The point at which a read is served now; `None` if the read must wait.
         let servable = |read: &IndexRead| match (&read.reply, read.consistency) {
-            // The follower waits for its own state machine.
+            // These need only the read index. A follower waits for its own state machine.
             (IndexReadReply::Peer(..) | IndexReadReply::Audit(_), _) => {
-                read.read_index.map(|(index, ballot)| point(index, Some(ballot)))
+                read.read_index.map(|issued| point(issued.index, Some(issued.ballot)))
             }
             // A checkpoint is awaited or restored, so the state machine's data is unreadable, even in external storage.
             _ if is_restoring => None,
             (IndexReadReply::Query(_), _) if defers_queries => None,
             (_, Consistency::Stale) => Some(point(ready, None)),
-            (_, Consistency::AtLeast(index)) => (index <= ready).then(|| point(ready, None)),
-            _ => read.read_index.filter(|(index, _)| *index <= ready).map(|(_, ballot)| point(ready, Some(ballot))),
+            (_, Consistency::AtLeast(index)) if index <= ready => Some(point(ready, None)),
+            (_, Consistency::AtLeast(_)) => None,
+            // The read index covers every write that completed before the read arrived, so the read is linearizable
+            // once the state machine has applied that index.
+            _ => match read.read_index {
+                Some(issued) if issued.index <= ready => Some(point(ready, Some(issued.ballot))),
+                _ => None,
+            },
         };
         let mut served = Vec::new();
         let mut expired = Vec::new();
-        let end = group.apply.control().is_sealed().then_some(group.apply.next_index);
-        let is_futile = |read: &IndexRead| match (read.consistency, end) {
-            (Consistency::AtLeast(index), Some(end)) => index >= end,
+        let is_sealed = group.apply.control().is_sealed();
+        // A sealed log never reaches an index beyond its end.
+        let is_futile = |read: &IndexRead| match read.consistency {
+            Consistency::AtLeast(index) => is_sealed && index >= group.apply.next_index,
             _ => false,
         };
         let is_expired = |read: &IndexRead| read.until_ns <= now_ns || is_futile(read) || read.client.is_disconnected();
@@ -178,18 +189,23 @@ impl Shard {
         }
         for read in expired {
             mark(Mark::PointReadExpired);
-            let has_leader = self.groups[idx].leader_node().is_some()
-                || !possible_leaders(&self.groups[idx], &self.peers).is_empty();
-            let error = if self.groups[idx].is_stranded(&self.cx, &self.peers) {
-                ReadError::Disk(self.groups[idx].describe_missing_state())
-            } else if self.groups[idx].apply.backup().is_restoring() {
-                ReadError::Disk(RESTORING.into())
-            } else if has_leader || read.consistency == Consistency::Stale {
-                ReadError::TimedOut
-            } else {
-                ReadError::NotLeader { leader: None }
-            };
+            let error = self.expired_read_error(idx, read.consistency);
             self.complete_index_read(None, read.reply, Err(error));
+        }
+    }
+
+    /// The reason why a read could not be served before it expired.
+    fn expired_read_error(&self, idx: GroupIdx, consistency: Consistency) -> ReadError {
+        let group = &self.groups[idx];
+        let has_leader = group.leader_node().is_some() || !possible_leaders(group, &self.peers).is_empty();
+        if group.is_stranded(&self.cx, &self.peers) {
+            ReadError::Disk(group.describe_missing_state())
+        } else if group.apply.backup().is_restoring() {
+            ReadError::Disk(RESTORING.into())
+        } else if has_leader || consistency == Consistency::Stale {
+            ReadError::TimedOut
+        } else {
+            ReadError::NotLeader { leader: None }
         }
     }
 
@@ -211,11 +227,16 @@ impl Shard {
     /// Handles a voter's confirmations of this node's ballots.
     fn on_round_response(&mut self, peer: PeerIdx, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
         let Self { cx, groups, peers, leadership, reads, .. } = self;
+        // A round that was never sent would confirm reads that have not arrived yet.
+        if header.number >= reads.read_index.next {
+            return;
+        }
         for entry in entries {
             let Some(idx) = groups.find_uid(entry.uid) else { continue };
-            if header.number < reads.read_index.next && peers.member_id_of(&groups[idx], peer).learner_peer().is_none()
-            {
-                let promised = (entry.number == 1 && header.grant_id > 0).then_some(header.grant_id);
+            let is_voter = peers.member_id_of(&groups[idx], peer).learner_peer().is_none();
+            if is_voter {
+                let has_promised = entry.number == 1 && header.grant_id > 0;
+                let promised = has_promised.then_some(header.grant_id);
                 let round = (header.number, header.sent_ns);
                 leadership.on_leader_confirmed(&groups[idx], (peer, entry.ballot), round, promised, cx, peers);
             }
@@ -230,9 +251,10 @@ impl Shard {
         }
         let mut confirmed = Vec::new();
         for entry in entries {
+            let wants_promise = entry.number == 1;
             if let Some(idx) = groups.find_uid(entry.uid)
                 && let Some(promised) =
-                    leadership.confirm_leader(&groups[idx], (peer, entry.ballot), entry.number == 1, cx, peers, storage)
+                    leadership.confirm_leader(&groups[idx], (peer, entry.ballot), wants_promise, cx, peers, storage)
             {
                 confirmed.push(ListEntry { number: u64::from(promised), ..entry });
             }
@@ -243,17 +265,19 @@ impl Shard {
 
     /// Handles a ReadIndex response, which serves all reads that were waiting when the request was sent.
     fn on_read_index_response(&mut self, peer: PeerIdx, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
+        // A response to a request that was never sent proves nothing about the waiting reads.
         if header.number >= self.reads.read_index.next {
             return;
         }
         for entry in entries {
             let Some(idx) = self.groups.find_uid(entry.uid) else { continue };
             for read in &mut self.reads.groups[idx].index_reads {
-                if let ReadRequestSent::Leader(number, _) = read.sent
+                // A read with a higher number arrived after this request was sent, so the index may be too old for it.
+                if let ReadRequestSent::Leader { number, .. } = read.sent
                     && number <= header.number
                     && read.read_index.is_none()
                 {
-                    read.read_index = Some((entry.number, entry.ballot));
+                    read.read_index = Some(IssuedIndex { index: entry.number, ballot: entry.ballot });
                 }
             }
             if read_position(&self.groups[idx]) < entry.number {
@@ -281,14 +305,13 @@ impl Shard {
                 }
             }
             IndexReadReply::Query(query) => {
-                match (idx.filter(|idx| self.groups[*idx].delivery.machine().is_some()), result) {
-                    (Some(idx), Ok(point)) if self.applier.scheduler().has_threads() => {
-                        self.applier.queue_query(idx, (point, query), &mut self.groups)
+                let machine = idx.and_then(|idx| self.groups[idx].delivery.machine());
+                let runs_on_apply_thread = machine.is_some() && self.applier.scheduler().has_threads();
+                match (idx, result) {
+                    (Some(idx), Ok(point)) if runs_on_apply_thread => {
+                        self.applier.queue_query(idx, Query { point, run: query }, &mut self.groups)
                     }
-                    (idx, result) => {
-                        let machine = idx.and_then(|idx| self.groups[idx].delivery.machine());
-                        query(result.map(|point| (point, machine)));
-                    }
+                    (_, result) => query(result.map(|point| (point, machine))),
                 }
             }
             IndexReadReply::Client(address) => {
@@ -309,18 +332,18 @@ impl Shard {
         }
     }
 
-    /// Fails the reads of a removed group.
+    /// Fails a group's index reads, because the group is removed or the node is stopping.
     pub(crate) fn fail_group_index_reads(&mut self, idx: GroupIdx, error: &ReadError) {
         self.reads.read_index.groups.retain(|other| *other != idx);
-        self.reads.read_index.round.retain(|(other, _)| *other != idx);
-        self.reads.read_index.forward.retain(|(_, other, _)| *other != idx);
+        self.reads.read_index.round.retain(|request| request.group != idx);
+        self.reads.read_index.forward.retain(|request| request.group != idx);
         for read in std::mem::take(&mut self.reads.groups[idx].index_reads) {
             self.reads.read_index.waiting -= 1;
             self.complete_index_read(None, read.reply, Err(error.clone()));
         }
     }
 
-    /// Fails all reads because the node is stopping.
+    /// Fails the index reads of all groups, because the node is stopping. Reads of log entries are not affected.
     pub(crate) fn fail_index_reads(&mut self) {
         for idx in std::mem::take(&mut self.reads.read_index.groups) {
             self.fail_group_index_reads(idx, &ReadError::Stopping);
@@ -342,6 +365,7 @@ impl Shard {
         self.read_at(idx, request);
     }
 
+    /// Like [`Self::read`], in a group that has been looked up.
     pub(crate) fn read_at(&mut self, idx: GroupIdx, mut request: ReadRequest) {
         let Self { cx, groups, clients, peers, storage, applier, reads, .. } = self;
         storage.enable_full_cache(cx);
@@ -354,7 +378,8 @@ impl Shard {
         if request.from_index >= next_index {
             // The response to a client cannot show the seal, so the client would repeat its read without a pause.
             let has_ended = request.whole && group.apply.control().is_sealed();
-            if !has_ended && request.wait_until_ns > cx.now_ns && !cx.stopping && !request.client.is_disconnected() {
+            let may_wait = !has_ended && request.wait_until_ns > cx.now_ns && !cx.stopping;
+            if may_wait && !request.client.is_disconnected() {
                 if reads.tailing.waiters >= LOG_READS_MAX {
                     return clients.send_response(request.reply, Err(ReadError::Overloaded), cx);
                 }
@@ -411,7 +436,7 @@ impl Shard {
         let (slots, locations) = storage.locations_from(group, start, bytes_max);
         // A reader that continues from its last response starts at a batch's first entry.
         let skip = (request.from_index - index) as usize;
-        let ahead = (skip == 0).then(|| storage.take_read_ahead(&locations)).flatten();
+        let ahead = if skip == 0 { storage.take_read_ahead(&locations) } else { None };
         match ahead.filter(|(entries, _)| entries.body_bytes() <= bytes_max || slots.len() == 1) {
             Some((entries, expansion)) => {
                 group.records.expansion = expansion;
@@ -420,18 +445,20 @@ impl Shard {
             }
             None => {
                 // A batch is read whole, even if it exceeds the request's limit.
-                request.client.set_charge(bytes_max.max(locations.first().map_or(0, |first| first.bytes as usize)));
+                let first_batch_bytes = locations.first().map_or(0, |first| first.bytes as usize);
+                request.client.set_charge(bytes_max.max(first_batch_bytes));
                 storage.read_disk_or_join(locations, ReadPurpose::Entries { group: idx, request, skip });
             }
         }
         if skip == 0 && !slots.is_empty() {
-            storage.read_ahead(storage.locations_from(group, start + slots.len(), bytes_max).1);
+            let (_, next_locations) = storage.locations_from(group, start + slots.len(), bytes_max);
+            storage.read_ahead(next_locations);
         }
     }
 
     /// Serves the reads that have waited for memory, as far as there is room.
     pub(crate) fn resume_postponed_reads(&mut self) {
-        while let Some((id, uid, read)) = self.reads.postponed.resume_next() {
+        while let Some(QueuedRead { id, uid, read }) = self.reads.postponed.resume_next() {
             match read {
                 _ if read.client().is_disconnected() => {}
                 PostponedRead::Entries(request) => self.read(id, &Binding::to(uid), request),

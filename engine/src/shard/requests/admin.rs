@@ -30,7 +30,7 @@ impl Shard {
             AdminRequest::Create { group, phase_2, replicas, token, wait_ms } => {
                 match earlier_creation(group, token, &self.cx, &self.groups, &self.catalog) {
                     Some(earlier) => respond(Ok(earlier)),
-                    None => self.create((group, phase_2, replicas), token, deadline(wait_ms), respond),
+                    None => self.create(group, phase_2, replicas, token, deadline(wait_ms), respond),
                 }
             }
             AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
@@ -44,7 +44,9 @@ impl Shard {
     /// Creates a group: on the given nodes, or on all.
     fn create(
         &mut self,
-        (group, phase_2, replicas): (GroupId, u16, Option<Replicas>),
+        group: GroupId,
+        phase_2: u16,
+        replicas: Option<Replicas>,
         token: u64,
         deadline_ns: u64,
         respond: Callback<AdminResult>,
@@ -124,6 +126,7 @@ fn earlier_creation(
     }
     match state.find(group) {
         Some((slot, _)) => Some(AdminReply::Exists { is_foreign: receipts.covers(group, slot) }),
-        None => catalog.has_command_for(group).then(|| retry(GroupError::Busy)),
+        None if catalog.has_command_for(group) => Some(retry(GroupError::Busy)),
+        None => None,
     }
 }

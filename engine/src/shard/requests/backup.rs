@@ -48,7 +48,8 @@ impl Shard {
         deadline_ns: u64,
         caller: Caller,
     ) {
-        let name @ (id, _) = (self.groups[idx].ids.id, self.groups[idx].ids.uid);
+        let id = self.groups[idx].ids.id;
+        let name = (id, self.groups[idx].ids.uid);
         let work = self.work_for(idx, call, data.bytes);
         let relay = &mut self.writes.forwarding.relay;
         match work {
@@ -71,9 +72,9 @@ impl Shard {
             }
             Ok(Work::Propose(mut commands)) => {
                 let last = commands.pop().expect("there is a command");
-                self.propose_backup(idx, commands, (last, Vec::new()), caller);
+                self.propose_backup(idx, commands, last, Vec::new(), caller);
             }
-            Ok(Work::ProposeWith(command, entry)) => self.propose_backup(idx, Vec::new(), (command, entry), caller),
+            Ok(Work::ProposeWith(command, entry)) => self.propose_backup(idx, Vec::new(), command, entry, caller),
         }
     }
 
@@ -82,7 +83,8 @@ impl Shard {
         &mut self,
         idx: GroupIdx,
         commands: Vec<BackupCommand>,
-        (last, entry): (BackupCommand, Vec<u8>),
+        last: BackupCommand,
+        entry: Vec<u8>,
         caller: Caller,
     ) {
         let name = (self.groups[idx].ids.id, self.groups[idx].ids.uid);
@@ -92,16 +94,13 @@ impl Shard {
         let run =
             |reply| ProposalRun { reply: ProposalReply::Callback(reply), tag: 0, count: 0, submitted_ns, handle: None };
         // A prefix of the commands takes effect, so the last one's outcome stands for all.
-        let earlier = commands
-            .into_iter()
-            .try_for_each(|command| self.propose_header(idx, BatchKind::Backup(command), run(Box::new(drop))));
-        let proposed = match earlier {
-            Ok(()) => {
-                let entries = Entries::one(&entry).expect("the entry is small");
-                self.propose(idx, entries, Some(BatchKind::Backup(last).kind_fields()), run(reply))
+        for command in commands {
+            if let Err((_, rejection)) = self.propose_header(idx, BatchKind::Backup(command), run(Box::new(drop))) {
+                return self.report_rejection(Err((run(reply), rejection)));
             }
-            Err((_, rejection)) => Err((run(reply), rejection)),
-        };
+        }
+        let entries = Entries::one(&entry).expect("the entry is small");
+        let proposed = self.propose(idx, entries, Some(BatchKind::Backup(last).kind_fields()), run(reply));
         self.report_rejection(proposed);
     }
 
@@ -160,6 +159,7 @@ impl Shard {
         self.queue_proposal(idx, entries, Some(BatchKind::Backup(command).kind_fields()), run);
     }
 
+    /// Decides how to serve a call. `Err` is the outcome of a call that needs no work, which may be a success.
     fn work_for(&mut self, idx: GroupIdx, call: BackupCall, data: Vec<u8>) -> Result<Work, LogOutcome> {
         let shares_slots = self.shares_slots(Some(idx));
         let Self { cx, groups, peers, catch_up, .. } = self;
@@ -172,9 +172,10 @@ impl Shard {
                 Err(pending("the leader has yet to fetch the group's request ids"))
             }
             BackupCall::State { since } => Ok(Work::Read(since)),
-            BackupCall::Command(command @ BackupCommand::Begin(beginning)) => {
-                mismatch(group, beginning).map_or(Ok(Work::Propose(vec![command])), |reason| Err(conflict(reason)))
-            }
+            BackupCall::Command(command @ BackupCommand::Begin(beginning)) => match mismatch(group, beginning) {
+                Some(reason) => Err(conflict(reason)),
+                None => Ok(Work::Propose(vec![command])),
+            },
             BackupCall::Command(BackupCommand::Loaded) | BackupCall::StartUpload { .. } | BackupCall::Upload { .. }
                 if !group.is_loading() =>
             {
@@ -186,15 +187,18 @@ impl Shard {
                 })
             }
             BackupCall::Command(BackupCommand::Loaded) if group.awaits_upload() => Err(LogOutcome::Done(0)),
-            BackupCall::Command(BackupCommand::Loaded) => match group.spread_first_checkpoint(cx, peers) {
-                true => Ok(Work::Propose(vec![BackupCommand::Loaded])),
-                false => Err(pending("a majority of the replicas has yet to fetch the checkpoint")),
-            },
+            BackupCall::Command(BackupCommand::Loaded) => {
+                if group.spread_first_checkpoint(cx, peers) {
+                    Ok(Work::Propose(vec![BackupCommand::Loaded]))
+                } else {
+                    Err(pending("a majority of the replicas has yet to fetch the checkpoint"))
+                }
+            }
             BackupCall::Command(BackupCommand::Requests { .. }) => Err(conflict("the list of requests is missing")),
             BackupCall::Command(command) => Ok(Work::Propose(vec![command])),
             BackupCall::Remember => {
                 let requests =
-                    varint::decode::<Vec<LastRequest>>(&data).filter(|all| (1..=REMEMBERED_MAX).contains(&all.len()));
+                    varint::decode::<Vec<LastRequest>>(&data).filter(|list| (1..=REMEMBERED_MAX).contains(&list.len()));
                 let requests = requests.ok_or_else(|| conflict("the list of requests is invalid"))?;
                 let is_new = |request: &&LastRequest| {
                     group.apply.lone_requests().next_back().is_none_or(|last| last.first_index < request.index)
@@ -243,7 +247,7 @@ impl Shard {
                 }
             },
             BackupCall::Download { slot, id, offset } => {
-                let kept = group.checkpoints.retained.iter().find(|kept| (kept.slot().0, kept.id) == (slot, id));
+                let kept = group.checkpoints.retained.iter().find(|kept| kept.slot().0 == slot && kept.id == id);
                 let kept = kept.ok_or_else(|| outcome_of(Err("the leader no longer has that checkpoint".into())))?;
                 if offset.saturating_add(PULL_BYTES_MAX.into()) < kept.bytes {
                     group.checkpoints.streams.retain(Slot(slot), cx);
@@ -288,7 +292,10 @@ fn remember_together(requests: &[LastRequest]) -> Option<Work> {
         requests: requests.iter().map(remembered).collect::<Option<_>>()?,
     };
     let entry = page.encode_requests();
-    (command.is_valid() && Page::decode(page.indexes, &entry).is_some()).then_some(Work::ProposeWith(command, entry))
+    if !command.is_valid() || Page::decode(page.indexes, &entry).is_none() {
+        return None;
+    }
+    Some(Work::ProposeWith(command, entry))
 }
 
 /// Likewise, in the commands of release 252f41d and earlier: two for each request.
@@ -300,14 +307,14 @@ fn remember_singly(requests: &[LastRequest]) -> Option<Work> {
     commands.iter().all(|command| command.is_valid()).then_some(Work::Propose(commands))
 }
 
-/// Why the group's state machine cannot begin there.
+/// Why the group's state machine cannot start from the backup's beginning.
 fn mismatch(group: &Group, beginning: Beginning) -> Option<&'static str> {
-    if beginning.has_checkpoint {
-        (!group.checkpoints.supported)
-            .then_some("the backup is a checkpoint, but the group has no state machine that takes one")
+    if beginning.has_checkpoint && !group.checkpoints.supported {
+        Some("the backup is a checkpoint, but the group has no state machine that takes one")
+    } else if !beginning.has_checkpoint && group.has_machine() && beginning.first_index > 1 {
+        Some("the group's state machine needs a checkpoint, or the log from index 1")
     } else {
-        (group.has_machine() && beginning.first_index > 1)
-            .then_some("the group's state machine needs a checkpoint, or the log from index 1")
+        None
     }
 }
 

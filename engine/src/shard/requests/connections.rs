@@ -96,7 +96,7 @@ impl Shard {
         }
         drop(upload);
         let is_submission = matches!(decoded, ClientRequest::Submit(SubmitRequest::Submit { .. }));
-        let callback = is_submission.then(|| self.clients.response_callback(address));
+        let callback = if is_submission { Some(self.clients.response_callback(address)) } else { None };
         match self.translate_request(decoded, ClientCaller { address, callback }) {
             Ok(decoded) => self.on_request(target.number(), decoded),
             Err(rejection) => self.clients.reply(address, &rejected(rejection), &mut self.cx),

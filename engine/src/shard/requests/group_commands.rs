@@ -67,17 +67,22 @@ impl Shard {
         let mut candidates = possible_leaders(&self.groups[catalog], &self.peers);
         candidates.retain(|peer| self.peers[*peer].is_up());
         let is_old = |peer: &PeerIdx| self.peers.runs(*peer, Operation::GroupCommand.release()) == Some(false);
-        if wait_ms == 0 || candidates.iter().any(|peer| is_old(peer) && leader == Some(self.peers[*peer].node)) {
+        let is_old_leader = |peer: &PeerIdx| is_old(peer) && leader == Some(self.peers[*peer].node);
+        if wait_ms == 0 || candidates.iter().any(is_old_leader) {
             return Err(not_leader);
         }
         let entries = Entries::one(&varint::encode(command.command())).map_err(|_| Rejection::TooLarge)?;
-        let peer = candidates.iter().cycle().nth(command.attempts() % candidates.len().max(1)).copied();
+        let peer = if candidates.is_empty() { None } else { Some(candidates[command.attempts() % candidates.len()]) };
         let reply = command.begin_attempt(true);
         let caller = Caller::Callback(Box::new(move |outcome| reply(decode_outcome(outcome, not_leader))));
         let id = command.command().group();
         let call =
             LogCall { uid: None, wait_ms: wait_ms.try_into().unwrap_or(u32::MAX), operation: Operation::GroupCommand };
-        match peer.ok_or(LogOutcome::NotLeader(None)).and_then(|peer| self.send_call(peer, id, call, &entries)) {
+        let sent = match peer {
+            Some(peer) => self.send_call(peer, id, call, &entries),
+            None => Err(LogOutcome::NotLeader(None)),
+        };
+        match sent {
             Ok(to) => {
                 let deadline_ns = command.deadline_ns().saturating_add(RESPONSE_NS);
                 let relayed = Relayed { group: id, sent_to: Some(to), deadline_ns, waiter: Waiter::Call(caller) };

@@ -1,6 +1,6 @@
 //! Serves [log calls](crate::codec::wire::log_calls) at the leader.
 //!
-//! Invariant: a call fails for good only because of applied state that never changes back, so even a deposed leader
+//! Invariant: a call fails permanently only because of applied state that never changes back, so even a deposed leader
 //! responds correctly.
 
 use crate::api::backup::GroupState;
@@ -34,8 +34,13 @@ use crate::state::kind::BatchKind;
 impl Shard {
     /// The group, if this shard leads it.
     pub(super) fn led_group(&self, id: GroupId, uid: Option<u128>) -> Option<GroupIdx> {
-        let is_meant = |group: &Group| uid.map_or(!group.dropping, |uid| uid == group.ids.uid);
-        self.groups.find(id).filter(|idx| is_meant(&self.groups[*idx]) && self.groups[*idx].epoch().is_some())
+        let idx = self.groups.find(id)?;
+        let group = &self.groups[idx];
+        let is_meant = match uid {
+            Some(uid) => uid == group.ids.uid,
+            None => !group.dropping,
+        };
+        if is_meant && group.epoch().is_some() { Some(idx) } else { None }
     }
 
     pub(crate) fn on_log_call(&mut self, id: GroupId, request: CallRequest) {
@@ -63,17 +68,19 @@ impl Shard {
         let group = &self.groups[idx];
         let operation = call.operation;
         let count = entries.len();
-        let reason = |entry| self.writes.reasons().find(group.ids.uid, entry).unwrap_or_default().into();
-        let known = operation
-            .refused_entry()
-            .map(reason)
-            .map(LogOutcome::Data)
-            .or_else(|| decided(&group.apply, operation, count))
-            .or_else(|| obstacle(group, operation, &self.peers));
-        if let Some(outcome) = known {
+        if let Some(entry) = operation.refused_entry() {
+            let reason = self.writes.reasons().find(group.ids.uid, entry).unwrap_or_default().into();
+            return self.respond_to(caller, LogOutcome::Data(reason));
+        }
+        // If the apply state already shows the call's outcome, a retry gets that outcome and is not proposed again.
+        if let Some(outcome) = decided_outcome(&group.apply, operation, count) {
             return self.respond_to(caller, outcome);
         }
-        let name @ (id, _) = (group.ids.id, group.ids.uid);
+        if let Some(outcome) = obstacle(group, operation, &self.peers) {
+            return self.respond_to(caller, outcome);
+        }
+        let id = group.ids.id;
+        let name = (id, group.ids.uid);
         let submitted_ns = self.cx.now_ns;
         let relay = &mut self.writes.forwarding.relay;
         let client = ClientLiveness::default();
@@ -140,7 +147,8 @@ impl Shard {
                 (Served::ReadIndex(Ok(_)), Some(group)) if group.dropping => LogOutcome::Rejected(LogError::NotFound),
                 (Served::ReadIndex(Ok(_)), Some(group)) => LogOutcome::Bounds(group.bounds()),
                 (Served::Proposal(operation, count, outcome), Some(group)) => {
-                    decided(&group.apply, operation, count).unwrap_or_else(|| outcome_of(group, operation, outcome))
+                    decided_outcome(&group.apply, operation, count)
+                        .unwrap_or_else(|| outcome_of(group, operation, outcome))
                 }
                 (Served::State(since, Ok(formats)), Some(group)) => {
                     let formats = formats.iter().map(|format| format.name().into()).collect();
@@ -197,7 +205,7 @@ fn send_entries(caller: &Caller, read: &CommittedEntries, fragments: &mut Fragme
 }
 
 /// The outcome that all attempts of a call have, if the apply state shows it.
-fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<LogOutcome> {
+fn decided_outcome(state: &ApplyState, operation: Operation, count: usize) -> Option<LogOutcome> {
     let control = state.control();
     match operation {
         Operation::Append(Stamp::Exclusive { writer_epoch: RESTORER, index }) => {
@@ -205,15 +213,15 @@ fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<Log
             if index.saturating_add(count as u64) <= end {
                 return Some(LogOutcome::Done(index));
             }
-            (index < end || state.backup().phase() == Phase::Open)
-                .then_some(LogOutcome::Failed(LogError::UnexpectedIndex { expected: index }))
+            if index < end || state.backup().phase() == Phase::Open {
+                return Some(LogOutcome::Failed(LogError::UnexpectedIndex { expected: index }));
+            }
+            None
         }
-        Operation::Backup(BackupCall::Command(command)) => Some(
-            state
-                .backup()
-                .result(command, state.next_index, control)?
-                .map_or_else(LogOutcome::Failed, LogOutcome::Done),
-        ),
+        Operation::Backup(BackupCall::Command(command)) => {
+            let result = state.backup().result(command, state.next_index, control)?;
+            Some(result.map_or_else(LogOutcome::Failed, LogOutcome::Done))
+        }
         Operation::Append(Stamp::Exclusive { writer_epoch, index }) => {
             match control.end_of(writer_epoch, state.next_index) {
                 Some(end) if index.saturating_add(count as u64) <= end => Some(LogOutcome::Done(index)),
@@ -223,7 +231,8 @@ fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<Log
         }
         Operation::Append(stamp) => state.refusal(stamp.into(), count).map(LogOutcome::Failed),
         Operation::Command(command) => {
-            Some(control.result(command, state.next_index)?.map_or_else(LogOutcome::Failed, LogOutcome::Done))
+            let result = control.result(command, state.next_index)?;
+            Some(result.map_or_else(LogOutcome::Failed, LogOutcome::Done))
         }
         Operation::OpenSession => control.refusal(0).map(LogOutcome::Failed),
         Operation::Bounds
@@ -240,14 +249,15 @@ fn obstacle(group: &Group, operation: Operation, peers: &Peers) -> Option<LogOut
     match operation {
         Operation::Backup(BackupCall::Command(_) | BackupCall::Remember) => outdated_replica(group, peers),
         Operation::Backup(_) | Operation::Read { .. } => None,
-        Operation::Append(Stamp::Exclusive { writer_epoch: RESTORER, .. }) => (group.apply.backup().phase()
-            != Phase::Filling)
-            .then(|| LogOutcome::retry("the group waits for its checkpoint")),
+        Operation::Append(Stamp::Exclusive { writer_epoch: RESTORER, .. }) => match group.apply.backup().phase() {
+            Phase::Filling => None,
+            _ => Some(LogOutcome::retry("the group waits for its checkpoint")),
+        },
         _ if group.apply.backup().is_restoring() => Some(LogOutcome::Retry { reason: RESTORING.into(), after_ms: 100 }),
-        Operation::Command(LogCommand::Truncate { before, .. }) => {
-            let pinned = group.pinned_below(before).map(|reason| LogOutcome::Rejected(LogError::Pinned(reason)));
-            pinned.or_else(|| outdated_replica(group, peers))
-        }
+        Operation::Command(LogCommand::Truncate { before, .. }) => match group.pinned_below(before) {
+            Some(reason) => Some(LogOutcome::Rejected(LogError::Pinned(reason))),
+            None => outdated_replica(group, peers),
+        },
         Operation::Command(_) | Operation::Append(Stamp::Conditional { .. }) => outdated_replica(group, peers),
         // A leader that does not know the writer epoch is deposed.
         Operation::Append(Stamp::Exclusive { writer_epoch, .. }) => {

@@ -41,7 +41,7 @@ impl LocalShard<'_> {
 
     /// The groups of this shard.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
-        self.shard.groups.iter().filter(|g| g.kind.is_user_group()).map(|g| g.ids.id)
+        self.shard.groups.iter().filter(|group| group.kind.is_user_group()).map(|group| group.ids.id)
     }
 
     /// Proposes an entry; its outcome is passed to [`Producer::completed`] under `tag`. A group's entries with
@@ -54,11 +54,15 @@ impl LocalShard<'_> {
     /// If called outside [`Producer::wake`].
     pub fn propose(&mut self, group: GroupId, tag: u64, entry: &[u8]) -> Result<(), Rejection> {
         let producer = self.producer.expect("LocalShard::propose must be called from Producer::wake");
-        let idx = self.shard.groups.find(group).ok_or_else(|| {
-            self.shard.catalog.absent_rejection(group, &self.shard.cx, &self.shard.groups, &self.shard.peers)
-        });
-        let proposed = idx.and_then(|idx| self.shard.propose_one(idx, entry, producer, tag));
-        proposed.inspect_err(|rejection| self.shard.cx.counters.count(1, Some((*rejection).into())))
+        let shard = &mut *self.shard;
+        let proposed = match shard.groups.find(group) {
+            Some(idx) => shard.propose_one(idx, entry, producer, tag),
+            None => Err(shard.catalog.absent_rejection(group, &shard.cx, &shard.groups, &shard.peers)),
+        };
+        if let Err(rejection) = proposed {
+            shard.cx.counters.count(1, Some(rejection.into()));
+        }
+        proposed
     }
 
     /// Adds a producer to this shard.

@@ -27,7 +27,7 @@ impl Shard {
         let is_meant = |uid| request.call.uid.is_none_or(|bound| bound == uid);
         match group {
             Some(group) if !group.dropping && is_meant(group.ids.uid) && !self.cx.is_witness() => {
-                self.serve_query((id, group.ids.uid), consistency, request);
+                self.serve_query(id, group.ids.uid, consistency, request);
             }
             _ if matches!(request.caller, Caller::Peer(..)) => {
                 self.respond_to(request.caller, LogOutcome::NotLeader(None))
@@ -36,7 +36,7 @@ impl Shard {
         }
     }
 
-    fn serve_query(&mut self, group @ (id, _): (GroupId, u128), consistency: Consistency, request: CallRequest) {
+    fn serve_query(&mut self, id: GroupId, uid: u128, consistency: Consistency, request: CallRequest) {
         let deadline_ns = request.deadline_ns();
         let CallRequest { entries, caller, .. } = request;
         let budget = self.writes.large_budget().clone();
@@ -44,9 +44,9 @@ impl Shard {
             Ok(permit) => permit,
             Err(rejection) => return self.respond_to(caller, rejection.into()),
         };
-        let reply = self.writes.forwarding.relay.on_served(group, caller, |served| served);
-        let query = move |at: AtReadIndex<'_>| {
-            let response = at.map(|(_, machine)| run(machine, &entries.bytes));
+        let reply = self.writes.forwarding.relay.on_served((id, uid), caller, |served| served);
+        let query = move |read: AtReadIndex<'_>| {
+            let response = read.map(|(_, machine)| run_query(machine, &entries.bytes));
             drop(permit);
             reply(match response {
                 Ok(response) => match reserve(response.as_ref().map_or(0, Vec::len), &budget) {
@@ -61,12 +61,12 @@ impl Shard {
     }
 }
 
-/// The limit on the number of waiting reads is enough for short messages.
+/// Takes a permit for a long request or response. For short ones, the limit on waiting reads is enough.
 fn reserve(bytes: usize, budget: &LargeBudget) -> Result<Option<LargePermit>, Rejection> {
     if bytes <= MAIL_BYTES_UNCOUNTED { Ok(None) } else { budget.take(bytes).map(Some) }
 }
 
-fn run(machine: Option<&dyn StateMachine>, request: &[u8]) -> Result<Vec<u8>, QueryFailure> {
+fn run_query(machine: Option<&dyn StateMachine>, request: &[u8]) -> Result<Vec<u8>, QueryFailure> {
     let machine = machine.ok_or(QueryFailure::NoMachine)?;
     let query = || match machine.query_bytes(request) {
         Ok(response) if response.len() <= QUERY_BYTES_MAX => Ok(response),

@@ -28,19 +28,20 @@ impl Shard {
         // A drop waits for the group's archiver, which must still reach the leader.
         let is_backup = matches!(call.operation, Operation::Backup(_)) && call.uid.is_some();
         let is_moving = || groups.assignment_of(id).is_some_and(|assignment| assignment.stage != Stage::Settled);
-        let exists = groups.is_listed(id)
-            || is_backup && (groups.find(id).is_some() || id > cx.shard_map.groups || is_moving())
-            || match groups.find(id) {
-                Some(idx) => !groups[idx].dropping,
-                None => catalog.absent_rejection(id, cx, groups, peers) != Rejection::UnknownGroup,
-            };
-        let sent = match groups.current_uid(id, cx).filter(|uid| exists && call.uid.is_none_or(|bound| bound == *uid)) {
-            // A lookup that has ended for one of these reasons does not prove that the group is gone.
-            _ if cx.stopping || deadline_ns <= cx.now_ns || cx.shard_table.shard(id) != cx.shard => {
-                Err(LogOutcome::NotLeader(None))
+        let exists_for_backup = || groups.find(id).is_some() || id > cx.shard_map.groups || is_moving();
+        let exists_for_all = || match groups.find(id) {
+            Some(idx) => !groups[idx].dropping,
+            None => catalog.absent_rejection(id, cx, groups, peers) != Rejection::UnknownGroup,
+        };
+        let exists = groups.is_listed(id) || (is_backup && exists_for_backup()) || exists_for_all();
+        // A lookup that has ended for one of these reasons does not prove that the group is gone.
+        let is_inconclusive = cx.stopping || deadline_ns <= cx.now_ns || cx.shard_table.shard(id) != cx.shard;
+        let sent = match groups.current_uid(id, cx) {
+            _ if is_inconclusive => Err(LogOutcome::NotLeader(None)),
+            Some(uid) if exists && call.uid.is_none_or(|bound| bound == uid) => {
+                self.send_to_leader(id, LogCall { uid: Some(uid), ..call }, &entries)
             }
-            Some(uid) => self.send_to_leader(id, LogCall { uid: Some(uid), ..call }, &entries),
-            None => Err(LogOutcome::Rejected(LogError::NotFound)),
+            _ => Err(LogOutcome::Rejected(LogError::NotFound)),
         };
         match sent {
             Ok(to) => {
@@ -91,7 +92,12 @@ impl Shard {
                     && catalog.absent_read_error(id, cx, groups, peers) != ReadError::Moving
             }
         };
-        is_remote.then(|| groups.current_uid(id, cx)).flatten().filter(|uid| binding.bind(*uid))
+        if !is_remote {
+            return None;
+        }
+        let uid = groups.current_uid(id, cx)?;
+        // This binds an unbound reader to the group, and fails for a reader of another group with the same id.
+        if binding.bind(uid) { Some(uid) } else { None }
     }
 
     /// Reads from this node's replica, or else from the leader.

@@ -5,10 +5,17 @@ use std::collections::BTreeMap;
 use crate::api::limits::POINT_READS_MAX;
 use crate::shard::clients::replies::Callback;
 
-/// Callbacks, keyed by deadline and a unique number.
+/// Orders the timers by deadline. The unique number separates timers with the same deadline.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TimerKey {
+    until_ns: u64,
+    number: u64,
+}
+
+/// The callbacks that wait for their deadlines.
 #[derive(Default)]
 pub(crate) struct Sleepers {
-    waiting: BTreeMap<(u64, u64), Callback<bool>>,
+    waiting: BTreeMap<TimerKey, Callback<bool>>,
     number: u64,
 }
 
@@ -24,12 +31,15 @@ impl Sleepers {
             return reply(false);
         }
         self.number += 1;
-        self.waiting.insert((until_ns, self.number), reply);
+        self.waiting.insert(TimerKey { until_ns, number: self.number }, reply);
     }
 
     pub(crate) fn wake(&mut self, now_ns: u64) {
-        while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now_ns) {
-            first.remove()(true);
+        while let Some(first) = self.waiting.first_entry()
+            && first.key().until_ns <= now_ns
+        {
+            let reply = first.remove();
+            reply(true);
         }
     }
 }

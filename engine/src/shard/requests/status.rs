@@ -48,12 +48,13 @@ impl Shard {
             }
             LogRequest::Hold { group, id, index, lease_ms } => {
                 let indexes = self.queried_group(group)?;
-                match indexes.iter().try_for_each(|idx| {
-                    self.storage.hold(&mut self.groups[*idx], id, index, u64::from(lease_ms) * 1_000_000, &self.cx)
-                }) {
-                    Ok(()) => self.logs_reply(indexes),
-                    Err(text) => LogReply::Failed { text },
+                let lease_ns = u64::from(lease_ms) * 1_000_000;
+                for &idx in &indexes {
+                    if let Err(text) = self.storage.hold(&mut self.groups[idx], id, index, lease_ns, &self.cx) {
+                        return Ok(LogReply::Failed { text });
+                    }
                 }
+                self.logs_reply(indexes)
             }
             LogRequest::Readers { group, after } => {
                 let indexes = if group >= SHARDS {
@@ -124,7 +125,7 @@ impl Shard {
                 .overload_for(group, self.writes.queued_bytes(), &self.cx)
                 .map(|why| (why, self.storage.full_for_ns(&self.cx) / 1_000_000_000)),
             has_machine: Some(group.has_machine()),
-            room_bytes: room_bytes.filter(|_| !group.checkpoints.supported),
+            room_bytes: if group.checkpoints.supported { None } else { room_bytes },
             health: Some(self.replica_health(idx)),
             writer_epoch: group.apply.control().writer_epoch(),
             is_sealed: group.apply.control().is_sealed(),
@@ -283,11 +284,8 @@ impl Shard {
             let lag = group.replica.lag();
             let checkpoints = &group.checkpoints;
             let state = self.group_state(idx);
-            if group.lacks_state()
-                && !self.catch_up.is_fetching(idx)
-                && !checkpoints.restoring
-                && metrics.missing_states.len() < UNHEALTHY_GROUPS_MAX
-            {
+            let is_state_missing = group.lacks_state() && !self.catch_up.is_fetching(idx) && !checkpoints.restoring;
+            if is_state_missing && metrics.missing_states.len() < UNHEALTHY_GROUPS_MAX {
                 metrics.missing_states.push(group.describe_missing_state());
             }
             *metrics.states.entry(state).or_default() += 1;
@@ -296,13 +294,14 @@ impl Shard {
             }
             let lacks_room = self.storage.overload_for(group, self.writes.queued_bytes(), &self.cx);
             metrics.lacks_room = metrics.lacks_room.or(lacks_room);
-            metrics.groups_refusing_writes +=
-                u64::from(lacks_room.is_some() || leader_refuses(group, &self.cx, &self.peers));
+            if lacks_room.is_some() || leader_refuses(group, &self.cx, &self.peers) {
+                metrics.groups_refusing_writes += 1;
+            }
             if let Some(since_ns) = checkpoints.outdated_since_ns() {
                 let age_ns = self.cx.now_ns.saturating_sub(since_ns.max(self.cx.counters.started_ns));
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));
             }
-            if each_group || state.is_trouble() && metrics.groups.len() < UNHEALTHY_GROUPS_MAX {
+            if each_group || (state.is_trouble() && metrics.groups.len() < UNHEALTHY_GROUPS_MAX) {
                 let applied_next = if group.has_machine() { group.applied_next() } else { group.apply.next_index };
                 metrics.groups.push(GroupMetrics {
                     group: group.ids.id,
@@ -320,7 +319,10 @@ impl Shard {
             }
         }
         let limit = metrics.lacks_room.or(self.storage.shares_full_disk().then_some(Overload::Disk));
-        metrics.space_advice = limit.map(|limit| self.storage.advice(limit, &self.cx, &self.groups).1);
+        if let Some(limit) = limit {
+            let (_, advice) = self.storage.advice(limit, &self.cx, &self.groups);
+            metrics.space_advice = Some(advice);
+        }
         metrics
     }
 
@@ -334,7 +336,7 @@ impl Shard {
             phase_2: quorums.phase_2 as u32,
             group: group.ids.id,
             leader: group.leader_node().unwrap_or(0),
-            epoch: group.epoch().map_or(0, |e| e.number()),
+            epoch: group.epoch().map_or(0, |epoch| epoch.number()),
             chosen_slot: group.replica.log().chosen().0,
             applied_slot: group.apply.slot.0,
             next_index: group.apply.next_index,
