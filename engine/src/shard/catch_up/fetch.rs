@@ -208,14 +208,14 @@ impl CatchUp {
     ) {
         let Some(fetch) = self.matching_fetch(idx, part) else { return };
         match result {
+            // The completion for a cancelled fetch of the same checkpoint has already started this one, at the same
+            // offset. Rewinding would put the requested bytes behind those that the store is writing.
+            Ok(_) if fetch.stage != FetchStage::Opening => {}
             Ok(offset) => {
                 if offset > 0 {
                     mark(Mark::FetchResumed);
                 }
-                // The completion for a cancelled fetch of the same checkpoint may have advanced the stage already.
-                if fetch.stage == FetchStage::Opening {
-                    fetch.stage = FetchStage::Transferring;
-                }
+                fetch.stage = FetchStage::Transferring;
                 fetch.progress_ns = cx.now_ns;
                 fetch.offsets = FetchOffsets::starting_at(offset);
                 self.finish_or_pull(idx, cx, groups, peers);
