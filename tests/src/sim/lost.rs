@@ -38,6 +38,8 @@ pub(super) struct LogState {
     pub(super) corruption: Option<Corruption>,
     /// The WAL votes, but has damaged records that must be repaired.
     pub(super) is_rotten: bool,
+    /// The newest segment in which a summary has rotted while the node ran.
+    pub(super) rotten_summary_in: Option<u64>,
     /// The deadline for detecting the rollback, once a process has started with this WAL.
     notice_by_ns: Option<u64>,
     /// The shard does not know the groups' initial members.

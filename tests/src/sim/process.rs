@@ -145,6 +145,7 @@ impl World {
         for shard in 0..self.shards_of(node) {
             let seed = self.dice.roll();
             let place = self.place(node, shard, seed);
+            let may_lose_vote = self.relies_on_rotten_summary(node, shard);
             let state = &mut self.nodes[node];
             let mut recovered =
                 SimShard::recover(&state.config, place, &mut state.disks[shard], &state.files[shard], Some(&machines));
@@ -152,7 +153,7 @@ impl World {
             let corruption = state.logs[shard].corruption;
             let is_lost = corruption == Some(Corruption::Damaged)
                 && recovered.as_ref().is_ok_and(|(_, found)| found.segments.is_empty());
-            if is_lost || matches!(recovered, Err(NoShard::Damaged(_))) && corruption.is_some() {
+            if is_lost || matches!(recovered, Err(NoShard::Damaged(_))) && (corruption.is_some() || may_lose_vote) {
                 self.mark("damaged log set aside");
                 let here = (1..=self.plan.groups).filter(|group| self.shard_of(node, *group) == shard);
                 let here: Vec<GroupId> = here.collect();

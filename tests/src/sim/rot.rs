@@ -15,6 +15,8 @@ use crate::disk::harm::{Harm, Stored, records};
 
 /// How many records of a WAL are tried for one that the budget allows.
 const TRIES: usize = 3;
+/// The kind of a summary's record.
+const SUMMARY: u8 = 5;
 
 /// Identifies a value: uid, slot and origin.
 fn value_of(record: &Stored) -> Option<((u128, u64), u64)> {
@@ -50,6 +52,10 @@ impl World {
                     && self.harm(node, *shard, &target)
                 {
                     good[node].retain(|value| !hit.contains(value));
+                    if records.iter().filter(is_hit).any(|record| record.header.kind == SUMMARY) {
+                        let newest = &mut self.nodes[node].logs[*shard].rotten_summary_in;
+                        *newest = Some(target.place.generation).max(*newest);
+                    }
                     rotten += 1;
                     break;
                 }
@@ -78,6 +84,13 @@ impl World {
             state.logs[shard].is_rotten = true;
         }
         keeps_vote
+    }
+
+    /// Whether a node has reclaimed the segments before a summary whose rot it had not noticed. The summary was
+    /// redundant when it rotted, but now its damage may rightly cost the vote.
+    pub(super) fn relies_on_rotten_summary(&self, node: usize, shard: usize) -> bool {
+        let log = &self.nodes[node].logs[shard];
+        log.is_rotten && log.rotten_summary_in == Some(self.nodes[node].disks[shard].extent().oldest)
     }
 
     /// Whether a shard would vote if it started from this disk.
