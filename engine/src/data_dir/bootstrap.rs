@@ -142,7 +142,10 @@ impl Inquirer {
 
     /// A setting that a data directory keeps for ever, and in which this node differs from the peer that has replied.
     pub(crate) fn conflict_with(&self, reply: &HelloReply) -> Option<String> {
-        let facts = reply.facts.filter(|_| reply.status != HelloStatus::ForeignCluster)?;
+        if reply.status == HelloStatus::ForeignCluster {
+            return None;
+        }
+        let facts = reply.facts?;
         if self.interpret(reply) == Some(Answer::KnowsNode) && facts.dialer_is_witness != self.is_witness {
             let is = if facts.dialer_is_witness { "is" } else { "is not" };
             return Some(format!("node {} says that this node {is} a witness: correct `witnesses`", reply.node));

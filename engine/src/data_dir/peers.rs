@@ -289,8 +289,9 @@ impl Peers {
     /// The initial members with which a shard has not yet exchanged and persisted replica ids.
     pub(crate) fn missing(&self, shard: usize) -> Vec<NodeId> {
         let table = self.table();
-        let met =
-            |node: &NodeId| table.peer(*node).and_then(|peer| peer.founders.get(shard)).is_some_and(|of| of.mutual);
+        let met = |node: &NodeId| {
+            table.peer(*node).and_then(|peer| peer.founders.get(shard)).is_some_and(|founder| founder.mutual)
+        };
         table.founding.iter().copied().filter(|node| *node != self.owner.node && !met(node)).collect()
     }
 

@@ -1,6 +1,6 @@
 //! *Sealed* files: small, checksummed, and replaced atomically.
 //!
-//! `[magic 8 bytes][crc32c of the archive u32][format u32][archive]`. A replacement is written next to the file,
+//! A file is a [`Header`] and an rkyv archive. A replacement is written next to the file,
 //! synced, and exchanged with it, so a crash leaves either the old or the new version. The old version's blocks take
 //! the next replacement, which therefore works on a full disk.
 
@@ -11,8 +11,21 @@ use std::path::{Path, PathBuf};
 
 use rkyv::util::AlignedVec;
 use synod_wal::disk::{create_overwritable, restore_blocks};
+use zerocopy::little_endian::U32;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-const HEAD_BYTES: usize = 16;
+/// The first bytes of a sealed file.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct Header {
+    magic: [u8; 8],
+    /// The CRC-32C of the archive.
+    crc: U32,
+    format: U32,
+}
+
+const _: () = assert!(size_of::<Header>() == 16);
+
 /// The most bytes read from a metadata file; far above what the largest node needs.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
@@ -27,21 +40,20 @@ pub(crate) enum Broken {
 
 /// Prepends the magic, the checksum and the format version to an rkyv archive.
 pub(crate) fn seal(magic: [u8; 8], format: u32, archive: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEAD_BYTES + archive.len());
-    bytes.extend_from_slice(&magic);
-    bytes.extend_from_slice(&crc32c::crc32c(archive).to_le_bytes());
-    bytes.extend_from_slice(&format.to_le_bytes());
+    let header = Header { magic, crc: crc32c::crc32c(archive).into(), format: format.into() };
+    let mut bytes = Vec::with_capacity(size_of::<Header>() + archive.len());
+    bytes.extend_from_slice(header.as_bytes());
     bytes.extend_from_slice(archive);
     bytes
 }
 
 /// Verifies the magic, the checksum and the format version, and returns the rkyv archive.
 pub(crate) fn unseal(magic: [u8; 8], format: u32, bytes: &[u8]) -> Result<AlignedVec<16>, Broken> {
-    let (head, archive) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(Broken::Damaged)?;
-    if head[..8] != magic || head[8..12] != crc32c::crc32c(archive).to_le_bytes() {
+    let (header, archive) = Header::read_from_prefix(bytes).map_err(|_| Broken::Damaged)?;
+    if header.magic != magic || header.crc.get() != crc32c::crc32c(archive) {
         return Err(Broken::Damaged);
     }
-    if head[12..] != format.to_le_bytes() {
+    if header.format.get() != format {
         return Err(Broken::Format);
     }
     let mut aligned = AlignedVec::with_capacity(archive.len());
@@ -88,9 +100,10 @@ fn write_temporary(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<PathBuf> 
     let temporary = temporary(dir, name);
     // A killed process may have left the last exchange unsynced.
     sync_dir(dir)?;
-    let mut new = match is_reusable(&temporary) {
-        true => File::options().write(true).open(&temporary)?,
-        false => create_overwritable(&temporary)?,
+    let mut new = if is_reusable(&temporary) {
+        File::options().write(true).open(&temporary)?
+    } else {
+        create_overwritable(&temporary)?
     };
     new.write_all(bytes)?;
     new.set_len(bytes.len() as u64)?;

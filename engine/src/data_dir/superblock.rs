@@ -136,7 +136,10 @@ impl SuperblockFile {
             file.write_all(&copy.repeat(2))?;
             file.sync_all()
         });
-        written.inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
+        if let Err(error) = written {
+            let _ = fs::remove_file(&unfinished);
+            return Err(error);
+        }
         fs::rename(&unfinished, &self.path)?;
         sealed::sync_dir(&self.logs)
     }

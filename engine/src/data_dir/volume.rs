@@ -117,12 +117,12 @@ mod tests {
 
     /// Returns the new incarnation.
     fn init_node(dir: &Path) -> Result<u128, DataDirError> {
-        let meta = MetaV8::generate(5, 1, (1, 1), (1, 0), (false, false));
+        let meta = MetaV8::generate_plain(5, 1, 1, 1);
         init(dir, &meta, vec![1]).map(|()| meta.incarnation)
     }
 
     fn assert_whole(dir: &Path, incarnation: u128) {
-        assert_eq!(DataDir::open(dir, 5, 1, (1, 0, false)).unwrap().0.incarnation(), incarnation);
+        assert_eq!(DataDir::open(dir, 5, 1, 1, 0, false).unwrap().0.incarnation(), incarnation);
         let expected = tempfile::tempdir().unwrap();
         peers::init(expected.path(), incarnation, vec![1]).unwrap();
         assert_eq!(fs::read(dir.join(PEERS)).unwrap(), fs::read(expected.path().join(PEERS)).unwrap());
@@ -160,7 +160,7 @@ mod tests {
         let incarnation = init_node(lost.path()).unwrap();
         let volume = EmptyVolume::claim(dir.path(), true).unwrap().unwrap();
         fs::rename(lost.path(), dir.path()).unwrap();
-        let replacement = MetaV8::generate(5, 1, (1, 1), (1, 0), (false, true));
+        let replacement = MetaV8 { replacement: true, ..MetaV8::generate_plain(5, 1, 1, 1) };
         assert!(matches!(volume.init(&replacement, Vec::new()), Err(DataDirError::NotEmpty(_))));
         assert_whole(dir.path(), incarnation);
     }

@@ -58,8 +58,11 @@ impl Shared {
     pub(super) fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerHandshake<'_>) -> PeerHello {
         let PeerHandshake { boot, log, rules, seen_log, seen } = said;
         let names = ReplicaIds::of_shard((peer.shard, peer.shards), log, rules);
-        let copied = self.directory.past_end(seen_log).filter(|_| !self.directory.is_renewed(shard));
-        let lost = copied.filter(|end| seen > *end).map(|end| (end, seen));
+        // If the peer saw more of a former WAL than resharding copied from it, this node has lost votes.
+        let lost = match self.directory.past_end(seen_log) {
+            Some(end) if !self.directory.is_renewed(shard) && seen > end => Some((end, seen)),
+            _ => None,
+        };
         let seen = if seen_log == self.directory.log_id(shard) { seen } else { 0 };
         PeerHello { shard: peer, boot, log, replica_ids: names, seen, lost }
     }

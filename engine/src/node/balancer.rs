@@ -44,12 +44,12 @@ fn balance(handle: &Handle, directories: u64) -> Result<(), Rejection> {
     }
     let mut layout = handle.layout()?;
     // Skip groups that an operator has never placed on specific nodes.
-    layout.groups.retain(|of| of.policy.is_some());
+    layout.groups.retain(|group| group.policy.is_some());
     // A move that is blocked on a down node does not count against the limit.
-    let is_up = |node: &_| layout.node(*node).is_some_and(|of| of.up);
-    let moving = layout.groups.iter().filter(|of| of.moving && of.nodes.iter().all(is_up)).count();
+    let is_up = |node: &_| layout.node(*node).is_some_and(|node| node.up);
+    let moving = layout.groups.iter().filter(|group| group.moving && group.nodes.iter().all(is_up)).count();
     let moves = plan(&layout, &BTreeMap::new(), None).moves.into_iter();
-    for step in moves.filter(|of| led[(of.group % directories) as usize]).take(MOVES_MAX.saturating_sub(moving)) {
+    for step in moves.filter(|step| led[(step.group % directories) as usize]).take(MOVES_MAX.saturating_sub(moving)) {
         match handle.place_replicas(PlacementCommand::Move(step.clone()), COMMAND_TIMEOUT).wait() {
             Ok(_) => tracing::info!(group = step.group, nodes = ?step.nodes, "the balancer moves a group"),
             Err(PlacementError::Rejected(rejection)) => return Err(rejection),

@@ -9,7 +9,8 @@ use synod_transport::hello::{Extension, HelloReply, HelloStatus};
 use synod_transport::net::listen::{DialError, ServingListener, dial_from, dial_tls, reply};
 use synod_transport::tls::Tls;
 
-use super::{DNS_TIMEOUT, Node, StartError, descriptors, listen};
+use super::listening::listen;
+use super::{DNS_TIMEOUT, Node, StartError, descriptors};
 use crate::api::error::{Error, ErrorKind};
 use crate::config::{Config, ConfigError, Member, hosts};
 use crate::data_dir::bootstrap::{Answer, Inquirer, Origin, Undecided, decide, registrations_in};
@@ -252,9 +253,11 @@ impl<'a> Survey<'a> {
         let forgotten = members.len() - replies.len();
         if forgotten > 0 {
             // Registered nodes have probably taken over the votes of the forgotten members.
-            let registered =
-                known.members(self.config).filter(|of| members.iter().all(|member| member.node != of.node));
-            let is_running = |reply: &HelloReply| self.inquirer.interpret(reply).is_some_and(|of| of != Answer::Empty);
+            let registered = known
+                .members(self.config)
+                .filter(|registered| members.iter().all(|member| member.node != registered.node));
+            let is_running =
+                |reply: &HelloReply| self.inquirer.interpret(reply).is_some_and(|answer| answer != Answer::Empty);
             let successors = self.inquire_all(registered).into_iter();
             replies.extend(successors.filter(|(_, reply)| reply.as_ref().is_ok_and(is_running)).take(forgotten));
         }

@@ -226,14 +226,20 @@ impl Calls {
         let receive = move |mut reader: MessageReader| {
             // A panic in the handler also closes the connection.
             let _closes = Closes(outbox);
-            std::iter::from_fn(|| reader.receive().ok()).for_each(on_message);
+            // The handler is dropped before the connection closes.
+            let on_message = on_message;
+            while let Ok(message) = reader.receive() {
+                on_message(message);
+            }
         };
         thread::scope(|scope| {
             let spawned =
                 threads::spawn_with("synod-calls", |builder| builder.spawn_scoped(scope, move || receive(reader)));
             let Ok(receiver) = spawned else { return };
             while let Some(mut messages) = outbox.take(PING_PERIOD) {
-                messages.extend(messages.is_empty().then(|| Message { kind: KIND_PING, tag: 0, body: Vec::new() }));
+                if messages.is_empty() {
+                    messages.push(Message { kind: KIND_PING, tag: 0, body: Vec::new() });
+                }
                 if !is_admitted() || stream.send(messages).is_err() {
                     break;
                 }

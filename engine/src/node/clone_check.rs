@@ -24,7 +24,8 @@ impl Shared {
         let node = hello.node;
         let is_newer = |incarnation, boot| incarnation == hello.incarnation && boot < hello.boot;
         let member = self.members().into_iter().find(|member| member.node == node);
-        let (Some(known), Some(member)) = (self.peers.known(node), member) else { return Ok(()) };
+        let Some(known) = self.peers.known(node) else { return Ok(()) };
+        let Some(member) = member else { return Ok(()) };
         if !is_newer(known.incarnation, known.boot) {
             return Ok(());
         }

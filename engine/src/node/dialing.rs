@@ -144,7 +144,9 @@ impl Shared {
                 Ok(DialerEvent::Advertised(_)) => {}
                 Ok(DialerEvent::Stop) | Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
-                    if let Some(pair) = links.down().filter(|_| links.dial_ns <= now_ns()) {
+                    if let Some(pair) = links.down()
+                        && links.dial_ns <= now_ns()
+                    {
                         match self.connect(node, address, pair, senders) {
                             Ok(()) => links.connected(pair, now_ns()),
                             Err(DialFailure::ShardCountDiffers(shards)) => {
@@ -200,7 +202,8 @@ impl Shared {
             let away = away.get(&node).map(|(since_ns, why)| ((now_ns() - since_ns) / 1_000_000_000, why.clone()));
             PeerInfo { node, address: hosts::show(address), waited_for: false, away }
         };
-        let mut infos: Vec<_> = self.members().into_iter().filter(|of| of.node != self.config.node).map(info).collect();
+        let mut infos: Vec<_> =
+            self.members().into_iter().filter(|member| member.node != self.config.node).map(info).collect();
         infos.sort_unstable_by_key(|info| info.node);
         infos
     }
@@ -295,7 +298,7 @@ impl Shared {
         let own = self.own_address();
         let extension = Extension {
             address: &own,
-            target: target.map(|of| (of.shard as u32, of.shards as u32)),
+            target: target.map(|peer| (peer.shard as u32, peer.shards as u32)),
             founders: self.founders.current(&self.peers),
             sought_node: 0,
         };
@@ -422,9 +425,10 @@ impl Shared {
 
 impl Network for Shared {
     fn dial_for_calls(&self, node: NodeId) -> Result<Socket, RpcError> {
-        let address = self.address_of(node).filter(|_| node != self.config.node);
-        let address =
-            address.ok_or_else(|| RpcError::Unreachable("it is this node, or not a member of the cluster".into()))?;
+        let address = match self.address_of(node) {
+            Some(address) if node != self.config.node => address,
+            _ => return Err(RpcError::Unreachable("it is this node, or not a member of the cluster".into())),
+        };
         if let Some(seen_at) = self.presence.seen_at(Member { node, address })
             && let Ok(socket) = self.dial_as_caller(node, seen_at)
         {

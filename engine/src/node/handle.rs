@@ -78,8 +78,8 @@ pub struct Handle {
 }
 
 /// A duration in nanoseconds, saturating at `u64::MAX`, which means forever.
-fn nanoseconds(of: Duration) -> u64 {
-    u64::try_from(of.as_nanos()).unwrap_or(u64::MAX)
+fn nanoseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// The read error for a rejected request.
@@ -266,8 +266,8 @@ fn callback<T: Send + 'static>(completer: Completer<T>) -> Callback<T> {
     Box::new(|answer| completer.complete(answer))
 }
 
-/// Adapts a callback that takes `None` for a request that the shard dropped.
-fn some<T: 'static>(reply: Callback<Option<T>>) -> Callback<T> {
+/// Wraps the response in `Some`, for a request whose fallback value `None` means that the shard dropped the request.
+fn wrap_in_some<T: 'static>(reply: Callback<Option<T>>) -> Callback<T> {
     Box::new(|answer| reply(Some(answer)))
 }
 

@@ -76,11 +76,11 @@ impl LeaderChanges {
 
 /// Formats how many groups each node leads.
 pub(crate) fn format_counts(leaders: &BTreeMap<Option<NodeId>, usize>) -> String {
-    let of = |(leader, groups): (&Option<NodeId>, &usize)| match leader {
+    let describe = |(leader, groups): (&Option<NodeId>, &usize)| match leader {
         Some(node) => format!("node {node} leads {groups}"),
         None => format!("nobody leads {groups}"),
     };
-    leaders.iter().map(of).collect::<Vec<_>>().join(", ")
+    leaders.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -168,9 +168,9 @@ impl Shared {
         take_calls: impl FnOnce(&mut CallBatch),
     ) -> Option<usize> {
         let Posted::Mail(mail) = self.mail.try_recv().ok()? else { return Some(self.calls.take(spare, take_calls)) };
-        match mail.weight() {
-            0 => {}
-            weight => drop(self.bytes.fetch_sub(weight, Ordering::Relaxed)),
+        let weight = mail.weight();
+        if weight > 0 {
+            self.bytes.fetch_sub(weight, Ordering::Relaxed);
         }
         take(mail);
         Some(1)
@@ -250,6 +250,7 @@ impl MailSender {
     pub(crate) fn send(&self, mail: Mail) -> Result<(), Box<Mail>> {
         let weight = mail.weight();
         let wakes_from = mail.wakes_from();
+        // The bytes are reserved before the check, so concurrent senders cannot exceed the limit together.
         let has_room =
             weight == 0 || self.shared.bytes.fetch_add(weight, Ordering::Relaxed) + weight <= MAILBOX_BYTES_MAX;
         let sent = if has_room { self.push(mail, wakes_from) } else { Err(Box::new(mail)) };

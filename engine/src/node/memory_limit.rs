@@ -17,17 +17,19 @@ pub(super) fn check(config: &Config) {
 fn warning(config: &Config, cgroups: &str, mount: &Path) -> Option<String> {
     let budgets = config.budgets_mib();
     let limit = cgroups.lines().filter_map(|line| limit(line, mount)).min()? / MIB;
-    (budgets > limit).then(|| {
-        format!(
-            "the node's memory budgets total {budgets} MiB, but its cgroup allows {limit} MiB, so overload may get it \
-             killed: lower `buffer_mib`, `cache_mib`, `index_mib`, `request_id_mib` or `shards`, or raise the limit"
-        )
-    })
+    if budgets <= limit {
+        return None;
+    }
+    Some(format!(
+        "the node's memory budgets total {budgets} MiB, but its cgroup allows {limit} MiB, so overload may get it \
+         killed: lower `buffer_mib`, `cache_mib`, `index_mib`, `request_id_mib` or `shards`, or raise the limit"
+    ))
 }
 
 /// The memory limit for a line of `/proc/self/cgroup`, of cgroups version 1 or 2.
 fn limit(line: &str, mount: &Path) -> Option<u64> {
-    let (controllers, cgroup) = line.split_once(':')?.1.split_once(":/")?;
+    let (_hierarchy, rest) = line.split_once(':')?;
+    let (controllers, cgroup) = rest.split_once(":/")?;
     let file = if controllers.is_empty() { "memory.max" } else { "memory.limit_in_bytes" };
     // The ancestors' limits apply too, and a container sees its own cgroup as the root.
     let limit_of = |cgroup| read_to_string(mount.join(controllers).join(cgroup).join(file)).ok()?.trim().parse().ok();

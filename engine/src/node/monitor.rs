@@ -44,7 +44,13 @@ impl Node {
         let server = Server::start(config.listen, descriptors::metrics_connections_max(), bound, move |each_group| {
             shared.metrics(&senders, each_group).with(&reports)
         });
-        self.server = server.inspect_err(|error| tracing::warn!(%error, "the metrics server cannot start")).ok();
+        self.server = match server {
+            Ok(server) => Some(server),
+            Err(error) => {
+                tracing::warn!(%error, "the metrics server cannot start");
+                None
+            }
+        };
     }
 }
 
@@ -72,7 +78,7 @@ impl Shared {
             // The shards have stopped in the meantime.
             stuck_shards.clear();
         }
-        let send_buffer = send_buffer_bytes_max().filter(|_| self.transport.is_none());
+        let send_buffer = if self.transport.is_none() { send_buffer_bytes_max() } else { None };
         let peer = |PeerInfo { node, address, away, .. }| {
             let times: Option<Vec<Duration>> =
                 shards.iter().map(|shard| shard.round_trips.get(&node).copied()).collect();
@@ -177,7 +183,7 @@ impl Shared {
                 .chain(metrics.missing_states())
                 .chain(metrics.unrepaired_damage())
                 .chain(metrics.blocked_migrations())
-                .chain(metrics.certificate.into_iter().flat_map(|of| of.problems))
+                .chain(metrics.certificate.into_iter().flat_map(|certificate| certificate.problems))
                 .chain(metrics.report.obstacles)
                 .chain(metrics.report.problems)
                 .collect(),

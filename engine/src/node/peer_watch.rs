@@ -29,6 +29,13 @@ pub(crate) enum Line {
     Flapping { times: u32, reason: String },
 }
 
+/// A peer's disconnections since the last log message.
+#[derive(Debug, Default)]
+struct Breaks {
+    count: u32,
+    latest_ns: u64,
+}
+
 /// One peer's connection state, and what was last logged about it.
 #[derive(Debug)]
 pub(crate) struct Watch {
@@ -42,8 +49,7 @@ pub(crate) struct Watch {
     delay_ns: u64,
     /// If the last log message reported the peer as down: the reason, the message's time, and the outage's start.
     logged: Option<(String, u64, u64)>,
-    /// The number of disconnections since the last log message, and the time of the latest.
-    breaks: (u32, u64),
+    breaks: Breaks,
     /// Rate limiter state: the log messages so far have used up the budget until this time.
     budget_used_ns: u64,
 }
@@ -53,7 +59,7 @@ impl Watch {
     pub(crate) fn new(now_ns: u64) -> Self {
         let reason = "no contact yet".into();
         let logged = None;
-        let breaks = (0, 0);
+        let breaks = Breaks::default();
         let delay_ns = UNDIALED_DELAY_NS;
         Self { away_ns: Some(now_ns), met: false, reason, delay_ns, logged, breaks, budget_used_ns: 0 }
     }
@@ -66,8 +72,8 @@ impl Watch {
     /// One of the peer's connections broke.
     pub(crate) fn lost(&mut self, now_ns: u64, reason: String) {
         if self.away_ns.is_none() {
-            let recent = now_ns < self.breaks.1 + LOG_INTERVAL_NS;
-            self.breaks = (if recent { self.breaks.0 + 1 } else { 1 }, now_ns);
+            let recent = now_ns < self.breaks.latest_ns + LOG_INTERVAL_NS;
+            self.breaks = Breaks { count: if recent { self.breaks.count + 1 } else { 1 }, latest_ns: now_ns };
             self.away_ns = Some(now_ns);
             self.delay_ns = UNDIALED_DELAY_NS;
             self.reason = reason;
@@ -97,7 +103,7 @@ impl Watch {
             return None;
         }
         self.budget_used_ns = self.budget_used_ns.max(now_ns) + LOG_INTERVAL_NS;
-        let (times, _) = std::mem::take(&mut self.breaks);
+        let times = std::mem::take(&mut self.breaks).count;
         Some(match (self.away_ns, self.logged.take()) {
             (Some(since_ns), _) => {
                 self.logged = Some((self.reason.clone(), now_ns, since_ns));
@@ -116,7 +122,7 @@ impl Watch {
                 logged_ns + REMINDER_NS
             }
             (Some(_), Some(_)) | (None, Some(_)) => 0,
-            (None, None) if self.breaks.0 >= FLAPS_MIN => 0,
+            (None, None) if self.breaks.count >= FLAPS_MIN => 0,
             (None, None) => return None,
         };
         Some(due_ns.max(self.budget_used_ns.saturating_sub((LOG_BURST - 1) * LOG_INTERVAL_NS)))

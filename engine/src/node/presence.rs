@@ -36,7 +36,10 @@ impl Presence {
     /// Where a member with a host name is connected from, with its port. A name may be stale for long after a restart.
     pub(super) fn seen_at(&self, member: Member) -> Option<SocketAddr> {
         let peer = self.of(member.node);
-        let ip = peer.ip.filter(|_| peer.is_connected && hosts::is_name(member.address))?;
+        let ip = peer.ip?;
+        if !peer.is_connected || !hosts::is_name(member.address) {
+            return None;
+        }
         Some(SocketAddr::new(ip, member.address.port()))
     }
 

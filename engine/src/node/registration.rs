@@ -112,7 +112,7 @@ impl Shared {
     /// Stops dialing and accepting unregistered nodes, and revokes their certificates. Returns those that were members.
     fn remove_unregistered(&self, known: &Introductions, dialers: &Dialers) -> Vec<NodeId> {
         let is_gone = |node| node != self.config.node && known.is_forgotten(node);
-        for node in known.list().iter().map(|of| of.node).filter(|node| is_gone(*node)) {
+        for node in known.list().iter().map(|registration| registration.node).filter(|node| is_gone(*node)) {
             for tls in self.tls.iter() {
                 tls.forget(node);
             }
@@ -172,7 +172,7 @@ impl Shared {
         known.warn_of_conflicts(&self.config);
         let forgotten = self.remove_unregistered(&known, dialers);
         if forgotten.is_empty() {
-            let introduced: Vec<_> = known.list().iter().filter(|of| !of.is_tombstone()).collect();
+            let introduced: Vec<_> = known.list().iter().filter(|registration| !registration.is_tombstone()).collect();
             tracing::info!(?introduced, "nodes were registered");
         } else {
             tracing::info!(nodes = ?forgotten, "nodes are forgotten");

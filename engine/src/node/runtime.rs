@@ -59,8 +59,14 @@ use tasks::{EmbedderTasks, Signal, Spawner, Tasks};
 use turn::Outputs;
 use udp::HeartbeatSocket;
 
-/// A recovered shard, its disk, the number of spare segments, and its checkpoint store.
-pub(crate) type Built = (Shard, Box<dyn Disk>, usize, Store);
+/// A recovered shard, with its disk and its checkpoint store.
+pub(crate) struct Built {
+    pub(crate) shard: Shard,
+    pub(crate) disk: Box<dyn Disk>,
+    /// The number of spare segments.
+    pub(crate) spares: usize,
+    pub(crate) store: Store,
+}
 
 /// The inputs of a shard's thread.
 pub(crate) struct Setup {
@@ -113,7 +119,7 @@ async fn serve(
 ) -> Result<(), String> {
     let Some(setup) = setup.take() else { return Ok(()) };
     let Setup { build, logs, mailbox, spin, senders, udp, tls, peers, registrar, pins, jobs, ready } = setup;
-    let (mut shard, disk, spares, store) = match build() {
+    let Built { mut shard, disk, spares, store } = match build() {
         Ok(built) => built,
         Err(error) => {
             let _ = ready.send(Err(error));
@@ -207,7 +213,8 @@ async fn serve(
             driver.finish(Err(format!("the shard's reactor: {error}")));
         }
     }
-    drop((mail, chains));
+    drop(mail);
+    drop(chains);
     // Close the mailbox first: no other thread may wake a task once its executor is gone.
     mailbox.close();
     driver.close();
@@ -245,6 +252,7 @@ struct Driver {
     end: RefCell<Option<Result<(), String>>>,
     links: RefCell<FxHashMap<u64, Rc<Link>>>,
     next_link: Cell<u64>,
+    /// When a stopping shard gives up on its pending requests; 0 until `Mail::Stop` arrives.
     stop_by_ns: Cell<u64>,
     senders: Vec<MailSender>,
     /// The UDP heartbeat socket, until the shard is closed.

@@ -29,7 +29,8 @@ impl SuperblockThread {
             file,
             wal_inode: inode(&wal),
             wal,
-            newest: (0, None),
+            newest: 0,
+            newest_inode: None,
             syncs,
             mailbox,
             has_files: false,
@@ -54,8 +55,10 @@ struct Worker {
     file: SuperblockFile,
     wal: PathBuf,
     wal_inode: Option<u64>,
-    /// The newest segment, and its inode when it was opened.
-    newest: (u64, Option<u64>),
+    /// The newest segment's generation.
+    newest: u64,
+    /// The newest segment's inode when it was opened.
+    newest_inode: Option<u64>,
     syncs: bool,
     mailbox: MailSender,
     /// A segment was seen in `wal`. A custom log store may keep them elsewhere.
@@ -71,9 +74,10 @@ impl Worker {
             match queue.recv_timeout(due.saturating_duration_since(Instant::now())) {
                 Ok(superblock) => {
                     latest = *superblock;
-                    if self.newest.0 != latest.newest {
-                        self.newest = (latest.newest, inode(&self.segment(latest.newest)));
-                        self.has_files |= self.newest.1.is_some();
+                    if self.newest != latest.newest {
+                        self.newest = latest.newest;
+                        self.newest_inode = inode(&self.segment(latest.newest));
+                        self.has_files |= self.newest_inode.is_some();
                     }
                     let result = self.write(&latest);
                     self.mailbox.send_wait(result.map_or_else(Mail::Failed, |()| Mail::SuperblockWritten));
@@ -109,7 +113,7 @@ impl Worker {
             let _ = self.mailbox.send(Mail::FreeSpace(disk.f_bavail.saturating_mul(disk.f_frsize)));
         }
         if self.has_files && inode(&self.wal) == self.wal_inode {
-            if inode(&self.segment(latest.newest)).is_some_and(|now| Some(now) != self.newest.1) {
+            if inode(&self.segment(latest.newest)).is_some_and(|now| Some(now) != self.newest_inode) {
                 let _ = self.mailbox.send(Mail::SegmentReplaced(latest.newest));
             }
             let missing = (latest.oldest..=latest.newest).filter(|generation| self.is_missing(*generation));

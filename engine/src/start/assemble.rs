@@ -30,6 +30,7 @@ use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::storage::cache::MemoryLimits;
 use crate::shard::storage::recovery::salvage::Salvager;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
+use crate::shard::storage::repair::damage::GroupDamage;
 use crate::shard::writes::admission::Admission;
 use crate::shard::writes::sessions::Expiry;
 use crate::shard::{Shard, ShardParts};
@@ -94,15 +95,24 @@ pub(crate) enum AssembleError {
     Refused(String),
 }
 
+/// A group's newest intact checkpoint, if any.
+#[derive(Default)]
+struct Restored {
+    newest: Option<CheckpointInfo>,
+    /// The index to which the state machine was restored, or 0.
+    index: u64,
+}
+
 /// Finds a group's newest intact checkpoint, and restores the state machine from it if the state machine is empty or
-/// too far behind to catch up from the log. Returns the checkpoint and the restored index, or 0.
+/// too far behind to catch up from the log.
 fn restore(
     store: &mut Store,
-    (id, uid): (GroupId, u128),
+    id: GroupId,
+    uid: u128,
     machine: Option<&mut Box<dyn StateMachine>>,
     first_index: u64,
-) -> Result<(Option<CheckpointInfo>, u64), AssembleError> {
-    let Some(machine) = machine.filter(|machine| machine.takes_checkpoints()) else { return Ok((None, 0)) };
+) -> Result<Restored, AssembleError> {
+    let Some(machine) = machine.filter(|machine| machine.takes_checkpoints()) else { return Ok(Restored::default()) };
     let refused = |error: String| AssembleError::Refused(format!("the checkpoints of group {id}: {error}"));
     let newest = store.newest(uid).map_err(|error| refused(error.to_string()))?;
     let durable = machine.durable_index();
@@ -113,25 +123,33 @@ fn restore(
     {
         restored = store.restore(uid, kept.slot().0, &mut **machine).map_err(refused)?;
     }
-    Ok((newest, restored))
+    Ok(Restored { newest, index: restored })
+}
+
+/// The result of replaying a WAL.
+struct Replayed {
+    recoverer: Recoverer,
+    /// Present if the WAL is damaged.
+    salvager: Option<Salvager>,
+    recovery: Recovery,
 }
 
 /// Replays a shard's WAL. A damaged one is read again, past the damage, and returned with its salvager.
 fn replay(
     config: &Config,
-    place: &ShardSpec,
+    spec: &ShardSpec,
     source: &mut dyn SegmentSource,
     name: impl Fn(u128) -> String,
-) -> Result<(Recoverer, Option<Salvager>, Recovery), AssembleError> {
-    let expect = Expect::new(place.shard as u32, place.log, place.segment_bytes);
-    let extent = place.superblock.extent(place.log, place.boot - 1);
+) -> Result<Replayed, AssembleError> {
+    let expect = Expect::new(spec.shard as u32, spec.log, spec.segment_bytes);
+    let extent = spec.superblock.extent(spec.log, spec.boot - 1);
     let expect = expect.with(extent);
     let mut recoverer = Recoverer::default();
-    let recovered = recover(source, expect, &mut |place, sequence, header, body| {
-        recoverer.record_in(sequence, place, header, body);
+    let recovered = recover(source, expect, &mut |location, sequence, header, body| {
+        recoverer.record_in(sequence, location, header, body);
     });
     let damage = match recovered {
-        Ok(recovery) => return Ok((recoverer, None, recovery)),
+        Ok(recovery) => return Ok(Replayed { recoverer, salvager: None, recovery }),
         Err(error @ RecoverError::Damaged { uid: Some(uid), .. }) => format!("{error} (a record of {})", name(uid)),
         Err(error @ RecoverError::Damaged { .. }) => error.to_string(),
         Err(error) => return Err(AssembleError::Refused(error.to_string())),
@@ -140,15 +158,16 @@ fn replay(
     recoverer = Recoverer::default();
     let recovery = salvage(source, expect, &mut |found| salvager.take(found, &mut recoverer))
         .map_err(|error| AssembleError::Refused(error.to_string()))?;
-    let migrated = migrated_dynamic_groups(&place.moved, config.shard_map(), place.shard);
-    let groups = place.groups.iter().map(|id| (*id, Slot::ZERO)).chain(migrated.map(|(of, slot, _)| (of.group, slot)));
-    salvager.check_votes(&recoverer, (config, place.shard), groups.collect(), &place.shard_table).map_err(|loss| {
+    let migrated = migrated_dynamic_groups(&spec.moved, config.shard_map(), spec.shard);
+    let groups =
+        spec.groups.iter().map(|id| (*id, Slot::ZERO)).chain(migrated.map(|(moved, slot, _)| (moved.group, slot)));
+    salvager.check_votes(&recoverer, (config, spec.shard), groups.collect(), &spec.shard_table).map_err(|loss| {
         AssembleError::Damaged(format!("{damage}. {loss}, so this log must never be used for voting again"))
     })?;
     salvager.collect_strays(source, &recovery).map_err(|error| AssembleError::Refused(error.to_string()))?;
     let files: Vec<String> = salvager.segments().iter().map(|generation| source.name(*generation)).collect();
     tracing::error!(first = damage, ?files, "found damaged WAL records: no vote is lost, so they are being repaired");
-    Ok((recoverer, Some(salvager), recovery))
+    Ok(Replayed { recoverer, salvager: Some(salvager), recovery })
 }
 
 /// The ids of this shard's catalogs' dynamic groups that have records in the WAL, including dropped groups.
@@ -161,6 +180,172 @@ fn hosted_ids(recoverer: &Recoverer, config: &Config, shard: usize) -> BTreeSet<
         .collect()
 }
 
+/// Builds a shard's groups from their replayed records.
+struct GroupBuilder<'a> {
+    config: &'a Config,
+    spec: &'a ShardSpec,
+    recoverer: &'a mut Recoverer,
+    /// Present if the WAL is damaged.
+    salvager: Option<&'a mut Salvager>,
+    store: &'a mut Store,
+    factory: &'a GroupFactory,
+    /// The generation of the WAL's oldest segment, or 0.
+    oldest_generation: u64,
+    /// The uids of the groups whose replicas have moved off this node.
+    absent: HashSet<u128>,
+    /// The salvager's findings, by group uid.
+    damage: Vec<(u128, GroupDamage)>,
+    groups: Vec<Group>,
+}
+
+impl GroupBuilder<'_> {
+    /// Builds the static groups, the dynamic groups that migrated here, and each catalog with its dynamic groups.
+    fn add_all(&mut self) -> Result<(), AssembleError> {
+        let Self { config, spec, .. } = *self;
+        let shard_map = config.shard_map();
+        for &id in &spec.groups {
+            let ids = GroupIds { id, uid: config.group_uid(id), home: shard_map.home(id) };
+            self.add(ids, GroupKind::Static, None)?;
+        }
+        for (moved, slot, initial) in migrated_dynamic_groups(&spec.moved, shard_map, spec.shard) {
+            let id = moved.group;
+            let ids = GroupIds { id, uid: moved.uid(config), home: shard_map.home(id) };
+            self.add(ids, GroupKind::Dynamic(slot), initial.genesis())?;
+        }
+        let mut catalogs = HashMap::new();
+        for number in shard_map.catalogs(spec.shard) {
+            let ids = GroupIds { id: catalog_group(number), uid: config.catalog_uid(number), home: number };
+            let catalog = self.add(ids, GroupKind::Catalog, None)?;
+            for (slot, made) in catalog.iter() {
+                // The group may be on another shard, or an earlier group with the same id may not be deleted there yet.
+                if spec.shard_table.away(made.id).is_none() {
+                    let ids = GroupIds { id: made.id, uid: config.uid_of_group(made.id, slot), home: number };
+                    self.add(ids, GroupKind::Dynamic(slot), made.initial.genesis())?;
+                }
+            }
+            catalogs.insert(number, catalog);
+        }
+        for group in &mut self.groups {
+            if let (GroupKind::Dynamic(slot), Some(catalog)) = (group.kind, catalogs.get(&group.ids.home)) {
+                group.dropping = catalog.get(slot).is_some_and(|made| made.dropping);
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds one group, unless its replica has moved off this node. Returns its catalog state.
+    fn add(
+        &mut self,
+        ids: GroupIds,
+        kind: GroupKind,
+        genesis: Option<Configuration>,
+    ) -> Result<CatalogState, AssembleError> {
+        let GroupIds { id, uid, home } = ids;
+        let Self { config, factory, ref absent, .. } = *self;
+        let incarnation = self.recoverer.incarnation(uid);
+        let is_absent = absent.contains(&uid);
+        let migration = self.check_migration(id, uid, kind, incarnation, is_absent)?;
+        if is_absent {
+            // The replica moved off this node, perhaps just before a crash. If it moves back, the shard starts a new
+            // one.
+            self.delete_absent_data(id, uid, kind)?;
+            return Ok(CatalogState::default());
+        }
+        let (state, mut recovered) =
+            self.recoverer.finish(id, uid).map_err(|error| AssembleError::Damaged(error.to_string()))?;
+        if let Some(salvager) = &mut self.salvager {
+            let wal = (self.oldest_generation, config.is_witness(config.node));
+            self.damage.push((uid, salvager.finish(uid, &mut recovered, &mut self.recoverer.index, wal)));
+        }
+        let catalog = recovered.apply.catalog.clone();
+        let replica = factory.replica(replica_in(factory.replica_id(uid, home), incarnation), genesis, state);
+        let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
+        let mut machine = match kind {
+            // A crash may have interrupted the deletion of an earlier group's data.
+            GroupKind::Dynamic(_) if is_new => factory.machine(id, OldData::Delete).map_err(AssembleError::Refused)?,
+            GroupKind::Static | GroupKind::Dynamic(_) => {
+                factory.machine(id, OldData::Keep).map_err(AssembleError::Refused)?
+            }
+            GroupKind::Catalog | GroupKind::Vacant => None,
+        };
+        let first_index = recovered.indexes.get(0).map_or(recovered.apply.next_index, |(_, index)| index);
+        let Restored { newest, index: restored } = restore(self.store, id, uid, machine.as_mut(), first_index)?;
+        let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), newest);
+        let written = recovered.written();
+        let counted = recovered.counted;
+        let copied = recovered.copied;
+        let anchors = recovered.anchors;
+        let bases = recovered.bases;
+        let log = (recovered.indexes, recovered.reclaimed_to);
+        let group = Group::new(ids, replica, recovered.apply, log, machine, checkpoints, restored);
+        let mut group = Group { kind, migration, incarnation, requests: recovered.requests, ..group };
+        group.records.resume(written, counted);
+        group.retention.resume(anchors, bases, copied);
+        self.groups.push(group);
+        Ok(catalog)
+    }
+
+    /// Fails if the WAL lacks the group's last migration to this shard. Returns that migration's number, or 0.
+    fn check_migration(
+        &self,
+        id: GroupId,
+        uid: u128,
+        kind: GroupKind,
+        incarnation: u64,
+        is_absent: bool,
+    ) -> Result<u64, AssembleError> {
+        let moved = self.spec.moved_here(id, kind);
+        let number = moved.map_or(0, |moved| moved.number);
+        // A later replica incarnation begins empty, on the shard that the earlier one had migrated to.
+        let entry = moved.and_then(|moved| self.spec.shard_table.roster_entry((id, moved.made())));
+        let needs_copy = entry.map_or(incarnation == 0 && !is_absent, RosterEntry::has_migrated);
+        let found = self.recoverer.group(uid).map_or(0, |group| group.migration);
+        // If the WAL was replaced by an empty one, it has no record of the group's migration to this shard.
+        let may_lack_record = moved.is_some_and(|moved| moved.renewed) && found == 0;
+        if needs_copy && (found != number || is_absent) && !may_lack_record {
+            return Err(AssembleError::Damaged(format!(
+                "group {id} arrived from another shard in migration {number}, but the WAL holds migration {found}: the \
+                 end of the WAL is damaged, or it is an older copy"
+            )));
+        }
+        Ok(number)
+    }
+
+    /// Deletes the state machine's data that a replica may have left behind when it moved off this node.
+    fn delete_absent_data(&self, id: GroupId, uid: u128, kind: GroupKind) -> Result<(), AssembleError> {
+        let has_data = |group: &RecoveredGroup| match kind {
+            GroupKind::Static => group.apply.next_index > 1,
+            // `delete_removed_data` handles the groups of this shard's catalogs.
+            _ => self.spec.shard_table.away(id).is_some(),
+        };
+        if self.recoverer.group(uid).is_some_and(has_data) {
+            self.factory.delete_data(id).map_err(AssembleError::Refused)?;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the state machines' data of the `hosted` groups that are neither among `groups` nor on another shard.
+fn delete_removed_data(hosted: BTreeSet<GroupId>, groups: &[Group], spec: &ShardSpec, factory: &GroupFactory) {
+    // A crash may have come between a replica's removal and the deletion of its state machine's data.
+    let present: HashSet<GroupId> = groups.iter().map(|group| group.ids.id).collect();
+    let is_removed = |id: &GroupId| !present.contains(id) && spec.shard_table.away(*id).is_none();
+    for group in hosted.into_iter().filter(is_removed) {
+        if let Err(reason) = factory.delete_data(group) {
+            tracing::warn!(group, reason, "a removed group's data may be left");
+        }
+    }
+}
+
+/// Deletes the checkpoints of the groups that are not on this shard.
+fn remove_stale_checkpoints(store: &mut Store, groups: &[Group], config: &Config) -> Result<(), AssembleError> {
+    let known: HashSet<u128> = groups.iter().map(|group| group.ids.uid).collect();
+    // Resharding links whole checkpoint files (packs), so other shards' groups can have checkpoints here.
+    let elsewhere: HashSet<u128> = (1..=config.groups).map(|id| config.group_uid(id)).collect();
+    let is_stale = |uid| !known.contains(&uid) && (config.is_dynamic_uid(uid) || elsewhere.contains(&uid));
+    store.remove_groups(is_stale).map_err(|error| AssembleError::Refused(format!("the checkpoints: {error}")))
+}
+
 /// Recovers a shard's WAL and builds its groups. The recovered data may not be durable yet: sync it before the shard
 /// starts.
 ///
@@ -168,20 +353,18 @@ fn hosted_ids(recoverer: &Recoverer, config: &Config, shard: usize) -> BTreeSet<
 /// The reason why the node cannot vote with this WAL, and the remedy.
 pub(crate) fn assemble(
     config: &Config,
-    place: &ShardSpec,
+    spec: &ShardSpec,
     source: &mut dyn SegmentSource,
     store: &mut Store,
     machines: Option<&MachineFactory>,
 ) -> Result<(Shard, Recovery), AssembleError> {
-    let shard_map = config.shard_map();
     let name = |uid: u128| {
-        place
-            .groups
+        spec.groups
             .iter()
             .find(|id| config.group_uid(**id) == uid)
             .map_or("an unknown group".into(), |id| format!("group {id}"))
     };
-    let (mut recoverer, mut salvager, recovery) = replay(config, place, source, name)?;
+    let Replayed { mut recoverer, mut salvager, recovery } = replay(config, spec, source, name)?;
     if let Some((record, uid)) = recoverer.malformed {
         return Err(AssembleError::Refused(format!(
             "{} holds a record of {} at offset {} that this version cannot read: run the version that wrote it, or \
@@ -194,155 +377,66 @@ pub(crate) fn assemble(
 
     let peers: Vec<NodeId> = config.nodes().into_iter().filter(|node| *node != config.node).collect();
     // A witness runs no state machines.
-    let factory = machines.filter(|_| !config.is_witness(config.node)).cloned();
-    let maker = GroupFactory { replica_ids: place.names.clone(), machines: factory, peers: peers.len() };
-    let mut groups = Vec::new();
-    let mut damage = Vec::new();
+    let machines = if config.is_witness(config.node) { None } else { machines.cloned() };
+    let factory = GroupFactory { replica_ids: spec.names.clone(), machines, peers: peers.len() };
     let oldest_generation = recovery.segments.first().map_or(0, |oldest| oldest.generation);
-    let absent = recoverer.absent(config, &place.shard_table.roster());
-    let hosted = hosted_ids(&recoverer, config, place.shard);
-    let mut add = |recoverer: &mut Recoverer, names: GroupIds, kind: GroupKind, genesis: Option<Configuration>| {
-        let GroupIds { id, uid, home } = names;
-        let stay = recoverer.incarnation(uid);
-        let is_absent = absent.contains(&uid);
-        let moved = place.moved_here(id, kind);
-        let number = moved.map_or(0, |moved| moved.number);
-        // A later replica incarnation begins empty, on the shard that the earlier one had migrated to.
-        let entry = moved.and_then(|moved| place.shard_table.roster_entry((id, moved.made())));
-        let needs_copy = entry.map_or(stay == 0 && !is_absent, RosterEntry::has_migrated);
-        let found = recoverer.group(uid).map_or(0, |group| group.migration);
-        // If the WAL was replaced by an empty one, it has no record of the group's migration to this shard.
-        let may_lack_it = moved.is_some_and(|moved| moved.renewed) && found == 0;
-        if needs_copy && (found != number || is_absent) && !may_lack_it {
-            return Err(AssembleError::Damaged(format!(
-                "group {id} arrived from another shard in migration {number}, but the WAL holds migration {found}: the \
-                 end of the WAL is damaged, or it is an older copy"
-            )));
-        }
-        if is_absent {
-            // The replica moved off this node, perhaps just before a crash. If it moves back, the shard starts a new
-            // one.
-            let has_data = |group: &RecoveredGroup| match kind {
-                GroupKind::Static => group.apply.next_index > 1,
-                // The groups of this shard's catalogs are handled below.
-                _ => place.shard_table.away(id).is_some(),
-            };
-            if recoverer.group(uid).is_some_and(has_data) {
-                maker.delete_data(id).map_err(AssembleError::Refused)?;
-            }
-            return Ok(CatalogState::default());
-        }
-        let (state, mut recovered) =
-            recoverer.finish(id, uid).map_err(|error| AssembleError::Damaged(error.to_string()))?;
-        if let Some(salvager) = &mut salvager {
-            let wal = (oldest_generation, config.is_witness(config.node));
-            damage.push((uid, salvager.finish(uid, &mut recovered, &mut recoverer.index, wal)));
-        }
-        let directory = recovered.apply.catalog.clone();
-        let replica = maker.replica(replica_in(maker.replica_id(uid, home), stay), genesis, state);
-        let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
-        let mut machine = match kind {
-            // A crash may have interrupted the deletion of an earlier group's data.
-            GroupKind::Dynamic(_) if is_new => maker.machine(id, OldData::Delete).map_err(AssembleError::Refused)?,
-            GroupKind::Static | GroupKind::Dynamic(_) => {
-                maker.machine(id, OldData::Keep).map_err(AssembleError::Refused)?
-            }
-            GroupKind::Catalog | GroupKind::Vacant => None,
-        };
-        let first_index = recovered.indexes.get(0).map_or(recovered.apply.next_index, |(_, index)| index);
-        let (newest, restored) = restore(store, (id, uid), machine.as_mut(), first_index)?;
-        let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), newest);
-        let written = recovered.written();
-        let counted = recovered.counted;
-        let copied = recovered.copied;
-        let anchors = recovered.anchors;
-        let bases = recovered.bases;
-        let log = (recovered.indexes, recovered.reclaimed_to);
-        let group = Group::new(names, replica, recovered.apply, log, machine, checkpoints, restored);
-        let mut group = Group { kind, migration: number, incarnation: stay, requests: recovered.requests, ..group };
-        group.records.resume(written, counted);
-        group.retention.resume(anchors, bases, copied);
-        groups.push(group);
-        Ok::<_, AssembleError>(directory)
+    let absent = recoverer.absent(config, &spec.shard_table.roster());
+    let hosted = hosted_ids(&recoverer, config, spec.shard);
+    let mut builder = GroupBuilder {
+        config,
+        spec,
+        recoverer: &mut recoverer,
+        salvager: salvager.as_mut(),
+        store,
+        factory: &factory,
+        oldest_generation,
+        absent,
+        damage: Vec::new(),
+        groups: Vec::new(),
     };
-    for id in place.groups.iter().copied() {
-        let names = GroupIds { id, uid: config.group_uid(id), home: shard_map.home(id) };
-        add(&mut recoverer, names, GroupKind::Static, None)?;
-    }
-    for (moved, slot, birth) in migrated_dynamic_groups(&place.moved, shard_map, place.shard) {
-        let id = moved.group;
-        let names = GroupIds { id, uid: moved.uid(config), home: shard_map.home(id) };
-        add(&mut recoverer, names, GroupKind::Dynamic(slot), birth.genesis())?;
-    }
-    let mut directories = HashMap::new();
-    for number in shard_map.catalogs(place.shard) {
-        let names = GroupIds { id: catalog_group(number), uid: config.catalog_uid(number), home: number };
-        let directory = add(&mut recoverer, names, GroupKind::Catalog, None)?;
-        for (slot, made) in directory.iter() {
-            // The group may be on another shard, or an earlier group with the same id may not be deleted there yet.
-            if place.shard_table.away(made.id).is_none() {
-                let names = GroupIds { id: made.id, uid: config.uid_of_group(made.id, slot), home: number };
-                add(&mut recoverer, names, GroupKind::Dynamic(slot), made.initial.genesis())?;
-            }
-        }
-        directories.insert(number, directory);
-    }
-    for group in &mut groups {
-        if let (GroupKind::Dynamic(slot), Some(directory)) = (group.kind, directories.get(&group.ids.home)) {
-            group.dropping = directory.get(slot).is_some_and(|made| made.dropping);
-        }
-    }
-    // A crash may have come between a replica's removal and the deletion of its state machine's data.
-    let present: HashSet<GroupId> = groups.iter().map(|group| group.ids.id).collect();
-    let is_removed = |id: &GroupId| !present.contains(id) && place.shard_table.away(*id).is_none();
-    for group in hosted.into_iter().filter(is_removed) {
-        if let Err(reason) = maker.delete_data(group) {
-            tracing::warn!(group, reason, "a removed group's data may be left");
-        }
-    }
+    builder.add_all()?;
+    let GroupBuilder { groups, damage, .. } = builder;
+    delete_removed_data(hosted, &groups, spec, &factory);
     // Any remaining records belong to dropped groups.
     recoverer.discard_unfinished();
-    let known: HashSet<u128> = groups.iter().map(|group| group.ids.uid).collect();
-    // Resharding links whole checkpoint files (packs), so other shards' groups can have checkpoints here.
-    let elsewhere: HashSet<u128> = (1..=config.groups).map(|id| config.group_uid(id)).collect();
-    let is_over = |uid| !known.contains(&uid) && (config.is_dynamic_uid(uid) || elsewhere.contains(&uid));
-    store.remove_groups(is_over).map_err(|error| AssembleError::Refused(format!("the checkpoints: {error}")))?;
+    remove_stale_checkpoints(store, &groups, config)?;
+
     let writer_config = WriterConfig {
-        segment_bytes: place.segment_bytes,
+        segment_bytes: spec.segment_bytes,
         bytes_max: config.wal_mib_max * MIB,
-        ..WriterConfig::new(place.shard as u32, place.log)
+        ..WriterConfig::new(spec.shard as u32, spec.log)
     };
     let mut shard = Shard::new(ShardParts {
         config: config.clone(),
         peers,
-        seen: Arc::clone(&place.seen),
+        seen: Arc::clone(&spec.seen),
         clock_drift_percent: config.clock_drift_percent,
         groups,
-        factory: maker,
+        factory,
         writer: Writer::new(writer_config, &recovery),
         index: recoverer.index,
-        seed: place.seed,
-        memory: place.memory,
-        split_limits: place.split_limits,
+        seed: spec.seed,
+        memory: spec.memory,
+        split_limits: spec.split_limits,
         retain_bytes: config.retain_mib * MIB,
         index_bytes_max: config.index_mib << 20,
         expiry: Expiry::new(config),
         admission: Admission::new(config.queue_ms_max * 1_000_000, config.batch_entries_max),
-        checkpoints: CheckpointPolicy::new(config, place.pull_bytes),
+        checkpoints: CheckpointPolicy::new(config, spec.pull_bytes),
         catch_up_limit: (config.learn_mib_per_second > 0).then(|| RateLimit::new(config.learn_mib_per_second * MIB)),
-        shard: place.shard,
-        shard_table: Arc::clone(&place.shard_table),
-        migrated: &place.moved,
+        shard: spec.shard,
+        shard_table: Arc::clone(&spec.shard_table),
+        migrated: &spec.moved,
     });
-    shard.restore_superblock(&place.superblock, place.log, place.boot);
+    shard.restore_superblock(&spec.superblock, spec.log, spec.boot);
     shard.set_checkpoint_damage(store.take_startup_damage());
     if let Some(generation) = salvager.as_ref().and_then(|salvager| salvager.segments().last()) {
         shard.begin_repairs(*generation, damage);
     }
-    if !place.is_initial_member {
+    if !spec.is_initial_member {
         shard.learn_initial_members();
     }
-    for (first_shard, genesis) in &place.initial_members {
+    for (first_shard, genesis) in &spec.initial_members {
         shard.set_initial_members(*first_shard, genesis);
     }
     Ok((shard, recovery))

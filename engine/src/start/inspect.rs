@@ -114,7 +114,9 @@ impl Inspector {
             meta.moved.iter().map(|moved| ("moved", format!("group {} to shard {}", moved.group, moved.shard))),
         );
         facts.extend(meta.formats.iter().map(|(name, version)| ("uses", format!("{name} version {version}"))));
-        facts.extend((!meta.roster.is_empty()).then(|| ("uses", "synod.roster version 1".into())));
+        if !meta.roster.is_empty() {
+            facts.push(("uses", "synod.roster version 1".into()));
+        }
         facts
     }
 
@@ -188,7 +190,9 @@ impl Inspector {
                 return (LogSurvey { damage: Some(error.to_string()), ..survey }, Some(place));
             }
         };
-        if let (Verdict::TornTail { file, offset }, false) = (&recovery.verdict, self.is_running) {
+        if !self.is_running
+            && let Verdict::TornTail { file, offset } = &recovery.verdict
+        {
             survey.note =
                 Some(format!("{file} has a torn tail at byte {offset}, as after a crash: a start cuts it off"));
         }

@@ -300,8 +300,8 @@ mod tests {
     fn node(path: &Path) -> Node {
         let members = (1..=3).map(|node| Member { node, address: "127.0.0.1:1".parse().unwrap() });
         let config = Config::new(5, 1, path, members.collect());
-        volume::init(path, &MetaV8::generate(5, 1, (1, 1), (1, 0), (false, false)), vec![1]).unwrap();
-        let (directory, _lock) = DataDir::open(path, 5, 1, (1, 0, false)).unwrap();
+        volume::init(path, &MetaV8::generate_plain(5, 1, 1, 1), vec![1]).unwrap();
+        let (directory, _lock) = DataDir::open(path, 5, 1, 1, 0, false).unwrap();
         let founders = Some(directory.first());
         let owner = Owner { node: 1, incarnation: directory.incarnation(), founders, shards: 1 };
         let peers = Peers::open(path, owner).unwrap();

@@ -44,7 +44,7 @@ use crate::checkpoint::contents::own_file_name;
 use crate::checkpoint::format::{Encoder, Head};
 use crate::config::{Config, ConfigError};
 use crate::data_dir::error::DataDirError;
-use crate::data_dir::meta::{self, MetaV8};
+use crate::data_dir::meta::{self, MetaV8, NewDataDir};
 use crate::data_dir::{cursors, disks, founders, peers, sealed, volume};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::cursors::SharedCursors;
@@ -213,7 +213,7 @@ impl Repair {
             survivors.push(other);
         }
         let first_shards = survivors[0].meta.first.len();
-        if let Some(other) = survivors.iter().find(|of| of.meta.first.len() != first_shards) {
+        if let Some(other) = survivors.iter().find(|survivor| survivor.meta.first.len() != first_shards) {
             return Err(RepairError::Refused(format!(
                 "{} says that the cluster began with a different shard count than {} does",
                 other.path.display(),
@@ -221,13 +221,16 @@ impl Repair {
             )));
         }
         let config = Config { first_shards: Some(first_shards), ..config.clone() };
-        let mut meta = MetaV8::generate(
-            0,
-            config.node,
-            (config.shards, first_shards),
-            (config.groups, config.phase_2),
-            (false, true),
-        );
+        let mut meta = MetaV8::generate(NewDataDir {
+            cluster: 0,
+            node: config.node,
+            shards: config.shards,
+            first_shards,
+            groups: config.groups,
+            phase_2: config.phase_2,
+            witness: false,
+            replacement: true,
+        });
         for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
             meta.formats.insert(name, version);
         }
@@ -274,7 +277,8 @@ impl Repair {
                 };
                 sources.warnings.push(format!("{} was moved to the nodes {nodes:?}: {rest}", finding.name()));
             }
-            for (node, before) in found_readers.sole_copies(ids.0, ids.1).needed() {
+            let (id, uid) = ids;
+            for (node, before) in found_readers.sole_copies(id, uid).needed() {
                 if survivors.iter().all(|survivor| survivor.meta.node != node) {
                     sources.warnings.push(format!(
                         "only node {node} has the entries of {} before index {before}: they are lost, unless you add its \
@@ -283,7 +287,7 @@ impl Repair {
                     ));
                 }
             }
-            let (cursors, moved_back) = found_readers.of_group(ids, after.next_index);
+            let (cursors, moved_back) = found_readers.of_group(id, uid, after.next_index);
             for name in moved_back {
                 sources.warnings.push(format!(
                     "reader {name:?} of {} has read entries that are lost: it continues at index {}",
@@ -311,17 +315,21 @@ impl Repair {
     /// The data that the operator must supply for a group's state machine, if any. A repair copies logs and
     /// checkpoints, but not a state machine's own storage. The text is also among the [warnings](Self::warnings).
     pub fn missing_state(&self, group: GroupId) -> Option<&str> {
-        self.groups.iter().find(|of| of.subject.id == group)?.missing_state.as_deref()
+        self.groups.iter().find(|planned| planned.subject.id == group)?.missing_state.as_deref()
     }
 
     /// Non-fatal problems in the survivors' data. [`Self::carry_out`] may add some at the end.
     pub fn warnings(&self) -> Vec<String> {
         let shards = self.survivors.iter().flat_map(|survivor| &survivor.shards);
         let has_lost_log = shards.clone().any(|shard| shard.is_lost);
-        let nowhere = self.findings.iter().filter(|of| !of.ending && of.accepted == 0 && (!of.votes || has_lost_log));
-        let nowhere = nowhere.map(|of| format!("none of these directories has {}: it would begin empty", of.name()));
+        let nowhere = self
+            .findings
+            .iter()
+            .filter(|finding| !finding.ending && finding.accepted == 0 && (!finding.votes || has_lost_log));
+        let nowhere =
+            nowhere.map(|finding| format!("none of these directories has {}: it would begin empty", finding.name()));
         let damage = shards.flat_map(|shard| shard.damage.iter().chain(&shard.torn)).chain(&self.warnings);
-        let missing_states = self.groups.iter().flat_map(|of| &of.missing_state);
+        let missing_states = self.groups.iter().flat_map(|planned| &planned.missing_state);
         let unretired = self.unretired.get().cloned().unwrap_or_default();
         damage.chain(missing_states).cloned().chain(nowhere).chain(unretired).collect()
     }
@@ -335,15 +343,17 @@ impl Repair {
                 "in every group these replicas are a quorum of the voters: nothing is lost, so start them again".into(),
             );
         }
-        let without: Vec<String> = kept().filter(|of| !of.votes).map(|of| name_of(of.group)).take(9).collect();
-        (!without.is_empty() && !self.options.without_vote_too).then(|| {
-            format!(
-                "node {} has no vote in {}: a voter's data directory may hold more; if none is left, \
-                 `without_vote_too` uses this one",
-                self.config.node,
-                without.join(", ")
-            )
-        })
+        let without: Vec<String> =
+            kept().filter(|finding| !finding.votes).map(|finding| name_of(finding.group)).take(9).collect();
+        if without.is_empty() || self.options.without_vote_too {
+            return None;
+        }
+        Some(format!(
+            "node {} has no vote in {}: a voter's data directory may hold more; if none is left, \
+             `without_vote_too` uses this one",
+            self.config.node,
+            without.join(", ")
+        ))
     }
 
     /// Writes the repaired node's data directory, as configured by `into`, and retires the old ones. If interrupted,
@@ -391,7 +401,7 @@ impl Repair {
             .into());
         }
         let within = |one: &Path, other: &Path| one.starts_with(other) || other.starts_with(one);
-        if let Some(old) = self.survivors.iter().find(|of| within(&real(&of.path), &real(&into.dir))) {
+        if let Some(old) = self.survivors.iter().find(|survivor| within(&real(&survivor.path), &real(&into.dir))) {
             return Err(ConfigError::Invalid(format!(
                 "the repaired node needs a `dir` of its own, apart from {}, which stays as it is",
                 old.path.display()
@@ -467,7 +477,7 @@ impl Repair {
     /// The groups whose default shard is `shard`.
     fn groups_on(&self, shard: usize, into: &Config) -> impl Iterator<Item = &Planned> {
         let shard_map = into.shard_map();
-        self.groups.iter().filter(move |of| shard_map.shard(of.subject.id) == shard)
+        self.groups.iter().filter(move |planned| shard_map.shard(planned.subject.id) == shard)
     }
 
     /// Copies the checkpoints under the groups' new uids.
@@ -559,7 +569,7 @@ impl Repair {
     /// The lines for the repair history: one for the repair, and one per group.
     fn lines(&self, into: &Config, note: &RepairNote) -> Vec<String> {
         let directories: Vec<String> =
-            self.survivors.iter().map(|of| quoted(&real(&of.path).display().to_string())).collect();
+            self.survivors.iter().map(|survivor| quoted(&real(&survivor.path).display().to_string())).collect();
         let head = record::head(&format!(
             "{},\"command\":{},\"node\":{},\"directories\":[{}],\"cluster_before\":{},\"cluster_after\":{}",
             quoted(&record::utc(note.seconds)),
@@ -569,30 +579,30 @@ impl Repair {
             quoted(&self.config.cluster),
             quoted(&into.cluster),
         ));
-        let group = |of: &GroupFinding| {
-            let voters: Vec<String> = of.voters.iter().map(NodeId::to_string).collect();
-            let (kind, number) = match catalog_number(of.group) {
+        let group = |finding: &GroupFinding| {
+            let voters: Vec<String> = finding.voters.iter().map(NodeId::to_string).collect();
+            let (kind, number) = match catalog_number(finding.group) {
                 Some(number) => ("directory", number),
-                None => ("group", of.group),
+                None => ("group", finding.group),
             };
             format!(
                 "{{\"{kind}\":{number},\"before\":{{\"version\":{},\"voters\":[{}],\"chosen\":{},\"index\":{},\"accepted\":{},\
                  \"promised\":{}}},\"after\":{{\"version\":{},\"voters\":[{}],\"ballot\":{},\"from\":{},\"kept\":{},\
                  \"kept_entries\":{},\"dropped\":{},\"lost\":{}}}}}",
-                of.version,
+                finding.version,
                 voters.join(","),
-                of.chosen,
-                of.index,
-                of.accepted,
-                quoted(&of.promised),
-                of.new_version,
+                finding.chosen,
+                finding.index,
+                finding.accepted,
+                quoted(&finding.promised),
+                finding.new_version,
                 into.node,
-                quoted(&of.new_ballot),
-                of.from,
-                of.kept,
-                of.kept_entries,
-                of.dropped,
-                of.lost,
+                quoted(&finding.new_ballot),
+                finding.from,
+                finding.kept,
+                finding.kept_entries,
+                finding.dropped,
+                finding.lost,
             )
         };
         std::iter::once(head).chain(self.findings.iter().map(group)).collect()
@@ -638,7 +648,7 @@ fn finding(
         chosen: base.chosen.0,
         index: apply.next_index - 1,
         accepted: evidence.iter().map(ReplicaState::last).max().unwrap_or(Slot::ZERO).0,
-        promised: evidence.iter().map(|of| of.promised).max().unwrap_or_default().to_string(),
+        promised: evidence.iter().map(|state| state.promised).max().unwrap_or_default().to_string(),
         kept: plan.kept.len(),
         kept_entries,
         dropped: plan.dropped,

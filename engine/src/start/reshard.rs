@@ -144,6 +144,7 @@ fn reshard_on(
         };
         let old = directory.logs();
         commit(&resharding).map_err(unknown)?;
+        // The resharding is committed: the node now has `to` shards instead of `from`.
         tracing::info!(from, to, era = resharding.next.era, "the node has another number of shards");
         resharding.forget(&old, &resharding.now);
         directory.remove_other_eras();

@@ -1,8 +1,14 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use synod_core::Slot;
 
+use super::encoding::{MAGIC, decode_meta, read_meta};
+use super::formats::FormatsInUse;
+use super::renewal::RENEWAL;
+use super::stored::LogIds;
 use super::*;
+use crate::api::roster::{Roster, RosterEntry};
 use crate::data_dir::volume;
 
 fn meta() -> MetaV8 {
@@ -27,7 +33,7 @@ fn meta() -> MetaV8 {
 }
 
 fn open(path: &Path) -> Result<(DataDir, DataDirLock), DataDirError> {
-    DataDir::open(path, 5, 2, (4, 2, false))
+    DataDir::open(path, 5, 2, 4, 2, false)
 }
 
 #[test]
@@ -42,15 +48,15 @@ fn a_directory_is_one_nodes() {
     assert!(first.is_founder(0));
     assert!(matches!(open(&path), Err(DataDirError::InUse(_))));
     drop(lock);
-    assert!(matches!(DataDir::open(&path, 6, 2, (4, 2, false)), Err(DataDirError::Foreign { .. })));
-    assert!(matches!(DataDir::open(&path, 5, 3, (4, 2, false)), Err(DataDirError::Foreign { .. })));
-    assert!(matches!(open_stopped(&path, (5, Some(2), 1), 4), Err(DataDirError::Foreign { .. })));
-    let other = DataDir::open(&path, 5, 2, (4, 0, false)).unwrap_err();
+    assert!(matches!(DataDir::open(&path, 6, 2, 4, 2, false), Err(DataDirError::Foreign { .. })));
+    assert!(matches!(DataDir::open(&path, 5, 3, 4, 2, false), Err(DataDirError::Foreign { .. })));
+    assert!(matches!(open_stopped(&path, 5, Some(2), 1, 4), Err(DataDirError::Foreign { .. })));
+    let other = DataDir::open(&path, 5, 2, 4, 0, false).unwrap_err();
     assert!(matches!(other, DataDirError::Quorum { theirs: 2, ours: 0, .. }), "{other}");
     for groups in [3, 5] {
-        let other = DataDir::open(&path, 5, 2, (groups, 2, false)).unwrap_err();
+        let other = DataDir::open(&path, 5, 2, groups, 2, false).unwrap_err();
         assert!(matches!(other, DataDirError::Groups { theirs: 4, ours, .. } if ours == groups), "{other}");
-        let other = open_stopped(&path, (5, Some(2), 2), groups).unwrap_err();
+        let other = open_stopped(&path, 5, Some(2), 2, groups).unwrap_err();
         assert!(matches!(other, DataDirError::Groups { theirs: 4, ours, .. } if ours == groups), "{other}");
     }
     assert_eq!(open(&path).unwrap().0.boot(), 2);
@@ -86,7 +92,7 @@ fn a_lock_that_is_about_to_go_is_waited_for() {
 #[test]
 fn all_ids_of_a_new_directory_differ() {
     let (a, b) =
-        (MetaV8::generate(5, 2, (3, 3), (4, 0), (false, false)), MetaV8::generate(5, 2, (3, 3), (4, 0), (false, true)));
+        (MetaV8::generate_plain(5, 2, 3, 4), MetaV8 { replacement: true, ..MetaV8::generate_plain(5, 2, 3, 4) });
     let ids = |meta: &MetaV8| meta.logs.iter().map(|log| log.log).chain([meta.incarnation]).collect::<Vec<_>>();
     let all: std::collections::BTreeSet<u128> = ids(&a).into_iter().chain(ids(&b)).collect();
     assert_eq!(all.len(), 8);
@@ -214,7 +220,7 @@ fn a_format_of_a_later_release_is_refused_and_nothing_is_changed() {
     drop(lock);
     let before = fs::read(path.join(META)).unwrap();
     assert!(matches!(open(path), Err(DataDirError::Format(_))));
-    assert!(matches!(open_stopped(path, (5, Some(2), 2), 4), Err(DataDirError::Format(_))));
+    assert!(matches!(open_stopped(path, 5, Some(2), 2, 4), Err(DataDirError::Format(_))));
     assert_eq!(fs::read(path.join(META)).unwrap(), before);
 }
 

@@ -18,11 +18,19 @@ pub(super) struct InFlight {
     changed: Condvar,
 }
 
+struct WaitingCall {
+    /// The called node.
+    node: NodeId,
+    deadline_ns: u64,
+    caller: Completer<CallOutcome>,
+}
+
 #[derive(Default)]
 struct State {
     last_tag: u64,
-    /// By call id (tag): the called node, the deadline, and the waiting caller.
-    calls: HashMap<u64, (NodeId, u64, Completer<CallOutcome>)>,
+    /// By call id (tag).
+    calls: HashMap<u64, WaitingCall>,
+    /// The deadline and the tag of each call, earliest first.
     deadlines: BTreeSet<(u64, u64)>,
     /// The timer thread's next deadline.
     timer_ns: u64,
@@ -39,7 +47,7 @@ impl InFlight {
         let mut state = self.state();
         state.last_tag += 1;
         let tag = state.last_tag;
-        state.calls.insert(tag, (node, deadline_ns, caller));
+        state.calls.insert(tag, WaitingCall { node, deadline_ns, caller });
         state.deadlines.insert((deadline_ns, tag));
         if deadline_ns < state.timer_ns {
             self.changed.notify_one();
@@ -50,14 +58,14 @@ impl InFlight {
     /// Completes a call, unless it is already complete.
     pub(super) fn end(&self, tag: u64, outcome: CallOutcome) {
         let mut state = self.state();
-        let Some((_, deadline_ns, caller)) = state.calls.remove(&tag) else { return };
+        let Some(WaitingCall { deadline_ns, caller, .. }) = state.calls.remove(&tag) else { return };
         state.deadlines.remove(&(deadline_ns, tag));
         drop(state);
         caller.complete(outcome);
     }
 
     pub(super) fn tags_for(&self, node: NodeId) -> Vec<u64> {
-        self.state().calls.iter().filter(|(_, call)| call.0 == node).map(|(tag, _)| *tag).collect()
+        self.state().calls.iter().filter(|(_, call)| call.node == node).map(|(tag, _)| *tag).collect()
     }
 
     /// Times calls out at their deadlines, until [`stop`](Self::stop).
@@ -68,7 +76,9 @@ impl InFlight {
             state.timer_ns = deadline_ns;
             state = match deadline_ns.checked_sub(now_ns()) {
                 Some(left_ns) => {
-                    self.changed.wait_timeout(state, Duration::from_nanos(left_ns)).expect("no holder panics").0
+                    let left = Duration::from_nanos(left_ns);
+                    let (state, _) = self.changed.wait_timeout(state, left).expect("no holder panics");
+                    state
                 }
                 None => {
                     drop(state);

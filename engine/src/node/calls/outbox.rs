@@ -44,9 +44,10 @@ impl Outbox {
     /// Waits for messages, for at most `timeout`. `None` once the outbox is closed.
     pub(super) fn take(&self, timeout: Duration) -> Option<Vec<Message>> {
         let is_idle = |queue: &mut Queue| queue.messages.is_empty() && !queue.is_closed;
-        let mut queue = self.changed.wait_timeout_while(self.queue(), timeout, is_idle).expect("no holder panics").0;
+        let (mut queue, _) = self.changed.wait_timeout_while(self.queue(), timeout, is_idle).expect("no holder panics");
         queue.bytes = 0;
-        Some(std::mem::take(&mut queue.messages)).filter(|_| !queue.is_closed)
+        let messages = std::mem::take(&mut queue.messages);
+        if queue.is_closed { None } else { Some(messages) }
     }
 
     pub(super) fn close(&self) {

@@ -20,8 +20,13 @@ const STRIPES: usize = 256;
 #[derive(Default)]
 struct Alarms {
     last_key: u64,
-    /// Deadlines and wakers, by key.
-    pending: FxHashMap<u64, (u64, Waker)>,
+    /// By key.
+    pending: FxHashMap<u64, PendingAlarm>,
+}
+
+struct PendingAlarm {
+    deadline_ns: u64,
+    waker: Waker,
 }
 
 #[derive(Default)]
@@ -81,7 +86,7 @@ impl Alarm {
         let mut alarms = stripe.lock();
         alarms.last_key += 1;
         let key = alarms.last_key;
-        alarms.pending.insert(key, (deadline_ns, waker));
+        alarms.pending.insert(key, PendingAlarm { deadline_ns, waker });
         drop(alarms);
         if !is_notified.load(Ordering::SeqCst) && !is_notified.swap(true, Ordering::SeqCst) {
             thread.unpark();
@@ -106,10 +111,12 @@ fn scan() {
         let mut due = Vec::new();
         let mut is_idle = true;
         for mut alarms in stripes.iter().map(Stripe::lock) {
-            due.extend(alarms.pending.extract_if(|_, (at_ns, _)| *at_ns <= now_ns).map(|(_, (_, waker))| waker));
+            due.extend(alarms.pending.extract_if(|_, alarm| alarm.deadline_ns <= now_ns).map(|(_, alarm)| alarm.waker));
             is_idle &= alarms.pending.is_empty();
         }
-        due.into_iter().for_each(Waker::wake);
+        for waker in due {
+            waker.wake();
+        }
         if is_idle {
             thread::park();
         }

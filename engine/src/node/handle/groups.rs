@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Handle, Pending, nanoseconds, some};
+use super::{Handle, Pending, nanoseconds, wrap_in_some};
 use crate::api::groups::{DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::shard_map::Target;
@@ -93,7 +93,7 @@ impl Handle {
     pub fn dynamic_groups(&self) -> Result<Vec<DynamicGroup>, Rejection> {
         let mut groups = Vec::new();
         for shard in 0..self.senders.len() {
-            let request = |reply| ShardRequest::Groups { after: None, reply: some(reply).into() };
+            let request = |reply| ShardRequest::Groups { after: None, reply: wrap_in_some(reply).into() };
             groups.extend(self.request(Target::Shard(shard), None, request)?.wait().ok_or(Rejection::Stopping)?);
         }
         groups.sort_unstable_by_key(|made: &DynamicGroup| made.group);

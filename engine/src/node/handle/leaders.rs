@@ -61,13 +61,13 @@ impl Handle {
 
     /// [`Handle::info`] for async callers.
     pub fn info_async(&self, group: GroupId) -> Pending<Option<GroupInfoV1>> {
-        let asked = self.request(Target::Group(group), None, |reply| {
+        let posted = self.request(Target::Group(group), None, |reply| {
             let reply: Callback<ReplyV1> = Box::new(|answer| {
                 reply(if let ReplyV1::Info { groups, .. } = answer { groups.into_iter().next() } else { None });
             });
             ShardRequest::Info { after: 0, reply: reply.into() }
         });
-        asked.unwrap_or_else(|_| answered(None))
+        posted.unwrap_or_else(|_| answered(None))
     }
 
     /// Transfers leadership of a group from this node to another. Once the target has nearly caught up, proposals are

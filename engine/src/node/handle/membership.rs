@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Handle, Pending, nanoseconds, some};
+use super::{Handle, Pending, nanoseconds, wrap_in_some};
 use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{GroupId, Rejection};
 use crate::api::shard_map::Target;
@@ -67,7 +67,7 @@ impl Handle {
     /// takes precedence over its entry in this list.
     #[doc(alias = "introductions")]
     pub fn registered_nodes(&self) -> Option<Vec<NodeRegistration>> {
-        self.request(Target::Shard(0), None, |reply| ShardRequest::Introductions { reply: some(reply).into() })
+        self.request(Target::Shard(0), None, |reply| ShardRequest::Introductions { reply: wrap_in_some(reply).into() })
             .ok()?
             .wait()
     }

@@ -72,7 +72,10 @@ impl<T> Future for Pending<T> {
         let this = self.get_mut();
         let polled = this.check(context.waker());
         if let Some(expiry) = &mut this.expiry {
-            expiry.alarm = polled.is_pending().then(|| Alarm::set(expiry.at_ns, context.waker().clone()));
+            expiry.alarm = match polled {
+                Poll::Pending => Some(Alarm::set(expiry.at_ns, context.waker().clone())),
+                Poll::Ready(_) => None,
+            };
         }
         polled
     }
@@ -118,8 +121,13 @@ impl<T> Pending<T> {
             match self.check(&waker) {
                 Poll::Ready(value) => return value,
                 Poll::Pending => {
-                    self.shard.into_iter().for_each(ShardId::assert_not_own_thread);
-                    self.until_expiry().map_or_else(std::thread::park, std::thread::park_timeout);
+                    if let Some(shard) = self.shard {
+                        shard.assert_not_own_thread();
+                    }
+                    match self.until_expiry() {
+                        Some(left) => std::thread::park_timeout(left),
+                        None => std::thread::park(),
+                    }
                 }
             }
         }

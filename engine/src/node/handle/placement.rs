@@ -48,11 +48,11 @@ impl Handle {
     }
 
     fn layout_from(&self, key: GroupId, from: GroupId, count: usize) -> Result<Layout, Rejection> {
-        let asked = self.request_or_reject(Target::Catalog(key), Rejection::Stopping, |reply| ShardRequest::Layout {
+        let posted = self.request_or_reject(Target::Catalog(key), Rejection::Stopping, |reply| ShardRequest::Layout {
             from,
             count,
             reply: Box::new(|layout| reply(Ok(layout))),
         });
-        asked.wait()
+        posted.wait()
     }
 }

@@ -104,8 +104,8 @@ impl Handle {
     /// # Errors
     /// When this node does not lead the group.
     pub fn proposer(&self, group: GroupId) -> Result<Proposer, Rejection> {
-        let asked = self.request(Target::Group(group), None, |reply| ShardRequest::Epoch { reply })?;
-        let (epoch, prefix) = asked.wait().ok_or(Rejection::NotLeader { leader: self.leader(group) })?;
+        let posted = self.request(Target::Group(group), None, |reply| ShardRequest::Epoch { reply })?;
+        let (epoch, prefix) = posted.wait().ok_or(Rejection::NotLeader { leader: self.leader(group) })?;
         let number = prefix | (NEXT_PROPOSER.fetch_add(1, Ordering::Relaxed) % (1 << PREFIX_SHIFT));
         Ok(Proposer { handle: self.clone(), group, epoch, number, closed: false })
     }

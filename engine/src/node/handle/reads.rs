@@ -36,16 +36,17 @@ impl Handle {
         from_index: u64,
         wait: Duration,
     ) -> Pending<Result<CommittedEntries, ReadError>> {
-        self.read_bound((group, Binding::default()), from_index, wait)
+        self.read_bound(group, Binding::default(), from_index, wait)
     }
 
     pub(super) fn read_bound(
         &self,
-        (group, binding): (GroupId, Binding),
+        group: GroupId,
+        binding: Binding,
         from_index: u64,
         wait: Duration,
     ) -> Pending<Result<CommittedEntries, ReadError>> {
-        let asked = self.request(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::Read {
+        let posted = self.request(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::Read {
             binding,
             from_index: from_index.max(1),
             bytes_max: READ_BYTES_MAX,
@@ -54,7 +55,7 @@ impl Handle {
             client: ClientLiveness::default(),
             reply: reply.into(),
         });
-        asked
+        posted
             .unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
             .or_after(wait.max(READ_TIMEOUT_MIN), || Err(ReadError::TimedOut))
     }
@@ -91,7 +92,8 @@ impl Handle {
             if expiry_ns <= now_ns() {
                 return Err(ReadError::TimedOut);
             }
-            let machine = answer?.1.and_then(|machine| (machine as &dyn std::any::Any).downcast_ref::<M>());
+            let (_, machine) = answer?;
+            let machine = machine.and_then(|machine| (machine as &dyn std::any::Any).downcast_ref::<M>());
             machine.map(query).ok_or(ReadError::NoMachine)
         };
         self.read_point(group, consistency, timeout, |completer| {
@@ -143,10 +145,10 @@ impl Handle {
     ) -> Pending<Result<T, ReadError>> {
         let wait_ns = nanoseconds(timeout);
         let client = ClientLiveness::default();
-        let asked = self.request_direct(Target::Group(group), Err(ReadError::Stopping), |completer| {
+        let posted = self.request_direct(Target::Group(group), Err(ReadError::Stopping), |completer| {
             ShardRequest::ReadPoint { consistency, wait_ns, client, reply: reply_by(completer) }
         });
-        asked
+        posted
             .unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
             .or_after(timeout, || Err(ReadError::TimedOut))
     }

@@ -55,10 +55,10 @@ impl Handle {
     pub fn pin_log(&self, group: GroupId, name: &str, index: u64, age: Duration) -> Result<(), Error> {
         let age_ns = nanoseconds(age);
         let index = index.max(1);
-        let noted = StoredPin { group, name: name.to_owned(), index, age_ns };
+        let pin = StoredPin { group, name: name.to_owned(), index, age_ns };
         let name = name.to_owned();
         self.request_blocking(group, |reply| ShardRequest::Pin { name, index: Some((index, age_ns)), reply })?;
-        self.pins.persist(noted).map_err(|error| {
+        self.pins.persist(pin).map_err(|error| {
             Error::new(ErrorKind::Io, format!("cannot persist the pin, so it lasts only until the node stops: {error}"))
                 .with_effect(true)
         })
@@ -159,29 +159,30 @@ impl Handle {
     /// Persists updates of readers' cursors in batches, until the node stops.
     pub(crate) fn run_cursor_writer(&self) {
         self.delete_stale_cursors();
-        while let Some(placings) = self.pins.next_updates() {
+        while let Some(updates) = self.pins.next_updates() {
             let mut held = Vec::new();
-            for placing in placings {
-                let step = match placing.index {
+            for update in updates {
+                let step = match update.index {
                     Some(index) => CursorStep::Hold(index),
-                    None if placing.is_from_client => CursorStep::End,
+                    None if update.is_from_client => CursorStep::End,
                     None => CursorStep::Drop,
                 };
-                match self.step_cursor(&placing, step) {
-                    Ok(uid) => held.push((uid, placing)),
-                    Err(reason) => (placing.reply)(Err(reason)),
+                match self.step_cursor(&update, step) {
+                    Ok(uid) => held.push((uid, update)),
+                    Err(reason) => (update.reply)(Err(reason)),
                 }
             }
-            let places = held.iter().map(|(uid, of)| (of.group, *uid, &*of.name, of.index));
-            let noted = self.pins.persist_cursors(places).map_err(|error| {
+            let cursors = held.iter().map(|(uid, update)| (update.group, *uid, &*update.name, update.index));
+            let persisted = self.pins.persist_cursors(cursors).map_err(|error| {
                 Error::new(ErrorKind::Io, format!("cannot persist the cursor: {error}")).with_effect(true)
             });
-            for (_, placing) in held {
-                let done = match placing.index {
-                    Some(index) if noted.is_ok() => self.step_cursor(&placing, CursorStep::Advance(index)).map(drop),
-                    _ => noted.clone(),
+            for (_, update) in held {
+                // A cursor advances on the shard only once its new index is durable.
+                let done = match update.index {
+                    Some(index) if persisted.is_ok() => self.step_cursor(&update, CursorStep::Advance(index)).map(drop),
+                    _ => persisted.clone(),
                 };
-                (placing.reply)(done);
+                (update.reply)(done);
             }
             if let Err(error) = self.pins.persist_shared() {
                 tracing::warn!(%error, "cannot persist the shared cursors");
@@ -189,10 +190,10 @@ impl Handle {
         }
     }
 
-    fn step_cursor(&self, of: &CursorUpdate, step: CursorStep) -> Result<u128, Error> {
-        let group = of.group;
-        let binding = of.binding.clone();
-        let name = of.name.clone();
+    fn step_cursor(&self, update: &CursorUpdate, step: CursorStep) -> Result<u128, Error> {
+        let group = update.group;
+        let binding = update.binding.clone();
+        let name = update.name.clone();
         self.request_blocking(group, |reply| ShardRequest::PlaceReader { binding, name, step, reply })
     }
 
@@ -203,11 +204,11 @@ impl Handle {
                 self.pins.forget_cursors(group, uid);
             }
         }
-        let mut places = self.pins.all();
-        places.retain(|pin| {
+        let mut stale = self.pins.all();
+        stale.retain(|pin| {
             pin.is_cursor() && self.log(pin.group).is_ok_and(|log| log.is_none_or(|log| !pin.is_of(log.uid)))
         });
-        if let Err(error) = self.pins.persist_cursors(places.iter().map(|pin| (pin.group, 0, &*pin.name, None))) {
+        if let Err(error) = self.pins.persist_cursors(stale.iter().map(|pin| (pin.group, 0, &*pin.name, None))) {
             tracing::warn!(%error, "cannot delete the reader cursors of dropped groups");
         }
     }

@@ -75,7 +75,9 @@ impl Unacked {
             Err(error) => {
                 self.batches[at].open -= 1;
                 let permanent = matches!(error, ProposeError::Rejected(Rejection::Refused | Rejection::TooLarge));
-                if permanent && self.batches[at].open == 0 && at + 1 == self.batches.len() {
+                let had_no_effect = self.batches[at].open == 0;
+                let is_newest = at + 1 == self.batches.len();
+                if permanent && had_no_effect && is_newest {
                     self.batches.pop_back();
                     self.next = sequence;
                 }
@@ -153,7 +155,9 @@ impl Session {
         let next = sequence.checked_add(entries.len() as u64).filter(|next| *next <= NUMBER_MAX);
         let Some(next) = next else { return answered(Err(ProposeError::OutOfSession)) };
         unacked.next = next;
-        let open = 1 + usize::from(unacked.resumed);
+        // In a resumed session, an earlier attempt with these sequence numbers may have taken effect. That attempt stays
+        // open, so the numbers are never reused for other entries.
+        let open = if unacked.resumed { 2 } else { 1 };
         unacked.batches.push_back(Buffered { sequence, entries: entries.clone(), open });
         drop(unacked);
         self.send(sequence, entries)
@@ -220,11 +224,13 @@ impl Session {
 /// Validates a session id and sequence number, which may come from untrusted clients. Reserved ids would encode
 /// commands.
 pub(super) fn check_numbers(session: u64, sequence: u64) -> Result<(), ProposeError> {
-    match (is_session(session), sequence) {
-        (false, _) => Err(ProposeError::SessionExpired),
-        (true, 0) => Err(ProposeError::OutOfSession),
-        (true, _) => Ok(()),
+    if !is_session(session) {
+        return Err(ProposeError::SessionExpired);
     }
+    if sequence == 0 {
+        return Err(ProposeError::OutOfSession);
+    }
+    Ok(())
 }
 
 /// Each change is a single step, so a thread that panics leaves the batches consistent.

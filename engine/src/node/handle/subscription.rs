@@ -57,7 +57,7 @@ impl Subscription {
         let entries = loop {
             let left = timeout.saturating_sub(begin.elapsed());
             let is_resumed = self.reading.is_some();
-            let read = || self.handle.read_bound((self.group, self.binding.clone()), self.next_index, left);
+            let read = || self.handle.read_bound(self.group, self.binding.clone(), self.next_index, left);
             match self.reading.take().unwrap_or_else(read).wait_timeout(left.saturating_add(GRACE)) {
                 Ok(Err(ReadError::Moving)) if !left.is_zero() => std::thread::sleep(POLL_PAUSE.min(left)),
                 Ok(Ok(read)) if is_resumed && read.entries.is_empty() => {}
@@ -79,7 +79,7 @@ impl Subscription {
     pub fn into_stream(self) -> impl Stream<Item = Result<CommittedEntries, ReadError>> + Send + Unpin + use<> {
         Box::pin(futures_util::stream::try_unfold(self, |mut tail| async move {
             loop {
-                match tail.handle.read_bound((tail.group, tail.binding.clone()), tail.next_index, STREAM_WAIT).await {
+                match tail.handle.read_bound(tail.group, tail.binding.clone(), tail.next_index, STREAM_WAIT).await {
                     Ok(read) if read.entries.is_empty() && read.ends_log() => return Ok(None),
                     Ok(read) if read.entries.is_empty() => {}
                     Err(ReadError::TimedOut) => {}

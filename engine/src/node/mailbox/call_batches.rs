@@ -50,13 +50,13 @@ impl CallKind for Submitted {
     const IS_SUBMIT: bool = true;
 
     fn responses(batch: &mut CallBatch, deadline_ns: u64, alarms: AlarmSet) -> Option<&Arc<Responses<Self>>> {
-        let (responses, first_ns) = batch.submitted.get_or_insert_with(|| {
+        let Submissions { responses, first_deadline_ns } = batch.submitted.get_or_insert_with(|| {
             let responses = Responses::new(|| Err(SubmitError::Unknown), batch.expected_calls);
             let expiry_ns = deadline_ns.saturating_add(GRACE.as_nanos() as u64);
             responses.expire_by(|waker| Alarm::set_in(alarms, expiry_ns, waker));
-            (responses, deadline_ns)
+            Submissions { responses, first_deadline_ns: deadline_ns }
         });
-        (first_ns.abs_diff(deadline_ns) < ALARM_SPAN_NS).then_some(responses)
+        if first_deadline_ns.abs_diff(deadline_ns) < ALARM_SPAN_NS { Some(responses) } else { None }
     }
 }
 
@@ -86,8 +86,13 @@ pub(crate) struct CallBatch {
     runs: Vec<Run>,
     expected_calls: usize,
     proposed: Option<Arc<Responses<Outcome>>>,
-    /// With the first call's deadline.
-    submitted: Option<(Arc<Responses<Submitted>>, u64)>,
+    submitted: Option<Submissions>,
+}
+
+/// The responses to a batch's submissions, which share the first submission's alarm.
+struct Submissions {
+    responses: Arc<Responses<Submitted>>,
+    first_deadline_ns: u64,
 }
 
 impl CallBatch {
@@ -96,8 +101,10 @@ impl CallBatch {
         ShortCall { group, entry, time_ns, id }: ShortCall<'_>,
         alarms: AlarmSet,
     ) -> Option<Response<T>> {
-        let number = Some(self.entries.len())
-            .filter(|calls| *calls < CALLS_MAX && self.entries.bytes.len() + entry.len() <= BYTES_MAX)?;
+        let number = self.entries.len();
+        if number >= CALLS_MAX || self.entries.bytes.len() + entry.len() > BYTES_MAX {
+            return None;
+        }
         let response = T::responses(self, time_ns, alarms)?.response(number);
         self.entries.append_one(entry);
         match self.runs.last_mut() {
@@ -129,7 +136,7 @@ impl CallBatch {
             numbers = numbers.end..numbers.end + calls;
             let entries = self.entries.slice(numbers.start as usize..numbers.end as usize);
             let request = if is_submit {
-                let (responses, _) = submitted.as_ref().expect("a run has responses");
+                let Submissions { responses, .. } = submitted.as_ref().expect("a run has responses");
                 let reply = SubmitReply::Each(responses.responder(numbers.clone()));
                 let deadline_ns = time_ns.saturating_add(if calls > 1 { RUN_SPAN_NS } else { 0 });
                 ShardRequest::Submit(Submission::new(entries, deadline_ns, reply).with_id(id))
@@ -178,8 +185,12 @@ impl CallBatches {
         if *calls >= MAILBOX_MAX {
             return None;
         }
-        let open = batches.back_mut().filter(|_| self.is_open.load(Ordering::SeqCst));
-        let response = open.and_then(|batch| batch.add(call, self.alarms)).or_else(|| {
+        let response = if let Some(batch) = batches.back_mut()
+            && self.is_open.load(Ordering::SeqCst)
+            && let Some(response) = batch.add(call, self.alarms)
+        {
+            response
+        } else {
             // Opened first, so that any message behind the token closes the batch.
             self.is_open.store(true, Ordering::SeqCst);
             if !post_token() {
@@ -190,8 +201,8 @@ impl CallBatches {
                 CallBatch { expected_calls: std::mem::take(last_calls), ..spares.pop().unwrap_or_default() };
             let response = batch.add(call, self.alarms).expect("an empty batch has room");
             batches.push_back(batch);
-            Some(response)
-        })?;
+            response
+        };
         *calls += 1;
         *last_calls += 1;
         Some(response)
@@ -209,9 +220,12 @@ impl CallBatches {
         let mut queue = self.lock();
         let batch = queue.batches.pop_front().expect("each token has a batch");
         let calls = batch.entries.len();
-        let has_room = queue.spares.len() < SPARES_MAX;
         queue.calls -= calls;
-        queue.spares.extend(spare.take_if(|_| has_room));
+        if queue.spares.len() < SPARES_MAX
+            && let Some(spare) = spare.take()
+        {
+            queue.spares.push(spare);
+        }
         drop(queue);
         drain(spare.insert(batch));
         calls

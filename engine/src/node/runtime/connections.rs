@@ -19,11 +19,18 @@ use crate::node::yielding::yield_now;
 use crate::shard::Shard;
 use crate::shard::peers::peer::PeerHello;
 
+/// The other end of a connection to a peer.
+#[derive(Clone, Copy)]
+pub(super) struct RemoteShard {
+    pub(super) node: NodeId,
+    shard: ShardOf,
+}
+
 /// A connection to a peer or a client.
 pub(super) struct Link {
     connection: Rc<Connection>,
-    /// The peer's node and shard; `None` for a client.
-    pub(super) peer: Option<(NodeId, ShardOf)>,
+    /// `None` for a client.
+    pub(super) peer: Option<RemoteShard>,
     /// The remote end's certificate, with TLS.
     proof: Option<Proof>,
     /// The socket's send buffer filled up, so the writer task takes over.
@@ -68,7 +75,9 @@ impl Driver {
             Err(error) => {
                 tracing::warn!(%error, "cannot set up a new connection");
                 if let Some((node, hello)) = peer {
-                    self.notify_dialer((node, hello.shard), |pair| DialerEvent::Broken(pair, error.to_string()));
+                    self.notify_dialer(RemoteShard { node, shard: hello.shard }, |pair| {
+                        DialerEvent::Broken(pair, error.to_string())
+                    });
                 }
                 return;
             }
@@ -76,7 +85,7 @@ impl Driver {
         let id = self.next_link.replace(self.next_link.get() + 1);
         let link = Rc::new(Link {
             connection,
-            peer: peer.as_ref().map(|(node, hello)| (*node, hello.shard)),
+            peer: peer.as_ref().map(|(node, hello)| RemoteShard { node: *node, shard: hello.shard }),
             proof,
             blocked: Cell::new(false),
             write: Signal::default(),
@@ -141,7 +150,7 @@ impl Driver {
                 }
             };
             let mut has_frame = false;
-            let bad = self.event(|shard| {
+            let invalid = self.event(|shard| {
                 loop {
                     match decoder.next() {
                         Ok(Some(frame)) if link.peer.is_some() => {
@@ -154,7 +163,7 @@ impl Driver {
                     has_frame = true;
                 }
             });
-            if let Some(error) = bad {
+            if let Some(error) = invalid {
                 if link.peer.is_none() {
                     tracing::warn!(connection = id, %error, "a client sent an invalid wire frame: closing its connection");
                 }
@@ -244,9 +253,9 @@ impl Driver {
         }
     }
 
-    fn notify_dialer(&self, (node, peer): (NodeId, ShardOf), event: impl FnOnce(Pair) -> DialerEvent) {
+    fn notify_dialer(&self, remote: RemoteShard, event: impl FnOnce(Pair) -> DialerEvent) {
         let own = self.shard.borrow().number();
-        (self.peers)(node, event(Pair { own, peer }));
+        (self.peers)(remote.node, event(Pair { own, peer: remote.shard }));
     }
 
     pub(super) fn close_links(&self) {

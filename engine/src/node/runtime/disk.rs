@@ -22,6 +22,7 @@ impl Driver {
         loop {
             poll_fn(|context| event.poll(context)).await;
             self.disk().poll(&mut done);
+            // The first failure ends the shard, so later completions are dropped.
             let failed = self.event(|shard| done.drain(..).find_map(|done| on_disk(shard, done).err()));
             if let Some(error) = failed {
                 return self.finish(Err(error));

@@ -23,19 +23,19 @@ type LogCallback = Callback<Result<LogReply, ReadError>>;
 
 impl Driver {
     /// Posts a client's request to its target shard. The response comes back through this shard's mailbox.
-    pub(super) fn forward(&self, address: RequestAddress, asked: ClientRequest) {
+    pub(super) fn forward(&self, address: RequestAddress, request: ClientRequest) {
         let shard = self.shard.borrow();
-        let target = shard.target_of(&asked);
-        let back = self.senders[shard.number()].clone();
+        let target = shard.target_of(&request);
+        let own = self.senders[shard.number()].clone();
         let to = &self.senders[shard.shard_for(target)];
-        let budget = asked.is_read().then(|| shard.send_budget());
-        let back = move |response: Response| {
+        let budget = request.is_read().then(|| shard.send_budget());
+        let respond = move |response: Response| {
             let charge = budget.and_then(|budget| budget.charge(response.entry_bytes()));
             let mut reply = Mail::Reply { address, response };
             if let Some(charge) = charge {
                 reply = Mail::Charged { reply: reply.into(), _charge: charge };
             }
-            if back.send(reply).is_err() && !back.is_closed() {
+            if own.send(reply).is_err() && !own.is_closed() {
                 tracing::warn!(
                     connection = address.connection,
                     request = address.request,
@@ -43,8 +43,9 @@ impl Driver {
                 );
             }
         };
-        let caller = ClientCaller { address, callback: Some(Box::new(back)) };
-        let sent = shard.translate_request(asked, caller).and_then(|asked| to.deliver(Mail::Request(target, asked)));
+        let caller = ClientCaller { address, callback: Some(Box::new(respond)) };
+        let sent =
+            shard.translate_request(request, caller).and_then(|request| to.deliver(Mail::Request(target, request)));
         drop(shard);
         // A rejected request is dropped with its callback, so respond to the client here.
         if let Err(rejection) = sent {
@@ -85,7 +86,9 @@ impl Driver {
         match shard.shard_for(target) {
             to if to == shard.number() => shard.on_request(target.number(), request),
             // The group has migrated since the request was posted.
-            to => _ = self.senders[to].send(Mail::Request(target, request)),
+            to => {
+                let _ = self.senders[to].send(Mail::Request(target, request));
+            }
         }
     }
 

@@ -190,7 +190,8 @@ impl EmbedderTasks {
         }
         mailbox.lend(true);
         // Tasks that run after this one are counted only at the next yield, so detecting a new task takes two.
-        for _ in 0..=u8::from(may_be_new) {
+        let yields = if may_be_new { 2 } else { 1 };
+        for _ in 0..yields {
             if Executor::run_other_tasks().await {
                 self.seen_ns = Some(now_ns);
             }

@@ -180,11 +180,11 @@ impl Driver {
     /// Posts migration messages to other shards, in order. If a mailbox is full, the rest stay queued.
     fn send_migration_messages(&self) {
         let mut migration_messages = self.migration_messages.borrow_mut();
-        while let Some((to, pass)) = migration_messages.pop_front() {
-            if let Err(refused) = self.senders[to].send(Mail::Migration(Box::new(pass)))
-                && let Mail::Migration(pass) = *refused
+        while let Some((to, message)) = migration_messages.pop_front() {
+            if let Err(refused) = self.senders[to].send(Mail::Migration(Box::new(message)))
+                && let Mail::Migration(message) = *refused
             {
-                return migration_messages.push_front((to, *pass));
+                return migration_messages.push_front((to, *message));
             }
         }
     }

@@ -39,9 +39,9 @@ impl HeartbeatSocket {
     }
 
     /// Sends a datagram to the node that listens at `address`. A failure counts as packet loss.
-    fn send(&self, mut address: SocketAddr, parcel: &OutgoingDatagram) {
-        address.set_port(parcel.port);
-        if let Err(error) = self.socket.send(&parcel.bytes, address) {
+    fn send(&self, mut address: SocketAddr, datagram: &OutgoingDatagram) {
+        address.set_port(datagram.port);
+        if let Err(error) = self.socket.send(&datagram.bytes, address) {
             tracing::debug!(%address, %error, "cannot send a UDP heartbeat");
         }
     }
@@ -50,12 +50,12 @@ impl HeartbeatSocket {
 impl Driver {
     /// Sends the shard's queued datagrams without blocking.
     pub(super) fn send_datagrams(&self, shard: &Shard, datagrams: &mut Vec<OutgoingDatagram>) {
-        for parcel in datagrams.drain(..) {
+        for datagram in datagrams.drain(..) {
             if let Some(udp) = &*self.udp.borrow()
-                && let Some((node, _)) = self.links.borrow().get(&parcel.connection).and_then(|link| link.peer)
-                && let Some(address) = shard.address_of(node).and_then(hosts::known)
+                && let Some(peer) = self.links.borrow().get(&datagram.connection).and_then(|link| link.peer)
+                && let Some(address) = shard.address_of(peer.node).and_then(hosts::known)
             {
-                udp.send(address, &parcel);
+                udp.send(address, &datagram);
             }
         }
     }

@@ -54,7 +54,10 @@ impl Record<'_> {
 
     /// The entries, if the record's Paxos value is a batch of them.
     pub fn entries(&self) -> Option<Batch<'_>> {
-        self.slot().filter(|_| self.header.flags == BATCH && has_user_entries(BATCH, self.header.numbers[5]))?;
+        let is_batch = self.slot().is_some() && self.header.flags == BATCH;
+        if !is_batch || !has_user_entries(BATCH, self.header.numbers[5]) {
+            return None;
+        }
         let decompress = || compression::plain(self.body).unwrap_or_default().into_owned();
         Batch::decode(if compression::is_compressed(self.body) {
             self.plain.get_or_init(decompress)
@@ -74,8 +77,9 @@ impl Record<'_> {
             BATCH if session > 0 => format!("batch entries={entries} session={session} sequence={sequence}"),
             BATCH => format!("batch entries={entries}"),
             CONFIGURATION => {
-                let voters = configuration::decode(self.body)
-                    .map(|of| of.voters.iter().map(|voter| voter.node.to_string()).collect::<Vec<_>>());
+                let voters = configuration::decode(self.body).map(|configuration| {
+                    configuration.voters.iter().map(|voter| voter.node.to_string()).collect::<Vec<_>>()
+                });
                 format!("configuration voters={}", voters.unwrap_or_default().join(","))
             }
             PART => "part".into(),

@@ -142,24 +142,28 @@ impl ShardWriter {
         self.groups.push(Written { uid, promised: Ballot::ZERO, state: ApplyState::default() });
         let mut state = found.apply.clone();
         let mut added = plan.kept.clone();
-        for value in added.iter() {
-            _ = state.apply(state.slot.next(), value);
+        for value in &added {
+            state.apply(state.slot.next(), value);
         }
         let reset = [Body::EpochStart, Body::Batch(reset())].map(|body| Value { origin: plan.ballot, body });
         let is_placed = state.catalog.placements().is_some();
         if is_placed && catalog_number(id).is_some() {
             // A node that joins must not replay the assignments that are now void: it would delete its replicas.
-            for value in reset.iter() {
-                _ = state.apply(state.slot.next(), value);
+            for value in &reset {
+                state.apply(state.slot.next(), value);
             }
             self.begin_at(uid, state)?;
             added.clear();
         } else {
-            self.copy_chosen((id, uid), found, read)?;
-            added.extend(reset.into_iter().filter(|_| is_placed));
+            self.copy_chosen(id, uid, found, read)?;
+            if is_placed {
+                added.extend(reset);
+            }
         }
         added.push(Value { origin: plan.ballot, body: Body::Configuration(Box::new(plan.forced.clone())) });
-        added.iter().try_for_each(|value| self.learn(value))?;
+        for value in &added {
+            self.learn(value)?;
+        }
         let chosen = self.group().state.slot;
         self.push(&record_header(uid, chosen, &Record::Promise { ballot: plan.ballot }), &[])?;
         let group = self.group();
@@ -169,7 +173,8 @@ impl ShardWriter {
 
     fn copy_chosen(
         &mut self,
-        (id, uid): (GroupId, u128),
+        id: GroupId,
+        uid: u128,
         found: &FoundGroup,
         mut read: impl FnMut(Slot) -> Option<Result<(RecordHeader, Vec<u8>), RepairError>>,
     ) -> Result<(), RepairError> {

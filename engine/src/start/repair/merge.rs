@@ -77,6 +77,12 @@ struct Sources<'a> {
 }
 
 impl Sources<'_> {
+    /// The node that a WAL belongs to.
+    fn node_of(&self, log: usize) -> NodeId {
+        let (node, ..) = self.all.logs[log];
+        node
+    }
+
     fn run_from(&self, base: ApplyState, mut from: Option<NodeId>) -> Result<Run, RepairError> {
         let mut read = self.all.reader();
         let mut state = base.clone();
@@ -104,10 +110,13 @@ impl Sources<'_> {
                 let slots = batch.header().slots();
                 let first = Slot(slot.0 + 1 - slots);
                 readable.push((first, slots, first_index));
-                lost.extend((last_damaged >= first).then_some(first_index..state.next_index));
+                if last_damaged >= first {
+                    lost.push(first_index..state.next_index);
+                }
             }
-            from = Some(self.all.logs[fragment.log].0);
-            let checkpoint = self.checkpoints.iter().find(|of| of.state.slot == slot).map(|of| of.state.chain);
+            from = Some(self.node_of(fragment.log));
+            let checkpoint =
+                self.checkpoints.iter().find(|found| found.state.slot == slot).map(|found| found.state.chain);
             match self.group.states.get(&slot).map(|(chain, _)| *chain).or(checkpoint) {
                 Some(chain) if chain == state.chain => confirmed = None,
                 Some(_) => {
@@ -123,20 +132,22 @@ impl Sources<'_> {
 
     /// The run from the first apply state after a slot.
     fn run_after(&self, slot: Slot) -> Result<Option<Run>, RepairError> {
-        let checkpoint = self.checkpoints.iter().filter(|of| of.state.slot > slot).min_by_key(|of| of.state.slot);
+        let checkpoint =
+            self.checkpoints.iter().filter(|found| found.state.slot > slot).min_by_key(|found| found.state.slot);
         match self.group.states.range(slot.next()..).next() {
-            Some((slot, (_, fragment))) if checkpoint.is_none_or(|of| *slot <= of.state.slot) => {
+            Some((slot, (_, fragment))) if checkpoint.is_none_or(|found| *slot <= found.state.slot) => {
                 let (header, body) = self.all.reader()(fragment)?;
-                base_of(&header, &body).map(|(state, _)| self.run_from(state, Some(self.all.logs[fragment.log].0)))
+                base_of(&header, &body).map(|(state, _)| self.run_from(state, Some(self.node_of(fragment.log))))
             }
-            _ => checkpoint.map(|of| self.run_from(of.state.clone(), Some(of.node))),
+            _ => checkpoint.map(|found| self.run_from(found.state.clone(), Some(found.node))),
         }
         .transpose()
     }
 
     /// Whether a run has entries, and an empty state machine can reach its end.
     fn rebuilds_state(&self, run: &Run) -> bool {
-        let has_checkpoint = self.checkpoints.iter().any(|of| (run.base.slot..=run.last).contains(&of.state.slot));
+        let has_checkpoint =
+            self.checkpoints.iter().any(|found| (run.base.slot..=run.last).contains(&found.state.slot));
         run.confirmed.next_index > 1 && (run.base.next_index == 1 || has_checkpoint)
     }
 }
@@ -144,7 +155,8 @@ impl Sources<'_> {
 /// Merges a group's log. `replicas` are its logs in the survivors' current WALs, each up to the first damage.
 pub(super) fn merge(
     all: &Fragments,
-    (id, uid): (GroupId, u128),
+    id: GroupId,
+    uid: u128,
     replicas: &[&FoundGroup],
     checkpoints: &[FoundCheckpoint],
     passes_damage: bool,
@@ -169,7 +181,9 @@ pub(super) fn merge(
         // A catalog's apply state is all its state.
         let is_whole = catalog_number(id).is_some() || sources.rebuilds_state(&run);
         if is_whole || best.last < trimmed || !sources.rebuilds_state(&best) {
-            skipped = (best.last > best.base.slot).then_some(best.last.next()).or(skipped);
+            if best.last > best.base.slot {
+                skipped = Some(best.last.next());
+            }
             best = run;
         }
     }
@@ -185,11 +199,11 @@ pub(super) fn merge(
     let is_chosen = |slot| group.value(Slot(slot)).is_some_and(|(_, is_chosen)| is_chosen);
     let earliest = replicas
         .iter()
-        .filter(|of| of.base.slot == base.slot && (of.evidence.gone.0 + 1..=base.slot.0).all(is_chosen))
-        .min_by_key(|of| of.evidence.gone);
+        .filter(|replica| replica.base.slot == base.slot && (replica.evidence.gone.0 + 1..=base.slot.0).all(is_chosen))
+        .min_by_key(|replica| replica.evidence.gone);
     let (gone, readable) = match (earlier.start, earliest) {
         (Some(start), _) => (start, earlier.readable),
-        (None, Some(of)) => (of.evidence.gone, of.readable.clone()),
+        (None, Some(replica)) => (replica.evidence.gone, replica.readable.clone()),
         (None, None) => (base.slot, Vec::new()),
     };
     let evidence = ReplicaState {

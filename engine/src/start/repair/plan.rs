@@ -90,11 +90,12 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
             if newer { next.clone() } else { newest }
         })
     };
-    let before = newest(&mut evidence.iter().map(|of| &of.configuration));
-    let votes = |of: &ReplicaState<P>| before.member_of(of.replica).is_some();
+    let before = newest(&mut evidence.iter().map(|state| &state.configuration));
+    let votes = |state: &ReplicaState<P>| before.member_of(state.replica).is_some();
 
     // Only the votes of current voters count. The merged log has those that damage hides.
-    let voters: Vec<&ReplicaState<P>> = evidence.iter().filter(|of| votes(of) || of.replica == MERGED).collect();
+    let voters: Vec<&ReplicaState<P>> =
+        evidence.iter().filter(|state| votes(state) || state.replica == MERGED).collect();
     let first = evidence[base].chosen.next();
     let mut kept: Vec<Value<P>> = Vec::new();
     let mut slot = first;
@@ -108,14 +109,17 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
     let is_kept = |slot: Slot, value: &Value<P>| {
         slot.0.checked_sub(first.0).and_then(|at| kept.get(at as usize)).is_some_and(|kept| kept.origin == value.origin)
     };
-    let dropped = voters.iter().filter(|of| votes(of)).flat_map(|of| (of.chosen.0 + 1..).map(Slot).zip(&of.accepted));
+    let dropped = voters
+        .iter()
+        .filter(|state| votes(state))
+        .flat_map(|state| (state.chosen.0 + 1..).map(Slot).zip(&state.accepted));
     let dropped = dropped.filter(|(slot, (_, value))| *slot >= first && !is_kept(*slot, value)).count();
-    let lost = evidence.iter().map(|of| of.told).max().unwrap_or_default().0.saturating_sub(last.0);
+    let lost = evidence.iter().map(|state| state.told).max().unwrap_or_default().0.saturating_sub(last.0);
 
     let last_configuration = newest(&mut [&before].into_iter().chain(kept.iter().filter_map(configuration_of)));
-    let rounds = evidence.iter().flat_map(|of| {
-        let values = of.accepted.iter().flat_map(|(ballot, value)| [*ballot, value.origin]);
-        values.chain([of.promised]).map(|ballot| ballot.round())
+    let rounds = evidence.iter().flat_map(|state| {
+        let values = state.accepted.iter().flat_map(|(ballot, value)| [*ballot, value.origin]);
+        values.chain([state.promised]).map(|ballot| ballot.round())
     });
     let round = (rounds.max().unwrap_or(0) + ROUNDS_SKIPPED).min(Ballot::ROUND_MAX);
     // If member ids are exhausted, reuse one: the higher round keeps ballots unique.
@@ -127,7 +131,7 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
         phase_2: 0,
         voters: vec![Voter { member, node, replica }],
     };
-    let sound = voters.iter().filter(|of| of.sound).count();
+    let sound = voters.iter().filter(|state| state.sound).count();
     Plan {
         base,
         dropped,
@@ -151,7 +155,7 @@ fn configuration_of<P>(value: &Value<P>) -> Option<&Configuration> {
 
 /// The vote for a slot at the highest ballot.
 fn highest<'a, P>(voters: &[&'a ReplicaState<P>], slot: Slot) -> Option<&'a (Ballot, Value<P>)> {
-    voters.iter().filter_map(|of| of.accepted_in(slot)).max_by_key(|(ballot, _)| *ballot)
+    voters.iter().filter_map(|state| state.accepted_in(slot)).max_by_key(|(ballot, _)| *ballot)
 }
 
 #[cfg(test)]

@@ -8,7 +8,12 @@ use crate::state::cursors::SharedCursors;
 use crate::state::sole_copies::SoleCopies;
 
 /// Each survivor's own and shared cursors.
-pub(super) struct FoundReaders(Vec<(Vec<StoredPin>, CursorsByGroup)>);
+pub(super) struct FoundReaders(Vec<SurvivorCursors>);
+
+struct SurvivorCursors {
+    own: Vec<StoredPin>,
+    shared: CursorsByGroup,
+}
 
 impl FoundReaders {
     /// Unreadable files are left out, with a warning.
@@ -17,7 +22,8 @@ impl FoundReaders {
         let mut warn = |reason| warnings.push(format!("{reason}: readers' cursors may be lost"));
         for Survivor { path, .. } in survivors {
             let own = pins::read(path).map_err(&mut warn).unwrap_or_default();
-            found.push((own, cursors::read(path).map_err(&mut warn).unwrap_or_default()));
+            let shared = cursors::read(path).map_err(&mut warn).unwrap_or_default();
+            found.push(SurvivorCursors { own, shared });
         }
         Self(found)
     }
@@ -25,7 +31,7 @@ impl FoundReaders {
     /// What the survivors know of a group's sole copies.
     pub(super) fn sole_copies(&self, id: GroupId, uid: u128) -> SoleCopies {
         let mut copies = SoleCopies::default();
-        for shared in self.0.iter().filter_map(|(_, all)| all.get(&(id, uid))) {
+        for shared in self.0.iter().filter_map(|survivor| survivor.shared.get(&(id, uid))) {
             copies.merge(&shared.sole_copies);
         }
         copies
@@ -33,15 +39,15 @@ impl FoundReaders {
 
     /// A group's readers, each at its highest cursor. A reader beyond `next_index` has read entries that are lost, and
     /// would skip the new ones that get their indexes, so it is moved back.
-    pub(super) fn of_group(&self, (id, uid): (GroupId, u128), next_index: u64) -> (SharedCursors, Vec<String>) {
+    pub(super) fn of_group(&self, id: GroupId, uid: u128, next_index: u64) -> (SharedCursors, Vec<String>) {
         let none = SharedCursors::default();
         let mut found = Vec::new();
-        for (own, shared) in &self.0 {
+        for SurvivorCursors { own, shared } in &self.0 {
             let shared = shared.get(&(id, uid)).unwrap_or(&none);
             let own = own.iter().filter(|pin| pin.group == id && pin.is_of(uid) && !shared.is_void(&pin.name));
             for (name, index) in own.map(|pin| (pin.name.as_str(), pin.index)).chain(shared.readers()) {
                 // A survivor may have missed the drop of an earlier reader with this name.
-                let mut known = self.0.iter().filter_map(|(_, all)| all.get(&(id, uid)));
+                let mut known = self.0.iter().filter_map(|survivor| survivor.shared.get(&(id, uid)));
                 if known.all(|other| other.get(name).generation <= shared.get(name).generation) {
                     found.push((name, index));
                 }

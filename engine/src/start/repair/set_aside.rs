@@ -75,8 +75,7 @@ impl SetAsideLogs {
     pub fn examine(config: &Config) -> Result<Self, RepairError> {
         config.validate()?;
         let cluster = config.cluster_id().expect("validated");
-        let (found, lock) =
-            meta::open_stopped(&config.dir, (cluster, Some(config.node), config.shards), config.groups)?;
+        let (found, lock) = meta::open_stopped(&config.dir, cluster, Some(config.node), config.shards, config.groups)?;
         for shard in 0..found.logs.len() {
             disks::check_mounts(&meta::log_dir(&meta::era_dir(&config.dir, found.era), shard))?;
         }
@@ -171,7 +170,7 @@ fn examine_shard(
     }
     let mut with_votes = Vec::new();
     for files in all {
-        let read = match ShardLog::read_at(config, (&files.path, files.log), meta, (shard, peers), None) {
+        let read = match ShardLog::read_at(config, &files.path, files.log, meta, shard, peers, None) {
             Err(RepairError::Refused(reason)) => return Ok(Err(reason)),
             read => read?,
         };
@@ -197,7 +196,7 @@ fn examine_shard(
     if !files.has_truncated_segment {
         return Ok(Err(format!("{} was set aside for another reason than a truncated segment", files.path.display())));
     }
-    let Some((renewed, moved)) = replicas(config, meta, (shard, files.log), &read) else {
+    let Some((renewed, moved)) = replicas(config, meta, shard, files.log, &read) else {
         return Ok(Err(format!("{} does not show which replica id it voted with", files.path.display())));
     };
     let of_users = read.groups.values().filter(|group| catalog_number(group.id).is_none());
@@ -211,7 +210,7 @@ fn has_voted(group: &FoundGroup) -> bool {
 
 /// Reconstructs the replica ids of a WAL's groups, which the quarantine overwrote in `meta`. A group that has voted has
 /// the replica id that its configuration lists for this node.
-fn replicas(config: &Config, meta: &MetaV8, (shard, log): (usize, u128), read: &ShardLog) -> Option<Replicas> {
+fn replicas(config: &Config, meta: &MetaV8, shard: usize, log: u128, read: &ShardLog) -> Option<Replicas> {
     let voted_as = |group: &FoundGroup| {
         let voter = group.evidence.configuration.voters.iter().find(|voter| voter.node == config.node)?;
         let ReplicaId(replica) = replica_in(voter.replica, group.stay);

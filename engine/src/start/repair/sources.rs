@@ -116,12 +116,12 @@ impl Sources {
         let uid = subject.uid(config);
         let home = subject.home(config);
         let (checkpoints, has_lost_checkpoint) = self.checkpoints(&subject, uid);
-        let mut logs = Vec::from_iter(survivors.iter().map(|of| of.group(uid)));
+        let mut logs = Vec::from_iter(survivors.iter().map(|survivor| survivor.group(uid)));
         // A checkpoint shows that the group has a state machine, which cannot apply a log with holes.
         let has_machine = !checkpoints.is_empty() || has_lost_checkpoint;
         let is_plain = catalog_number(subject.id).is_none() && !has_machine && !subject.ending;
         let passes_damage = is_plain && !self.ends_at_damage && !self.damaged.is_empty();
-        let mut merged = merge(&self.fragments, (subject.id, uid), &logs, &checkpoints, passes_damage)?;
+        let mut merged = merge(&self.fragments, subject.id, uid, &logs, &checkpoints, passes_damage)?;
         if self.damaged.is_empty() {
             // The plan sees all votes, and knows which of them count.
             merged.group.evidence.accepted.clear();
@@ -131,12 +131,12 @@ impl Sources {
         let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
         let base = logs[plan.base];
         let survivor = survivors.get(plan.base);
-        let from = survivor.map(|of| of.meta.node).or(merged.from).unwrap_or(config.node);
+        let from = survivor.map(|survivor| survivor.meta.node).or(merged.from).unwrap_or(config.node);
         let (mut finding, after) = finding(&subject, from, &evidence, &base.apply, &plan);
         // With replica placement, no single node has all groups.
         let directory = config.catalog_uid(config.shard_map().catalog(home));
-        if survivors.iter().any(|of| of.group(directory).apply.catalog.placements().is_some()) {
-            finding.votes = evidence.iter().any(|of| plan.before.member_of(of.replica).is_some());
+        if survivors.iter().any(|survivor| survivor.group(directory).apply.catalog.placements().is_some()) {
+            finding.votes = evidence.iter().any(|state| plan.before.member_of(state.replica).is_some());
         }
         // A voter's replica id is lost when its WAL is set aside.
         finding.votes |= finding.accepted > 0 && self.damaged.iter().any(|node| plan.before.voter_on(*node).is_some());
@@ -158,18 +158,20 @@ impl Sources {
         if survivor.is_none() && !merged.lost.is_empty() {
             self.warnings.push(lost_entries(&name, &merged.lost));
         }
-        let checkpoint = checkpoints.into_iter().max_by_key(|of| of.state.slot);
-        let is_covered = checkpoint.as_ref().map_or(1, |of| of.state.next_index) >= first;
+        let checkpoint = checkpoints.into_iter().max_by_key(|checkpoint| checkpoint.state.slot);
+        let is_covered = checkpoint.as_ref().map_or(1, |checkpoint| checkpoint.state.next_index) >= first;
         // This node has trimmed only the entries that its own state machine or checkpoint held.
         let is_in_doubt = first > logs[0].first_index() || has_lost_checkpoint;
-        let missing_state = (has_entries && !is_covered && is_in_doubt).then(|| {
-            format!(
+        let missing_state = if has_entries && !is_covered && is_in_doubt {
+            Some(format!(
                 "the entries of {name} up to index {0} are in no log and no checkpoint. If the group has a state machine, it \
                  cannot serve until its own data on the repaired node holds index {0} or later: take that data from node \
                  {from} or from a backup",
                 first - 1
-            )
-        });
+            ))
+        } else {
+            None
+        };
         let merged = survivor.is_none().then_some(merged.group);
         Ok((Planned { subject, plan, merged, checkpoint, missing_state }, finding, after))
     }

@@ -142,7 +142,7 @@ impl Survivor {
         damaged_too: bool,
     ) -> Result<Self, RepairError> {
         let cluster = config.cluster_id().expect("validated");
-        let (meta, lock) = meta::open_stopped(path, (cluster, node, config.shards), config.groups)?;
+        let (meta, lock) = meta::open_stopped(path, cluster, node, config.shards, config.groups)?;
         if meta.witness {
             return Err(RepairError::Refused(format!(
                 "{} is a witness's, which stores no entries: leave it out, and repair from other nodes' data \
@@ -154,15 +154,17 @@ impl Survivor {
         let peers = open_peers(path, &meta)?;
         let mut shards = Vec::new();
         for shard in 0..config.shards {
-            shards.push(ShardLog::read(config, path, &meta, (shard, &peers))?);
+            shards.push(ShardLog::read(config, path, &meta, shard, &peers)?);
         }
-        if let Some(lost) = shards.iter().find(|log| log.is_lost).filter(|_| shards.iter().all(|log| log.is_empty)) {
+        if let Some(lost) = shards.iter().find(|log| log.is_lost)
+            && shards.iter().all(|log| log.is_empty)
+        {
             return Err(RepairError::Refused(format!(
                 "the log in {} is lost: there is nothing to repair from. Restore its files (is its disk mounted?)",
                 lost.dir.display()
             )));
         }
-        if let Some(damage) = shards.iter().find_map(|log| log.damage.clone()).filter(|_| !damaged_too) {
+        if !damaged_too && let Some(damage) = shards.iter().find_map(|log| log.damage.clone()) {
             return Err(RepairError::Damaged(damage));
         }
         Ok(Self { path: path.to_owned(), meta, shards, _lock: lock })
@@ -185,20 +187,20 @@ impl Survivor {
             let shard = &mut self.shards[(home % self.meta.logs.len() as u64) as usize];
             let genesis = subject.genesis(&shard.founders[(home % self.meta.first.len() as u64) as usize], 0);
             let replica = ReplicaId(self.meta.replica_at(home));
-            let nothing = FoundGroup::nothing((subject.id, uid), replica, genesis, shard.damage.is_none());
-            shard.groups.insert(uid, nothing);
+            let empty = FoundGroup::empty(subject.id, uid, replica, genesis, shard.damage.is_none());
+            shard.groups.insert(uid, empty);
         }
     }
 }
 
 impl ShardLog {
-    fn read(config: &Config, path: &Path, meta: &MetaV8, (shard, peers): (usize, &Peers)) -> Result<Self, RepairError> {
+    fn read(config: &Config, path: &Path, meta: &MetaV8, shard: usize, peers: &Peers) -> Result<Self, RepairError> {
         let logs = &meta::era_dir(path, meta.era);
         let dir = meta::log_dir(logs, shard);
         let at = |error: io::Error| RepairError::Io { path: dir.clone(), error };
         let suspect =
             meta::suspect_reason(logs, shard).map_err(at)?.map(|reason| format!("{}: {reason}", dir.display()));
-        let mut log = Self::read_at(config, (&dir, meta.logs[shard].log), meta, (shard, peers), suspect)?;
+        let mut log = Self::read_at(config, &dir, meta.logs[shard].log, meta, shard, peers, suspect)?;
         if let Err(error) = disks::check_mounts(&dir) {
             log.damage = Some(error.to_string());
         }
@@ -221,9 +223,11 @@ impl ShardLog {
     /// Reads the WAL with this id in `dir`, up to any damage. `damage` describes damage that is already known.
     pub(super) fn read_at(
         config: &Config,
-        (dir, log): (&Path, u128),
+        dir: &Path,
+        log: u128,
         meta: &MetaV8,
-        (shard, peers): (usize, &Peers),
+        shard: usize,
+        peers: &Peers,
         mut damage: Option<String>,
     ) -> Result<Self, RepairError> {
         let extent = SuperblockFile::new(dir.parent().unwrap_or(dir), shard).extent(log, meta.boot);
@@ -291,7 +295,7 @@ impl ShardLog {
             let uid = subject.uid(config);
             let home = subject.home(config);
             if absent.contains(&uid) {
-                groups.insert(uid, FoundGroup::nothing((id, uid), ReplicaId(0), Configuration::default(), true));
+                groups.insert(uid, FoundGroup::empty(id, uid, ReplicaId(0), Configuration::default(), true));
                 continue;
             }
             let (recovered, found, hole) = recoverer.finish_up_to_hole(uid);
@@ -376,7 +380,7 @@ fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<SourceGrou
 
 impl FoundGroup {
     /// A group of which this node has no data.
-    fn nothing((id, uid): (GroupId, u128), replica: ReplicaId, genesis: Configuration, sound: bool) -> Self {
+    fn empty(id: GroupId, uid: u128, replica: ReplicaId, genesis: Configuration, sound: bool) -> Self {
         let evidence = ReplicaState {
             replica,
             sound,
@@ -402,10 +406,14 @@ impl FoundGroup {
 /// The value in a record of `slot`.
 pub(super) fn value_in((header, body): (RecordHeader, Vec<u8>), slot: Slot) -> Result<Value<Payload>, RepairError> {
     let holds_value = matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT) && header.numbers[0] == slot.0;
-    let value = value_with(&header, &body, PayloadLocation::Owned(body.clone().into())).ok().filter(|_| holds_value);
-    value.ok_or_else(|| {
-        RepairError::Refused(format!("the record of slot {slot} with the uid {:032x} is malformed", header.uid))
-    })
+    let value = value_with(&header, &body, PayloadLocation::Owned(body.clone().into()));
+    match value {
+        Ok(value) if holds_value => Ok(value),
+        _ => Err(RepairError::Refused(format!(
+            "the record of slot {slot} with the uid {:032x} is malformed",
+            header.uid
+        ))),
+    }
 }
 
 /// The checkpoint store beside the WAL in `log`.

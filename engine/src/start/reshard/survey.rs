@@ -157,7 +157,9 @@ impl<'a> Survey<'a> {
         let shard_map = self.old.config.shard_map();
         for id in (1..=config.groups).filter(|id| !shard_map.is_with_catalog(*id)) {
             let catalog = self.recoverer.group(config.catalog_uid(shard_map.catalog(id)));
-            let entry = catalog.and_then(|of| of.apply.catalog.assignment(id)).map(|of| of.roster_entry(config.node));
+            let entry = catalog
+                .and_then(|catalog| catalog.apply.catalog.assignment(id))
+                .map(|assignment| assignment.roster_entry(config.node));
             roster.advance(entry.map(|entry| ((id, Slot::ZERO), entry)));
         }
     }

@@ -89,7 +89,7 @@ impl Room {
         let members = (1..=3).map(|node| Member { node, address: format!("127.0.0.1:{node}").parse().unwrap() });
         let mut config = Config::new(CLUSTER, 1, dir.path().join("node"), members.collect());
         (config.groups, config.shards, config.segment_mib) = (GROUPS, 2, 4);
-        let meta = MetaV8::generate(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false));
+        let meta = MetaV8::generate_plain(CLUSTER, 1, 2, GROUPS);
         volume::init(&config.dir, &meta, vec![1, 2, 3]).unwrap();
         let room = Self { config, _dir: dir };
         let open = room.open(2);
@@ -107,7 +107,7 @@ impl Room {
 
     fn open(&self, shards: usize) -> Open {
         let config = Config { shards, first_shards: Some(2), ..self.config.clone() };
-        let (directory, _lock) = DataDir::open(&config.dir, CLUSTER, 1, (GROUPS, 0, false)).unwrap();
+        let (directory, _lock) = DataDir::open(&config.dir, CLUSTER, 1, GROUPS, 0, false).unwrap();
         let owner =
             Owner { node: 1, incarnation: directory.incarnation(), founders: Some(directory.first()), shards: 2 };
         let peers = Peers::open(&config.dir, owner).unwrap();
@@ -421,7 +421,7 @@ fn an_era_that_is_gone_is_no_new_one() {
     let room = Room::new();
     room.open(3).reshard(STEPS.len()).unwrap();
     fs::remove_dir_all(room.config.dir.join("era-1")).unwrap();
-    let error = DataDir::open(&room.config.dir, CLUSTER, 1, (GROUPS, 0, false)).unwrap_err().to_string();
+    let error = DataDir::open(&room.config.dir, CLUSTER, 1, GROUPS, 0, false).unwrap_err().to_string();
     assert!(error.contains("era-1 is damaged or gone"), "{error}");
 }
 
@@ -488,8 +488,7 @@ fn who_has_not_met_the_others_waits_for_them() {
     let dir = tempfile::tempdir().unwrap();
     let room = Room::without_logs();
     let config = Config { dir: dir.path().join("other"), ..room.config.clone() };
-    volume::init(&config.dir, &MetaV8::generate(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false)), vec![1, 2, 3])
-        .unwrap();
+    volume::init(&config.dir, &MetaV8::generate_plain(CLUSTER, 1, 2, GROUPS), vec![1, 2, 3]).unwrap();
     let room = Room { config, _dir: dir };
     let error = room.open(3).reshard(STEPS.len()).unwrap_err().to_string();
     assert!(error.contains("[2, 3] have never connected: start all nodes with `shards = 2` once"), "{error}");
@@ -505,7 +504,7 @@ fn logs_that_were_never_opened_have_nothing_to_copy() {
 
 #[test]
 fn more_earlier_logs_than_a_handshake_can_name_are_refused() {
-    let meta = MetaV8::generate(CLUSTER, 1, (200, 200), (GROUPS, 0), (false, false));
+    let meta = MetaV8::generate_plain(CLUSTER, 1, 200, GROUPS);
     check_rules(&meta, 2).unwrap();
     check_rules(&meta, 200).unwrap();
     let error = check_rules(&meta, 1).unwrap_err().to_string();

@@ -70,11 +70,7 @@ fn three_damaged_logs_make_a_whole_one_also_after_they_were_set_aside() {
         for (config, pages) in [(&room.config, [1, 6]), (&others[0], [3, 6]), (&others[1], [0, 4])] {
             pages.into_iter().for_each(|page| spoil(config, page, damage));
             if is_set_aside {
-                DataDir::open(&config.dir, CLUSTER, config.node, (GROUPS, 0, false))
-                    .unwrap()
-                    .0
-                    .renew_replica(0)
-                    .unwrap();
+                DataDir::open(&config.dir, CLUSTER, config.node, GROUPS, 0, false).unwrap().0.renew_replica(0).unwrap();
             }
         }
         let repair = examine(&room, &others);
