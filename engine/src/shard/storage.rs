@@ -24,6 +24,7 @@ pub(crate) mod disk_reads;
 pub(crate) mod formats;
 pub(crate) mod frames;
 pub(crate) mod pins;
+mod position;
 pub(crate) mod read_ahead;
 pub(crate) mod records;
 pub(crate) mod recovery;
@@ -145,10 +146,10 @@ impl Storage {
         self.compaction.remove_group(idx);
         self.repairs.remove_group(idx);
         self.pages.remove_group(idx);
-        for frame in self.cached.iter_mut() {
-            frame.retain(|(other, _)| *other != idx);
+        for frame in &mut self.cached {
+            frame.retain(|value| value.idx != idx);
         }
-        self.stalled.take(|group, _| group == idx);
+        self.stalled.take(|value| value.idx == idx);
         self.frames.remove_group(idx);
         self.index.remove(uid);
     }
@@ -229,9 +230,11 @@ impl Storage {
 
     /// Whether storage work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
+        // The scrub never ends, so its one read does not count.
+        let scrub_reads = if self.scrub.is_reading() { 1 } else { 0 };
         self.writer.open_generation().is_none()
             || self.writer.out_of_space().is_some()
-            || self.disk_reads.in_flight.len() > usize::from(self.scrub.is_reading())
+            || self.disk_reads.in_flight.len() > scrub_reads
             || self.repairs.is_busy()
             || !self.trim_requests.is_empty()
             || self.wal_end.votes_from_ns.is_some()

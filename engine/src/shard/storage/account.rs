@@ -71,6 +71,13 @@ pub(super) struct Cut {
     pub(super) blocked: LogPosition,
 }
 
+/// A group with its cut, and the size of its live records.
+pub(super) struct LiveGroup<'a> {
+    pub(super) group: &'a Group,
+    pub(super) cut: Cut,
+    pub(super) bytes: u64,
+}
+
 impl Storage {
     /// The last durable anchor at which a group's log may begin, or else its start.
     pub(super) fn cut_anchor(&self, group: &Group, may_begin: impl Fn(LogPosition) -> bool) -> LogPosition {
@@ -85,7 +92,8 @@ impl Storage {
     pub(super) fn cut(&self, group: &Group, may_begin: impl Fn(LogPosition) -> bool) -> Cut {
         let anchor = self.cut_anchor(group, &may_begin);
         let Group { retention, apply, indexes, .. } = group;
-        let later = [&retention.anchors, &retention.bases].map(|all| all.first_from(anchor.slot.next(), 0, u64::MAX));
+        let later =
+            [&retention.anchors, &retention.bases].map(|anchors| anchors.first_from(anchor.slot.next(), 0, u64::MAX));
         let log_end = LogPosition { slot: apply.slot, next_index: apply.next_index, written: group.records.written };
         let end = later.into_iter().flatten().min_by_key(|next| next.slot).map_or(log_end, Anchor::position);
         let batches = group.batches_to(end.slot);
@@ -99,18 +107,17 @@ impl Storage {
             LogPosition { slot, next_index, written: end.written.saturating_sub(newer).max(anchor.written) }
         };
         let mut cut = Cut { anchor, position: anchor, blocked: end };
+        // A binary search among the batches between the anchor and the next one.
         let mut numbers = group.batches_to(anchor.slot)..batches;
         while !numbers.is_empty() {
             let middle = numbers.start.midpoint(numbers.end);
-            match after_batch(middle) {
-                position if may_begin(position) => {
-                    cut.position = position;
-                    numbers.start = middle + 1;
-                }
-                position => {
-                    cut.blocked = position;
-                    numbers.end = middle;
-                }
+            let position = after_batch(middle);
+            if may_begin(position) {
+                cut.position = position;
+                numbers.start = middle + 1;
+            } else {
+                cut.blocked = position;
+                numbers.end = middle;
             }
         }
         cut
@@ -132,18 +139,18 @@ impl Storage {
         &'a self,
         cx: &'a Context,
         groups: &'a Groups,
-    ) -> impl Iterator<Item = (&'a Group, Cut, u64)> {
+    ) -> impl Iterator<Item = LiveGroup<'a>> {
         let window = self.retention_window(groups);
         groups.iter().filter(|group| !group.is_vacant()).map(move |group| {
             let cut = self.cut(group, |position| self.retainer(group, position, window, cx).is_none());
-            (group, cut, self.copy_bytes(group, cut.position.slot, group.replica.log().last()))
+            LiveGroup { group, cut, bytes: self.copy_bytes(group, cut.position.slot, group.replica.log().last()) }
         })
     }
 
     /// Takes the account. That visits the anchors of all groups.
     pub(super) fn account(&self, cx: &Context, groups: &Groups) -> Account {
         let mut account = Account { size: self.writer.bytes_live(), live: page_bytes(groups), ..Account::default() };
-        for (group, cut, bytes) in self.live_groups(cx, groups) {
+        for LiveGroup { group, cut, bytes } in self.live_groups(cx, groups) {
             account.live += bytes;
             account.padding += group.records.written.saturating_sub(cut.position.written + bytes);
         }

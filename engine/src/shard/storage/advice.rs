@@ -3,6 +3,7 @@
 use synod_core::Slot;
 
 use super::Storage;
+use super::account::LiveGroup;
 use super::retention::{TrimBlocker, retention_policy};
 use crate::api::groups::name_of;
 use crate::api::keep::Retention;
@@ -44,7 +45,9 @@ impl Storage {
         let is_undecided = |group: &&Group| {
             self.segment_blocker(group, self.oldest_generation(), window, cx) == Some(TrimBlocker::Unchosen)
         };
-        if let Some(group) = groups.iter().find(is_undecided).filter(|_| self.is_full()) {
+        if let Some(group) = groups.iter().find(is_undecided)
+            && self.is_full()
+        {
             let id = group.ids.id;
             let remedy = remedy(TrimBlocker::Unchosen, group, cx);
             return (id, format!("{state}. In {}, {remedy}, or {more_room}", name_of(id)));
@@ -53,11 +56,11 @@ impl Storage {
             group.kind.is_user_group()
                 && (self.free_bytes() == 0 || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
         };
-        let largest =
-            self.live_groups(cx, groups).filter(|(group, ..)| counts(group)).max_by_key(|(group, cut, bytes)| {
-                if limit == Overload::Index { group.apply.slot.0.saturating_sub(cut.position.slot.0) } else { *bytes }
-            });
-        let Some((group, cut, bytes)) = largest else { return (0, format!("{state}: {more_room}")) };
+        let usage = |LiveGroup { group, cut, bytes }: &LiveGroup<'_>| {
+            if limit == Overload::Index { group.apply.slot.0.saturating_sub(cut.position.slot.0) } else { *bytes }
+        };
+        let largest = self.live_groups(cx, groups).filter(|live| counts(live.group)).max_by_key(usage);
+        let Some(LiveGroup { group, cut, bytes }) = largest else { return (0, format!("{state}: {more_room}")) };
         let id = group.ids.id;
         let mib = bytes >> 20;
         let text = match self.retainer(group, cut.blocked, window, cx) {
@@ -113,7 +116,8 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
     // A pin forbids the trim.
     let pin = group.pinned_below(end);
     let is_unarchived = blocker == TrimBlocker::Retention && group.unarchived_index().is_some_and(|index| index < end);
-    match if is_unarchived { TrimBlocker::Archive } else { blocker } {
+    let blocker = if is_unarchived { TrimBlocker::Archive } else { blocker };
+    match blocker {
         TrimBlocker::Voter => "an unreachable voter still needs its entries: restart or replace that node".into(),
         TrimBlocker::Unchosen | TrimBlocker::Summary => "old proposals are undecided: start a quorum of voters".into(),
         TrimBlocker::Requests => "it remembers many request ids: lower `request_id_seconds`".into(),

@@ -11,7 +11,10 @@ impl Group {
     pub(super) fn unarchived_index(&self) -> Option<u64> {
         // No archiver can read a group that is being restored, and the restore may be longer than the WAL.
         let backup = self.apply.backup();
-        let claim = backup.claim().filter(|_| !self.replica.is_witness() && !backup.is_restoring())?;
+        let claim = backup.claim()?;
+        if self.replica.is_witness() || backup.is_restoring() {
+            return None;
+        }
         Some(claim.next_index.max(self.first_index()))
     }
 
@@ -23,11 +26,12 @@ impl Group {
     pub(crate) fn backup_status(&self, cx: &Context) -> BackupStatus {
         let backup = self.apply.backup();
         let is_promised = backup.claim().is_some_and(|claim| claim.blocks_writes);
+        let is_open = backup.phase() == Phase::Open;
         BackupStatus {
             lag_seconds: backup.claim().map(|_| self.archive_lag_ns(cx) / 1_000_000_000),
-            lacks_before: self.unarchived_index().filter(|_| is_promised && self.lacks_unarchived()),
+            lacks_before: if is_promised && self.lacks_unarchived() { self.unarchived_index() } else { None },
             is_restoring: backup.is_restoring(),
-            restored_end: (backup.phase() == Phase::Open).then(|| backup.restored_end(self.apply.next_index)),
+            restored_end: if is_open { Some(backup.restored_end(self.apply.next_index)) } else { None },
         }
     }
 
@@ -49,18 +53,24 @@ impl Group {
 impl Storage {
     /// Samples a group's lag, and keeps the cache for its archiver: under load, reads from the disk could not keep up.
     pub(crate) fn attend_archive(&mut self, group: &mut Group, cx: &Context) {
-        let claim = group.apply.backup().claim().filter(|_| !group.apply.backup().is_restoring());
-        let samples = [group.retention.archive_lag, Some((group.apply.next_index, cx.now_ns))];
-        group.retention.archive_lag =
-            samples.into_iter().flatten().find(|(end, _)| claim.is_some_and(|claim| claim.next_index < *end));
-        if claim.is_some() {
-            self.enable_full_cache(cx);
+        let backup = group.apply.backup();
+        let claim = if backup.is_restoring() { None } else { backup.claim() };
+        let Some(claim) = claim else {
+            group.retention.archive_lag = None;
+            return;
+        };
+        // A sample stays until the archive has reached it.
+        let awaits_sample = group.retention.archive_lag.is_some_and(|(end, _)| claim.next_index < end);
+        if !awaits_sample {
+            let end = group.apply.next_index;
+            group.retention.archive_lag = if claim.next_index < end { Some((end, cx.now_ns)) } else { None };
         }
+        self.enable_full_cache(cx);
     }
 
     /// The index from which the group's log is retained for its archive.
     pub(super) fn claimed_index(&self, group: &Group) -> Option<u64> {
         let claim = group.apply.backup().claim()?;
-        group.unarchived_index().filter(|_| claim.blocks_writes || self.has_room_for_holds())
+        if claim.blocks_writes || self.has_room_for_holds() { group.unarchived_index() } else { None }
     }
 }

@@ -48,7 +48,9 @@ impl BackgroundReads {
     }
 
     pub(super) fn on_completed(&mut self, request: u64) {
-        self.bytes -= self.in_flight.remove(&request).unwrap_or(0);
+        if let Some(bytes) = self.in_flight.remove(&request) {
+            self.bytes -= bytes;
+        }
     }
 
     /// When the oldest read is due, unless a completion comes first.
@@ -62,7 +64,8 @@ impl BackgroundReads {
     pub(super) fn release_before(&mut self, op: &DiskOp, submit: &mut impl FnMut(DiskOp)) {
         if let DiskOp::Prepare { recycle: Some(generation), .. } | DiskOp::Discard { generation } = op {
             let needs_segment = |read: &HeldRead| read.places.iter().any(|place| place.generation == *generation);
-            for _ in 0..self.held.iter().rposition(needs_segment).map_or(0, |last| last + 1) {
+            let Some(last) = self.held.iter().rposition(needs_segment) else { return };
+            for _ in 0..=last {
                 submit(self.take_oldest());
             }
         }
@@ -86,7 +89,7 @@ impl BackgroundReads {
                 submit(self.take_oldest());
             }
         }
-        self.overlap_since_ns = (is_writing && self.bytes > 0).then_some(now_ns);
+        self.overlap_since_ns = if is_writing && self.bytes > 0 { Some(now_ns) } else { None };
     }
 
     fn take_oldest(&mut self) -> DiskOp {

@@ -78,8 +78,15 @@ const FULL_CACHE_NS: u64 = 10_000_000_000;
 // The buffer pool must hold `full_bytes` plus the reserve of `REPLACED_BYTES_MAX`.
 const _: () = assert!(REPLACED_BYTES_MAX < UNAPPLIED_BYTES_MAX);
 
+/// Names a Paxos value that may be in memory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct CachedValue {
+    pub(super) idx: GroupIdx,
+    pub(super) slot: Slot,
+}
+
 /// The Paxos values of a submitted WAL frame.
-pub(super) type CachedFrame = SmallVec<[(GroupIdx, Slot); 1]>;
+pub(super) type CachedFrame = SmallVec<[CachedValue; 1]>;
 
 impl Storage {
     /// The memory of all Paxos values.
@@ -127,8 +134,8 @@ impl Storage {
             if !is_full && !is_unread {
                 return;
             }
-            for (step, &(idx, slot)) in oldest.iter().enumerate() {
-                if let Some(&(far, _)) = oldest.get(step + FAR) {
+            for (step, &CachedValue { idx, slot }) in oldest.iter().enumerate() {
+                if let Some(&CachedValue { idx: far, .. }) = oldest.get(step + FAR) {
                     groups.prefetch(PrefetchFor::Apply, far);
                     if groups[idx].replica.leads() {
                         groups.prefetch(PrefetchFor::Vote, far);
@@ -161,12 +168,14 @@ impl Storage {
         let is_applied = |group: &Group, slot: Slot| slot <= group.apply.slot;
         let values = &self.cached[position];
         // The parts of a large entry stay until reassembled, unless memory is nearly full.
-        let is_part =
-            |&(idx, slot): &(GroupIdx, Slot)| is_applied(&groups[idx], slot) && slot > groups[idx].evictable_to();
-        if !self.is_memory_low() && values.iter().any(is_part) || !StalledValues::are_worth_copying(values, groups) {
+        let is_part = |&CachedValue { idx, slot }: &CachedValue| {
+            is_applied(&groups[idx], slot) && slot > groups[idx].evictable_to()
+        };
+        let keeps_parts = !self.is_memory_low() && values.iter().any(is_part);
+        if keeps_parts || !StalledValues::are_worth_copying(values, groups) {
             return false;
         }
-        for (idx, slot) in std::mem::take(&mut self.cached[position]) {
+        for CachedValue { idx, slot } in std::mem::take(&mut self.cached[position]) {
             if is_applied(&groups[idx], slot) {
                 self.evict_value(&mut groups[idx], slot);
             } else {
@@ -184,7 +193,7 @@ impl Storage {
     /// Periodically frees the memory that a turn's eviction leaves behind.
     pub(crate) fn reclaim_memory(&mut self, cx: &Context, groups: &mut Groups) {
         self.evict_out_of_order(groups);
-        for (idx, slot) in self.stalled.take(|idx, slot| slot <= groups[idx].evictable_to()) {
+        for CachedValue { idx, slot } in self.stalled.take(|value| value.slot <= groups[value.idx].evictable_to()) {
             self.evict_value(&mut groups[idx], slot);
         }
         self.frames.release_unused_buffers(cx.now_ns);
@@ -206,6 +215,7 @@ impl Storage {
     #[inline(always)]
     fn evict_value(&self, group: &mut Group, slot: Slot) {
         debug_assert!(slot <= group.apply.slot, "only applied values are evicted");
+        // The index locates a re-appended value in its new frame, which cannot be read before it is durable.
         let is_readable =
             group.records.reappended.is_none_or(|(lowest, frame)| slot < lowest || self.is_durable(frame));
         group.records.reappended.take_if(|(lowest, _)| is_readable && slot >= *lowest);

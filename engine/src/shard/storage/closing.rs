@@ -18,8 +18,12 @@ pub(super) enum Closing {
     #[default]
     Open,
     Votes,
-    /// The last essential frame before the summaries, and how often they were written.
-    Summaries(Option<u64>, u8),
+    Summaries {
+        /// The last essential frame before the summaries; `None` before the first round.
+        after: Option<u64>,
+        /// How often the summaries were written.
+        rounds: u8,
+    },
 }
 
 impl Storage {
@@ -33,17 +37,20 @@ impl Storage {
             return Vec::new();
         }
         let mut total = 0;
-        let fits = |idx: &GroupIdx| {
-            let group = &groups[*idx];
-            let log = groups[*idx].replica.log();
+        let mut selected = Vec::new();
+        for idx in groups.live_groups() {
+            let group = &groups[idx];
+            let log = group.replica.log();
             let bytes = total + self.unchosen_bytes(group);
             let fits = log.last() > log.chosen()
                 && group.records.are_durable()
                 && bytes <= COPY_BYTES_MAX
                 && self.has_room_for_redundancy(|| bytes);
-            total = if fits { bytes } else { total };
-            fits
-        };
-        groups.live_groups().filter(fits).collect()
+            if fits {
+                total = bytes;
+                selected.push(idx);
+            }
+        }
+        selected
     }
 }

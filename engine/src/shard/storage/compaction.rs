@@ -5,6 +5,9 @@
 //! by a *base*: the apply state before the first of them, which it gets by replaying the dead values after the
 //! previous anchor. Recovery orders the copies before the rest of the log ([`crate::state::compacted`]).
 //!
+//! Compaction copies only chosen values, and deletes nothing: [retention](super::retention) reclaims the segment once
+//! the copies are durable. Votes for unchosen slots are re-appended by the replica instead (`Shard::rewrite_unchosen`).
+//!
 //! Invariants:
 //! - The index points to a copy only once it is durable, and the segment is reclaimed only after that, so a crash
 //!   always leaves one complete copy.
@@ -14,7 +17,6 @@
 use std::collections::VecDeque;
 
 use synod_core::{Ballot, Slot};
-use synod_wal::frame::RecordSpan;
 use synod_wal::index::SlotLocation;
 use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::recover::SegmentInfo;
@@ -22,7 +24,8 @@ use synod_wal::recover::SegmentInfo;
 use super::Storage;
 use super::account::Cut;
 use super::disk_reads::ReadPurpose;
-use super::frames::TrackedRecord;
+use super::frames::{TrackedRecord, TrackedSpan};
+use super::position::WalPosition;
 use super::records::{split_record, split_value_record};
 use super::retention::RetentionWindow;
 use super::space::Pressure;
@@ -73,14 +76,39 @@ enum CopyItem {
     Value { slot: Slot, first_index: u64 },
 }
 
+/// A step in a batch, with its group.
+#[derive(Debug)]
+struct BatchItem {
+    idx: GroupIdx,
+    uid: u128,
+    item: CopyItem,
+}
+
+/// The slots of a group that have copies once a batch is durable.
+#[derive(Debug)]
+struct CompletedSlots {
+    idx: GroupIdx,
+    uid: u128,
+    copied: Copied,
+}
+
+/// A copy or a base in a submitted WAL frame.
+#[derive(Debug)]
+struct SubmittedCopy {
+    idx: GroupIdx,
+    record: TrackedRecord,
+    location: RecordPlace,
+    /// The sequence number of the frame.
+    sequence: u64,
+}
+
 /// The compaction batch in flight.
 #[derive(Debug, Default)]
 struct CompactionBatch {
-    items: Vec<(GroupIdx, u128, CopyItem)>,
+    items: Vec<BatchItem>,
     /// The records of the items; `None` for each that is being read.
     records: Vec<Option<Vec<u8>>>,
-    /// For each group, the slots that are copied once this batch is durable.
-    completed: Vec<(GroupIdx, u128, Copied)>,
+    completed: Vec<CompletedSlots>,
     since_ns: u64,
     /// The last WAL frame with a copy; `None` while the records are being read.
     frame: Option<u64>,
@@ -93,7 +121,7 @@ pub(super) struct Compaction {
     queue: VecDeque<CopyPlan>,
     batch: Option<CompactionBatch>,
     /// The WAL locations of copies that may not be durable yet.
-    pending_locations: Vec<(GroupIdx, TrackedRecord, RecordPlace, u64)>,
+    pending_locations: Vec<SubmittedCopy>,
     resume_ns: u64,
     /// The segment whose copies did not fit on the disk at the last attempt.
     too_large: Option<u64>,
@@ -119,7 +147,7 @@ impl Compaction {
     /// Drops the pending copies of a removed group.
     pub(super) fn remove_group(&mut self, idx: GroupIdx) {
         self.queue.retain(|plan| plan.idx != idx);
-        self.pending_locations.retain(|(group, ..)| *group != idx);
+        self.pending_locations.retain(|copy| copy.idx != idx);
     }
 }
 
@@ -127,8 +155,11 @@ impl Group {
     /// The index of the first entry that took effect with the Paxos value in a slot; 0 when none did.
     pub(super) fn index_at(&self, slot: Slot) -> u64 {
         let after = self.indexes.partition_point(|(first, _)| *first <= slot);
-        let found = after.checked_sub(1).map(|position| self.indexes.at(position));
-        found.filter(|(first, _)| first.0 + self.indexes.slots(*first) - 1 == slot.0).map_or(0, |(_, index)| index)
+        let Some(position) = after.checked_sub(1) else { return 0 };
+        let (first_slot, index) = self.indexes.at(position);
+        // A large entry takes effect with its last part.
+        let last_slot = first_slot.0 + self.indexes.slots(first_slot) - 1;
+        if last_slot == slot.0 { index } else { 0 }
     }
 
     /// Whether this is still the group that a copy was planned for, and it is not migrating.
@@ -158,50 +189,63 @@ impl Storage {
         let storage = &*self;
         let generation = oldest.generation;
         let is_for_trim = self.is_trim_requested(oldest.generation, groups);
-        let range = |idx: &GroupIdx| {
+        // For one group: the last slot to copy, and a test for the positions at which its log may begin.
+        let bounds = |idx: &GroupIdx| {
             let group = &groups[*idx];
             let to = self.log_start_without_copies(group, generation).expect("no summary is missing");
             let may_begin =
-                move |at: LogPosition| at.slot < to && storage.trim_blocker(group, at, window, cx).is_none();
+                move |start: LogPosition| start.slot < to && storage.trim_blocker(group, start, window, cx).is_none();
             (group, to, may_begin)
         };
         let mut bytes = 0;
-        let is_cheap = retaining.iter().map(range).all(|(group, to, may_begin)| {
+        let mut is_cheap = true;
+        for (group, to, may_begin) in retaining.iter().map(bounds) {
             bytes += self.uncopied_bytes(group, self.cut_anchor(group, may_begin), to, generation);
-            4 * bytes <= oldest.bytes_used
-        });
+            if 4 * bytes > oldest.bytes_used {
+                is_cheap = false;
+                break;
+            }
+        }
         // A trim request waits for any copy that advances the start of its group's log, however little that frees.
-        let mut trimmed = retaining.iter().filter(|idx| self.has_trim_request(**idx)).map(range);
+        let mut trimmed = retaining.iter().filter(|idx| self.has_trim_request(**idx)).map(bounds);
         let is_awaited =
             trimmed.any(|(group, _, may_begin)| self.cut_anchor(group, may_begin).slot > group.retention.reclaimed_to);
         let free = if is_for_trim { 0 } else { self.free_bytes() };
         // Windows keep a WAL just above `retain_mib`, where taking the account all the time would be in vain.
         let is_large = self.writer.bytes_live() > free.min(self.retain_bytes() / 4 * 5);
-        if !(is_cheap
+        let is_worthwhile = is_cheap
             || is_awaited
             || self.is_purging_damage()
-            || is_large && self.account(cx, groups).needs_compaction(free))
-        {
-            return self.trim_requests.iter_mut().for_each(|request| request.is_exhausted = true);
+            || is_large && self.account(cx, groups).needs_compaction(free);
+        if !is_worthwhile {
+            for request in &mut self.trim_requests {
+                request.is_exhausted = true;
+            }
+            return;
         }
         let plan = |idx: &GroupIdx| {
-            let (group, to, may_begin) = range(idx);
+            let (group, to, may_begin) = bounds(idx);
             let cut = self.cut(group, may_begin);
             CopyPlan { idx: *idx, uid: group.ids.uid, cut, next: cut.anchor.slot, to }
         };
         let plans: VecDeque<CopyPlan> = retaining.iter().map(plan).collect();
-        let bytes = |plan: &CopyPlan| {
+        let planned_bytes = |plan: &CopyPlan| {
             let slots = plan.cut.position.slot.0 + 1..=plan.to.0;
             let slots = slots.filter(|slot| !self.has_copy_after(&groups[plan.idx], Slot(*slot), generation));
-            slots.filter_map(|slot| self.index.get(plan.uid, slot)).map(|at| u64::from(at.bytes)).sum::<u64>()
+            slots
+                .filter_map(|slot| self.index.get(plan.uid, slot))
+                .map(|location| u64::from(location.bytes))
+                .sum::<u64>()
         };
-        let fits = self.has_room_to_copy(|| plans.iter().map(bytes).sum::<u64>() + self.state_overhead(groups));
-        self.compaction.too_large = (!fits).then_some(generation);
-        if fits {
-            mark(Mark::SegmentCleaned);
-            self.compaction.generation = generation;
-            self.compaction.queue = plans;
+        let fits = self.has_room_to_copy(|| plans.iter().map(planned_bytes).sum::<u64>() + self.state_overhead(groups));
+        if !fits {
+            self.compaction.too_large = Some(generation);
+            return;
         }
+        self.compaction.too_large = None;
+        mark(Mark::SegmentCleaned);
+        self.compaction.generation = generation;
+        self.compaction.queue = plans;
     }
 
     /// An upper bound on the space that a group's slots after `start` up to `to` take, without those copied before.
@@ -244,13 +288,16 @@ impl Storage {
     /// Once the batch's copies are durable, points the WAL index at them.
     fn finish_compaction_batch(&mut self, cx: &Context, groups: &mut Groups) {
         let Some(CompactionBatch { frame: Some(frame), since_ns, .. }) = self.compaction.batch else { return };
+        // Retention trusts the index, the bases and `copied`. Changing them earlier would let it reclaim the originals
+        // while a crash can still lose the copies.
         if !self.is_durable(frame) {
             return;
         }
         let batch = self.compaction.batch.take().expect("a batch is in flight");
-        for (idx, tracked, location, sequence) in std::mem::take(&mut self.compaction.pending_locations) {
+        for copy in std::mem::take(&mut self.compaction.pending_locations) {
+            let SubmittedCopy { idx, record, location, sequence } = copy;
             let group = &mut groups[idx];
-            match tracked {
+            match record {
                 TrackedRecord::Copy { slot, ballot } => {
                     let RecordPlace { generation, offset, bytes } = location;
                     let location = SlotLocation { generation, offset, bytes, ballot: ballot.pack() };
@@ -264,7 +311,7 @@ impl Storage {
                 }
             }
         }
-        for (idx, uid, copied) in batch.completed {
+        for CompletedSlots { idx, uid, copied } in batch.completed {
             let group = &mut groups[idx];
             if group.may_copy(uid) {
                 group.retention.copied.extend(copied);
@@ -299,25 +346,26 @@ impl Storage {
                 let mut push = |item, location: Option<RecordPlace>| {
                     bytes += location.map_or(0, |location| u64::from(location.bytes));
                     locations.extend(location);
-                    items.push((idx, uid, item));
+                    items.push(BatchItem { idx, uid, item });
                 };
                 let anchor = group.anchor_at(slot);
-                match self.index.get(uid, slot.0).map(|location| location.record()) {
-                    _ if slot == cut.anchor.slot => {
-                        let item = CopyItem::Anchor { position: cut.anchor, is_read: anchor.is_some() };
-                        push(item, anchor.map(|anchor| anchor.location));
-                    }
-                    None => {
-                        let reason = format!("slot {slot} is damaged, or missing from the WAL index");
-                        return self.fail_compaction(idx, &reason, cx, groups);
-                    }
-                    location if slot <= cut.position.slot => push(CopyItem::Dead(slot), location),
-                    _ if self.has_copy_after(group, slot, generation) => {}
-                    location => push(CopyItem::Value { slot, first_index: group.index_at(slot) }, location),
+                let location = self.index.get(uid, slot.0).map(|location| location.record());
+                if slot == cut.anchor.slot {
+                    let item = CopyItem::Anchor { position: cut.anchor, is_read: anchor.is_some() };
+                    push(item, anchor.map(|anchor| anchor.location));
+                } else if location.is_none() {
+                    // Skipping the slot would leave a hole in the copied log, so the segment stays.
+                    let reason = format!("slot {slot} is damaged, or missing from the WAL index");
+                    return self.fail_compaction(idx, &reason, cx, groups);
+                } else if slot <= cut.position.slot {
+                    push(CopyItem::Dead(slot), location);
+                } else if !self.has_copy_after(group, slot, generation) {
+                    push(CopyItem::Value { slot, first_index: group.index_at(slot) }, location);
                 }
                 if slot == cut.position.slot {
                     push(CopyItem::Base(cut.position), None);
-                } else if let Some(anchor) = anchor.filter(|anchor| anchor.location.generation <= generation)
+                } else if let Some(anchor) = anchor
+                    && anchor.location.generation <= generation
                     && (cut.position.slot..to).contains(&slot)
                 {
                     // Intermediate states bound the replay for a later cut.
@@ -328,7 +376,7 @@ impl Storage {
             // Partial progress counts, so that a retry after damage takes no further space.
             let copied = Copied { from: cut.position.slot, to: plan.next.prev() };
             if copied.from < copied.to {
-                completed.push((idx, uid, copied));
+                completed.push(CompletedSlots { idx, uid, copied });
             }
             if plan.next <= to {
                 self.compaction.queue.push_front(plan);
@@ -342,9 +390,12 @@ impl Storage {
             return;
         }
         let mut records = Vec::with_capacity(locations.len());
+        // Only the records that are not in memory are read from the disk.
         locations.retain(|location| {
-            records.push(self.scattered.get(location).map(<[u8]>::to_vec));
-            records.last().is_some_and(Option::is_none)
+            let in_memory = self.scattered.get(location).map(<[u8]>::to_vec);
+            let needs_read = in_memory.is_none();
+            records.push(in_memory);
+            needs_read
         });
         self.compaction.batch = Some(CompactionBatch { items, records, completed, since_ns: cx.now_ns, frame: None });
         if locations.is_empty() {
@@ -372,25 +423,27 @@ impl Storage {
         let Some(CompactionBatch { items, records, .. }) = &mut self.compaction.batch else { return };
         let items = std::mem::take(items);
         let mut read = result.into_iter();
+        // The results of the read fill the places of the records that were not in memory, in order.
         let mut records = std::mem::take(records).into_iter().filter_map(|kept| kept.map(Ok).or_else(|| read.next()));
         let mut frame = 0;
-        for (idx, uid, item) in items {
+        for BatchItem { idx, uid, item } in items {
             let is_read = !matches!(item, CopyItem::Base(_) | CopyItem::Anchor { is_read: false, .. });
             let record = if is_read { records.next() } else { None };
             if !groups[idx].may_copy(uid) {
                 // The plan cannot continue after a skipped step, even if the migration is called off.
                 self.compaction.queue.retain(|plan| plan.idx != idx);
-                for batch in self.compaction.batch.iter_mut() {
-                    batch.completed.retain(|(of, ..)| *of != idx);
+                if let Some(batch) = &mut self.compaction.batch {
+                    batch.completed.retain(|completed| completed.idx != idx);
                 }
                 continue;
             }
             let copied = match record.transpose() {
-                Ok(record) => self.run_copy_item((idx, uid), item, record.as_deref()),
+                Ok(record) => self.run_copy_item(idx, uid, item, record.as_deref()),
                 Err(error) => Err(error.to_string()),
             };
             match copied {
-                Ok(id) => frame = id.unwrap_or(frame),
+                Ok(Some(id)) => frame = id,
+                Ok(None) => {}
                 Err(reason) => return self.fail_compaction(idx, &reason, cx, groups),
             }
         }
@@ -403,19 +456,19 @@ impl Storage {
     /// Performs one step. Returns the id of the WAL frame, if the step appends a record.
     fn run_copy_item(
         &mut self,
-        (idx, uid): (GroupIdx, u128),
+        idx: GroupIdx,
+        uid: u128,
         item: CopyItem,
         record: Option<&[u8]>,
     ) -> Result<Option<u64>, String> {
-        let value = |slot: Slot| {
-            let found = record.and_then(split_value_record);
-            found
-                .filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, slot.0))
-                .ok_or_else(|| format!("the record of slot {slot} does not match the WAL index"))
+        let value_record = |slot: Slot| match record.and_then(split_value_record) {
+            Some((header, body)) if header.uid == uid && header.numbers[0] == slot.0 => Ok((header, body)),
+            _ => Err(format!("the record of slot {slot} does not match the WAL index")),
         };
         let (header, body, tracked) = match item {
             CopyItem::Anchor { position, is_read: false } => {
-                self.compaction.state = (position.slot == Slot::ZERO).then(Box::default);
+                // Without a record, only the state before the first slot is known.
+                self.compaction.state = if position.slot == Slot::ZERO { Some(Box::default()) } else { None };
                 return Ok(None);
             }
             CopyItem::Anchor { position, .. } => {
@@ -424,11 +477,11 @@ impl Storage {
                     .and_then(|(header, body)| base_of(&header, body))
                     .filter(|(state, _)| state.slot == position.slot);
                 let (state, known) = found.ok_or("the state record at the start of the group's log is invalid")?;
-                self.compaction.state = known.then(|| Box::new(state));
+                self.compaction.state = if known { Some(Box::new(state)) } else { None };
                 return Ok(None);
             }
             CopyItem::Dead(slot) => {
-                let (header, body) = value(slot)?;
+                let (header, body) = value_record(slot)?;
                 let value = value_with(&header, body, PayloadLocation::Stub).map_err(|error| error.to_string())?;
                 if let Some(state) = &mut self.compaction.state {
                     mark(Mark::BaseDerived);
@@ -446,13 +499,13 @@ impl Storage {
                 (header, body, TrackedRecord::Base { slot, next_index, written })
             }
             CopyItem::Value { slot, first_index } => {
-                let (header, body) = value(slot)?;
+                let (header, body) = value_record(slot)?;
                 let ballot = Ballot::unpack(header.numbers[1]);
                 (kept_header(&header, first_index), body.to_vec(), TrackedRecord::Copy { slot, ballot })
             }
         };
         let (open, span) = self.frames.push(&header, &[&body]);
-        open.tracked.push((idx, tracked, span));
+        open.track(idx, tracked, span);
         Ok(Some(open.id))
     }
 
@@ -460,13 +513,15 @@ impl Storage {
     /// record must be counted in [`GroupRecords`](super::records::GroupRecords) already.
     pub(super) fn record_location(
         &mut self,
-        &(idx, tracked, span): &(GroupIdx, TrackedRecord, RecordSpan),
-        (generation, offset): (u64, u64),
+        tracked: &TrackedSpan,
+        frame_start: WalPosition,
         sequence: u64,
         groups: &mut Groups,
     ) {
+        let TrackedSpan { idx, record, span } = *tracked;
+        let WalPosition { generation, offset } = frame_start;
         let location = RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
-        match tracked {
+        match record {
             TrackedRecord::State { slot, next_index } => {
                 let previous = groups[idx].retention.anchors.last().map_or(Slot::ZERO, |anchor| anchor.slot);
                 self.count_summarized(&groups[idx], previous, slot, generation);
@@ -480,7 +535,7 @@ impl Storage {
                 self.retention.last_scan.last_summary_frame = sequence;
             }
             TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => {
-                self.compaction.pending_locations.push((idx, tracked, location, sequence));
+                self.compaction.pending_locations.push(SubmittedCopy { idx, record, location, sequence });
             }
         }
     }

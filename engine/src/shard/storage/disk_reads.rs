@@ -8,7 +8,7 @@ use synod_wal::ops::{DiskError, DiskOp, RecordPlace, UNCACHED_READ};
 use super::Storage;
 use super::background::BackgroundReads;
 use super::read_ahead::ReadAhead;
-use super::repair::is_damage;
+use super::repair::{FailedRead, is_damage};
 use crate::protocol::v1::ReplyV1;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::clients::replies::{ReadRequest, ReplyTo};
@@ -92,9 +92,15 @@ impl Storage {
         cx: &mut Context,
         groups: &mut Groups,
     ) {
-        let records = self.disk_reads.locations.remove(&request).into_iter().flatten().zip(result);
-        let failed = records.filter_map(|(location, record)| Some((location, record.as_ref().err()?)));
-        let damaged: Vec<_> = failed.filter(|(_, error)| is_damage(error)).collect();
+        let Some(locations) = self.disk_reads.locations.remove(&request) else { return };
+        let mut damaged = Vec::new();
+        for (location, record) in locations.into_iter().zip(result) {
+            if let Err(error) = record
+                && is_damage(error)
+            {
+                damaged.push(FailedRead { location, error });
+            }
+        }
         let is_known = || matches!(self.disk_reads.in_flight.get(&request), Some(ReadPurpose::Reread { .. }));
         if !damaged.is_empty() && !is_known() {
             self.on_damage(&damaged, cx, groups);
@@ -134,9 +140,15 @@ impl Storage {
             self.disk_reads.background.release_before(&op, &mut submit);
             submit(op);
         };
-        std::iter::from_fn(|| self.superblock.next_released()).for_each(&mut pass);
+        while let Some(op) = self.superblock.next_released() {
+            pass(op);
+        }
         if !self.disk_ops.is_empty() {
-            self.disk_ops.drain(..).filter_map(|op| self.superblock.admit(op, oldest)).for_each(pass);
+            for op in self.disk_ops.drain(..) {
+                if let Some(op) = self.superblock.admit(op, oldest) {
+                    pass(op);
+                }
+            }
         }
         self.disk_reads.background.release(!self.frames.in_flight.is_empty(), now_ns, &mut submit);
     }

@@ -53,7 +53,9 @@ impl Storage {
             return;
         }
         self.formats.recorded.push(format);
-        if let Some(Err(error)) = self.formats.record.as_ref().map(|record| record(format)) {
+        if let Some(record) = &self.formats.record
+            && let Err(error) = record(format)
+        {
             self.formats.failed = true;
             cx.fail(format!("the data directory cannot record that it now holds {format}: {error}"));
         }

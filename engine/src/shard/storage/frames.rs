@@ -53,6 +53,21 @@ pub(super) enum TrackedRecord {
     Page { first_index: u64 },
 }
 
+/// A group's tracked record, and its bytes within an open WAL frame.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TrackedSpan {
+    pub(super) idx: GroupIdx,
+    pub(super) record: TrackedRecord,
+    pub(super) span: RecordSpan,
+}
+
+/// Records to send to a peer once their WAL frame is sealed.
+#[derive(Debug)]
+pub(super) struct PendingSend {
+    pub(super) peer: PeerIdx,
+    pub(super) chunk: RecordChunk,
+}
+
 /// A WAL frame that is open for records, or is full and waits to be submitted.
 #[derive(Debug)]
 pub(super) struct OpenFrame {
@@ -60,20 +75,26 @@ pub(super) struct OpenFrame {
     pub(super) frame: Rc<SharedFrame>,
     pub(super) waiters: FrameWaiters,
     pub(super) values: Vec<FramedValue>,
-    pub(super) tracked: Vec<(GroupIdx, TrackedRecord, RecordSpan)>,
-    /// Records to send once the frame is sealed: (peer, records).
-    pub(super) sends: Vec<(PeerIdx, RecordChunk)>,
+    pub(super) tracked: Vec<TrackedSpan>,
+    pub(super) sends: Vec<PendingSend>,
     /// False for a marker frame, and for one with only interim summaries.
     pub(super) is_essential: bool,
 }
 
 impl OpenFrame {
+    /// Tracks a record of this frame: its WAL location is recorded when the frame is submitted.
+    #[inline]
+    pub(super) fn track(&mut self, idx: GroupIdx, record: TrackedRecord, span: RecordSpan) {
+        self.tracked.push(TrackedSpan { idx, record, span });
+    }
+
     /// Queues records for a peer. Adjacent records of a WAL frame become one range.
     #[inline(always)]
     pub(super) fn send(&mut self, peer: PeerIdx, chunk: RecordChunk) {
-        let last = self.sends.iter_mut().rev().take(VOTERS_MAX).find(|(other, _)| *other == peer);
-        if !last.is_some_and(|(_, last)| last.extend(&chunk)) {
-            self.sends.push((peer, chunk));
+        let last = self.sends.iter_mut().rev().take(VOTERS_MAX).find(|send| send.peer == peer);
+        let is_merged = last.is_some_and(|last| last.chunk.extend(&chunk));
+        if !is_merged {
+            self.sends.push(PendingSend { peer, chunk });
         }
     }
 }
@@ -94,7 +115,7 @@ pub(super) struct SpareLists {
     /// At most one for each frame that may be in flight or open meanwhile.
     pub(super) waiters: SmallVec<[FrameWaiters; SPARE_WAITERS_MAX]>,
     pub(super) values: Vec<FramedValue>,
-    pub(super) sends: Vec<(PeerIdx, RecordChunk)>,
+    pub(super) sends: Vec<PendingSend>,
 }
 
 /// Work that waits for a WAL frame to become durable.
@@ -156,13 +177,13 @@ impl WalFrames {
 
     /// Bytes in WAL frames that are not yet submitted.
     pub(crate) fn open_bytes(&self) -> usize {
-        self.open.iter().map(|f| f.frame.with_bytes(<[u8]>::len)).sum()
+        self.open.iter().map(|open| open.frame.with_bytes(<[u8]>::len)).sum()
     }
 
     /// Whether a record with a body of this length fits into the open WAL frame.
     pub(crate) fn fits(&self, body_len: usize) -> bool {
-        self.open.back().is_none_or(|f| {
-            let used = f.frame.with_bytes(<[u8]>::len);
+        self.open.back().is_none_or(|open| {
+            let used = open.frame.with_bytes(<[u8]>::len);
             used + record_bytes(body_len) <= self.frame_bytes_max
         })
     }
@@ -229,13 +250,13 @@ impl WalFrames {
 
     /// Drops all pending work of a removed group.
     pub(super) fn remove_group(&mut self, idx: GroupIdx) {
-        for open in self.open.iter_mut() {
+        for open in &mut self.open {
             open.values.retain(|value| value.group != idx);
-            open.tracked.retain(|(group, ..)| *group != idx);
+            open.tracked.retain(|tracked| tracked.idx != idx);
         }
-        let waiters =
-            self.open.iter_mut().map(|f| &mut f.waiters).chain(self.in_flight.iter_mut().map(|f| &mut f.waiters));
-        for waiters in waiters {
+        let open = self.open.iter_mut().map(|frame| &mut frame.waiters);
+        let in_flight = self.in_flight.iter_mut().map(|frame| &mut frame.waiters);
+        for waiters in open.chain(in_flight) {
             waiters.last_records.retain(|record| record.group != idx);
             waiters.votes.remove_group(idx);
         }
@@ -270,8 +291,9 @@ impl WalFrames {
     /// The number of votes that wait for a WAL frame to become durable.
     #[cfg(feature = "simulation")]
     pub(crate) fn waiting_votes(&self) -> usize {
-        let waiters = self.open.iter().map(|f| &f.waiters).chain(self.in_flight.iter().map(|f| &f.waiters));
-        waiters.map(|waiters| waiters.votes.len()).sum()
+        let open = self.open.iter().map(|frame| &frame.waiters);
+        let in_flight = self.in_flight.iter().map(|frame| &frame.waiters);
+        open.chain(in_flight).map(|waiters| waiters.votes.len()).sum()
     }
 
     /// How many WAL frames are submitted but not yet durable.

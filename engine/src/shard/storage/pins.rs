@@ -91,7 +91,9 @@ impl Group {
                     format!("the log of group {id} was truncated: it begins at index {truncated}"),
                 ));
             }
-            (CursorStep::Drop | CursorStep::End, _) => drop(pins.remove(&name)),
+            (CursorStep::Drop | CursorStep::End, _) => {
+                pins.remove(&name);
+            }
             (CursorStep::Advance(index), Some(pin)) => {
                 pin.index = index;
                 pin.is_durable = true;
@@ -163,7 +165,7 @@ impl Group {
         self.retention.pins.by_name.get(name).is_some_and(|pin| pin.until_ns.is_none())
     }
 
-    /// Has the files forget the readers of a replica that is being deleted.
+    /// Requests the deletion of the persisted cursors of a replica that is being deleted.
     pub(crate) fn forget_cursors(&self, cx: &mut Context) {
         if self.own_cursors().next().is_some() || !self.retention.pins.shared.is_empty() {
             cx.notices.push(Notice::ForgetCursors(self.ids.id, self.ids.uid));

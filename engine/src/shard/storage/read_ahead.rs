@@ -76,7 +76,9 @@ impl Storage {
                 self.disk_reads.ahead[position].state =
                     State::Ready { entries, expansion, until_ns: now_ns + EXPIRY_NS }
             }
-            Err(_) => drop(self.disk_reads.ahead.swap_remove(position)),
+            Err(_) => {
+                self.disk_reads.ahead.swap_remove(position);
+            }
         }
     }
 

@@ -10,8 +10,9 @@ use synod_wal::index::SlotLocation;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
-use super::cache::CachedFrame;
-use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, TrackedRecord};
+use super::cache::{CachedFrame, CachedValue};
+use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, PendingSend, TrackedRecord};
+use super::position::WalPosition;
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::kind;
@@ -66,19 +67,32 @@ impl Storage {
             self.guard_state(&group.apply, cx);
             let (header, body) = group.summary_record();
             let (open, span) = self.frames.push(&header, &[&body]);
-            open.tracked.push((idx, group.anchor(), span));
-            return group.records.on_appended(last, open);
+            open.track(idx, group.anchor(), span);
+            group.records.on_appended(last, open);
+            return;
         }
         let header = record_header(group.ids.uid, chosen, record);
         let (Record::Accept { slot, value, .. } | Record::Learned { slot, value }) = record else {
-            return group.records.on_appended(last, self.frames.push(&header, &[]).0);
+            let (open, _) = self.frames.push(&header, &[]);
+            group.records.on_appended(last, open);
+            return;
         };
-        let mut append = |body: &[&[u8]]| self.append_value(last, &mut group.records, &header, body, cx).0;
+        let mut append = |body: &[&[u8]]| {
+            let (payload, _) = self.append_value(last, &mut group.records, &header, body, cx);
+            payload
+        };
         let copy = match &value.body {
-            Body::Noop | Body::EpochStart => return drop(append(&[])),
-            Body::Configuration(configuration) => return drop(append(&[&configuration::encode(configuration)])),
+            Body::Noop | Body::EpochStart => {
+                append(&[]);
+                return;
+            }
+            Body::Configuration(configuration) => {
+                append(&[&configuration::encode(configuration)]);
+                return;
+            }
             Body::Batch(_) if value.is_stub() => {
-                return drop(append(&[&wire::stub_body(value).expect("it is a stub")]));
+                append(&[&wire::stub_body(value).expect("it is a stub")]);
+                return;
             }
             // A new leader re-proposes a value that was just re-appended. A frame cannot be read while it grows.
             Body::Batch(batch @ Payload::Framed(frame, _)) if !frame.is_sealed() => {
@@ -104,7 +118,8 @@ impl Storage {
         let slot = Slot(header.numbers[0]);
         open.values.push(records.on_value(last.group, header, span));
         if slot <= records.last_recorded {
-            records.reappended = Some((records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot)), open.id));
+            let lowest = records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot));
+            records.reappended = Some((lowest, open.id));
         } else {
             records.last_recorded = slot;
         }
@@ -162,7 +177,8 @@ impl Storage {
     /// Sends copies of the Accepts that wait in the open frames.
     pub(crate) fn send_accepts_ahead(&mut self, groups: &mut Groups, peers: &mut Peers) {
         for open in &mut self.frames.open {
-            let copies = open.sends.drain(..).map(|(peer, chunk)| (peer, chunk.into_owned()));
+            let copies =
+                open.sends.drain(..).map(|PendingSend { peer, chunk }| PendingSend { peer, chunk: chunk.into_owned() });
             send_accepts(copies, &open.values, groups, peers);
         }
     }
@@ -177,12 +193,13 @@ impl Storage {
     /// `alone`: nothing else waits for the shard's thread, so the write may block it. Returns the frame's size.
     pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) -> usize {
         let mut open = self.frames.open.pop_front().expect("a frame is open");
-        self.wal_end.idle_since = (cx.now_ns, !open.is_essential);
+        self.wal_end.unmarked_since_ns = if open.is_essential { Some(cx.now_ns) } else { None };
         if !open.waiters.last_records.is_empty() {
             self.summaries.on_votes();
         }
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
+        let frame_start = WalPosition { generation, offset };
         let sealed = open.frame.sealed_bytes();
         let header_of = |value: &FramedValue| RecordHeader::decode_unchecked(&sealed[value.start as usize..]);
         let padding = padding(sealed.len() as u64, used, open.values.iter().filter(|value| value.is_counted).count());
@@ -196,8 +213,8 @@ impl Storage {
                 let near = &open.values[step + NEAR];
                 self.index.visit_location(near.index_row, header_of(near).numbers[0], fetch);
             }
-            while let Some(record) = tracked.next_if(|(.., span)| span.start < value.start) {
-                self.record_location(record, (generation, offset), sequence, groups);
+            while let Some(record) = tracked.next_if(|record| record.span.start < value.start) {
+                self.record_location(record, frame_start, sequence, groups);
             }
             let group = &mut groups[value.group];
             let header = header_of(value);
@@ -206,17 +223,17 @@ impl Storage {
             let record = &sealed[value.start as usize..][..header.record_bytes()];
             let location = SlotLocation { generation, offset, bytes: record.len() as u32, ballot };
             self.index.insert_at(&mut group.records.index_row, uid, slot, location);
-            self.scattered.offer((generation, offset), record, self.memory.cache_bytes);
+            self.scattered.offer(WalPosition { generation, offset }, record, self.memory.cache_bytes);
             if value.is_counted {
                 group.records.written += record.len() as u64 + padding;
             }
             // A removed or still migrating group has no values in memory.
             if !group.is_vacant() {
-                cached.push((value.group, Slot(slot)));
+                cached.push(CachedValue { idx: value.group, slot: Slot(slot) });
             }
         }
         for record in tracked {
-            self.record_location(record, (generation, offset), sequence, groups);
+            self.record_location(record, frame_start, sequence, groups);
         }
         self.cached.push_back(cached);
         send_accepts(open.sends.drain(..), &open.values, groups, peers);
@@ -238,7 +255,9 @@ impl Storage {
     pub(crate) fn pop_durable(&mut self, through: u64) -> Option<InFlightFrame> {
         assert!(through <= self.writer.durable_through(), "votes are released only by durable frames");
         let in_flight = &mut self.frames.in_flight;
-        in_flight.front().filter(|frame| frame.sequence <= through)?;
+        if in_flight.front()?.sequence > through {
+            return None;
+        }
         let frame = in_flight.pop_front()?;
         assert!(in_flight.front().is_none_or(|next| next.id == frame.id + 1), "frames complete in id order");
         if frame.is_essential {
@@ -252,10 +271,10 @@ impl Storage {
 
     /// Appends a record of a group that migrates to this shard. Returns the id of its frame.
     pub(crate) fn append_migrated(&mut self, group: &mut Group, header: &RecordHeader, body: &[u8]) -> u64 {
-        let base = base_of(header, body).filter(|_| header.kind == kind::BASE);
+        let base = if header.kind == kind::BASE { base_of(header, body) } else { None };
         let (open, span) = self.frames.push(header, &[body]);
         if let Some((ApplyState { slot, next_index, .. }, _)) = base {
-            open.tracked.push((group.idx, TrackedRecord::State { slot, next_index }, span));
+            open.track(group.idx, TrackedRecord::State { slot, next_index }, span);
         }
         if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
             open.values.push(group.records.on_value(group.idx, header, span));
@@ -270,7 +289,8 @@ impl Storage {
 
     /// Records a catalog's applied slot as chosen, and returns the WAL frame. The commands precede it in the WAL.
     pub(crate) fn persist_catalog_slot(&mut self, catalog: &Group) -> u64 {
-        self.frames.push(&record_header(catalog.ids.uid, catalog.apply.slot, &Record::Chosen), &[]).0.id
+        let (open, _) = self.frames.push(&record_header(catalog.ids.uid, catalog.apply.slot, &Record::Chosen), &[]);
+        open.id
     }
 
     /// Records that a new incarnation of a replica begins, so that recovery ignores the records of earlier ones.
@@ -281,12 +301,12 @@ impl Storage {
 
 /// Queues the Accepts of a WAL frame with these `values`.
 fn send_accepts(
-    sends: impl Iterator<Item = (PeerIdx, RecordChunk)>,
+    sends: impl Iterator<Item = PendingSend>,
     values: &[FramedValue],
     groups: &mut Groups,
     peers: &mut Peers,
 ) {
-    for (peer, chunk) in sends {
+    for PendingSend { peer, chunk } in sends {
         if !peers[peer].push_bulk(chunk) {
             // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
             for FramedValue { group, .. } in values {
@@ -326,6 +346,7 @@ impl GroupRecords {
         self.last_frame = open.id;
     }
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,11 @@
 //! that a record reports, limited to the values present. Its apply state starts from a summary and replays the headers
 //! of later chosen values.
 //!
+//! A vote is sent only once its record is durable, so an intact WAL has every promise and vote that a peer may have
+//! counted. Chosen values are applied and stay readable through the index. All later values go back to the replica as
+//! its votes: one of them may be an acknowledged entry whose commit index was not recorded here yet. A WAL with damage
+//! is replayed through [`salvage`].
+//!
 //! Invariants:
 //! - Only values above the apply state are held in memory.
 //! - A malformed record is reported in [`Recoverer::malformed`], and replay continues.
@@ -36,14 +41,21 @@ use crate::state::payload::{BATCH, PART, Payload, PayloadLocation};
 use crate::state::requests::pages::PagePlace;
 use crate::state::requests::table::RequestTable;
 
+/// The last value that the WAL has for a slot.
+struct AcceptedValue {
+    /// The ballot at which the value was accepted.
+    ballot: Ballot,
+    value: Value<Payload>,
+}
+
 /// One group's state, as recovered from the WAL.
 #[derive(Default)]
 pub(crate) struct RecoveredGroup {
     promised: Ballot,
     chosen: Slot,
     pub(crate) apply: ApplyState,
-    /// Paxos values above the apply state, each with the ballot at which it was accepted.
-    values: BTreeMap<Slot, (Ballot, Value<Payload>)>,
+    /// Paxos values above the apply state.
+    values: BTreeMap<Slot, AcceptedValue>,
     pub(crate) indexes: Indexes,
     pub(crate) requests: RequestTable,
     /// Slots up to this one may be missing from the WAL.
@@ -150,7 +162,8 @@ impl Recoverer {
     /// Like [`Recoverer::record`], without updating the WAL index.
     pub(crate) fn replay_unindexed(&mut self, location: RecordPlace, header: &RecordHeader, body: &[u8]) {
         let group = self.groups.entry(header.uid).or_default();
-        if group.replay((self.padding.sequence, location), header, body).is_none() && self.malformed.is_none() {
+        let is_malformed = group.replay(self.padding.sequence, location, header, body).is_none();
+        if is_malformed && self.malformed.is_none() {
             self.malformed = Some((location, header.uid));
         }
     }
@@ -191,7 +204,8 @@ impl Recoverer {
         let mut entries = Vec::new();
         let mut next = floor.next();
         let mut hole = None;
-        for (slot, (ballot, value)) in std::mem::take(&mut recovered.values) {
+        // The unapplied values are the replica's votes. A missing slot among them is a lost vote, which is reported.
+        for (slot, AcceptedValue { ballot, value }) in std::mem::take(&mut recovered.values) {
             if slot != next {
                 hole = Some(next);
                 break;
@@ -221,13 +235,16 @@ impl Recoverer {
         let mut absent = HashSet::new();
         for ((id, slot), entry) in roster.iter() {
             let uid = config.uid_of_group(id, slot);
-            absent.extend((entry.incarnation() != Some(self.incarnation(uid))).then_some(uid));
+            if entry.incarnation() != Some(self.incarnation(uid)) {
+                absent.insert(uid);
+            }
         }
         for number in 0..config.first_shards() as u64 {
             let Some(catalog) = self.group(config.catalog_uid(number)).map(|group| &group.apply.catalog) else {
                 continue;
             };
-            for (id, assignment) in catalog.placements().into_iter().flat_map(|all| &all.groups) {
+            let Some(placements) = catalog.placements() else { continue };
+            for (id, assignment) in &placements.groups {
                 let slot = catalog.find(*id).map_or(Slot::ZERO, |(slot, _)| slot);
                 let uid = config.uid_of_group(*id, slot);
                 let catalog_decides = config.shard_map().is_with_catalog(*id) && roster.get((*id, slot)).is_none();
@@ -264,7 +281,7 @@ pub(crate) struct GroupDigest {
 impl RecoveredGroup {
     /// The group's essential state, for comparison.
     pub(crate) fn digest(&self, uid: u128) -> GroupDigest {
-        let record = |(slot, (ballot, value)): (&Slot, &(Ballot, Value<Payload>))| {
+        let record = |(slot, AcceptedValue { ballot, value }): (&Slot, &AcceptedValue)| {
             let record = Record::Accept { slot: *slot, ballot: *ballot, first: Slot::ZERO, value: value.clone() };
             record_header(uid, Slot::ZERO, &record)
         };
@@ -286,13 +303,19 @@ impl RecoveredGroup {
 
     /// The first missing slot that is followed by a present one.
     pub(crate) fn hole(&self) -> Option<Slot> {
-        let slots = std::iter::successors(Some(self.apply.slot.next()), |slot| Some(slot.next()));
-        self.values.keys().zip(slots).find(|(present, slot)| *present != slot).map(|(_, slot)| slot)
+        let mut expected = self.apply.slot.next();
+        for present in self.values.keys() {
+            if *present != expected {
+                return Some(expected);
+            }
+            expected = expected.next();
+        }
+        None
     }
 
     /// The group's summary: promise, commit index, apply state and unapplied slots.
     pub(crate) fn summary(&self) -> Summary {
-        let accepted = self.values.iter().map(|(slot, (ballot, value))| (*slot, *ballot, value.origin));
+        let accepted = self.values.iter().map(|(slot, accepted)| (*slot, accepted.ballot, accepted.value.origin));
         Summary {
             promised: self.promised,
             chosen: self.chosen,
@@ -308,10 +331,11 @@ impl RecoveredGroup {
         self.chosen
     }
 
-    /// Replays one record; `None` if it is malformed.
+    /// Replays one record of the WAL frame `sequence`; `None` if the record is malformed.
     pub(crate) fn replay(
         &mut self,
-        (sequence, location): (u64, RecordPlace),
+        sequence: u64,
+        location: RecordPlace,
         header: &RecordHeader,
         body: &[u8],
     ) -> Option<()> {
@@ -334,9 +358,11 @@ impl RecoveredGroup {
                 {
                     return None;
                 }
+                // An Accept is also a promise of its ballot, which may have no record of its own.
                 self.promised = self.promised.max(ballot);
+                // A later record for a slot replaces the earlier vote.
                 if slot > self.apply.slot {
-                    self.values.insert(slot, (ballot, value()?));
+                    self.values.insert(slot, AcceptedValue { ballot, value: value()? });
                 }
             }
             kind::SUMMARY => {
@@ -346,9 +372,9 @@ impl RecoveredGroup {
                 let anchor = Anchor { slot, next_index, written: self.written(), location, sequence };
                 self.promised = self.promised.max(summary.promised);
                 self.advance_to(summary.apply.slot);
-                if summary.apply.slot > self.apply.slot
-                    || (summary.apply.slot == self.apply.slot && summary.apply != self.apply)
-                {
+                let is_ahead = slot > self.apply.slot;
+                let differs = slot == self.apply.slot && summary.apply != self.apply;
+                if is_ahead || differs {
                     // Either the slots in between were in reclaimed segments, or the replica installed a peer's state
                     // and its own values for those slots were never chosen.
                     self.apply = summary.apply;
@@ -358,6 +384,7 @@ impl RecoveredGroup {
                     }
                     self.indexes.clear();
                     self.anchors.clear();
+                    // The summary holds no values, so the votes for later slots stay.
                     self.values = self.values.split_off(&self.apply.slot.next());
                 }
                 // An anchor lets earlier segments go. An interim summary may be lost, so it is one only if the log
@@ -396,7 +423,8 @@ impl RecoveredGroup {
                 let first_index = header.numbers[3];
                 self.copies.values.insert(slot, CompactedValue { location, slots, first_index });
                 if slot > self.apply.slot {
-                    self.values.insert(slot, (ballot, value()?));
+                    self.values.insert(slot, AcceptedValue { ballot, value: value()? });
+                    // Compaction and repair copy only chosen values.
                     self.chosen = self.chosen.max(slot);
                 }
             }
@@ -427,12 +455,8 @@ impl RecoveredGroup {
         for (first, slots, index) in readable_runs(body)? {
             let last = first.0.checked_add(slots)?.checked_sub(1)?;
             let is_ordered = self.indexes.last().is_none_or(|(previous, before)| previous < first && before < index);
-            if slots == 0
-                || first <= reclaimed_to
-                || last > self.apply.slot.0
-                || index >= self.apply.next_index
-                || !is_ordered
-            {
+            let is_in_log = first > reclaimed_to && last <= self.apply.slot.0 && index < self.apply.next_index;
+            if slots == 0 || !is_in_log || !is_ordered {
                 return None;
             }
             self.indexes.push(Slot(last), slots, index);
@@ -449,7 +473,7 @@ impl RecoveredGroup {
     fn advance_to(&mut self, up_to: Slot) {
         while self.apply.slot < up_to
             && !self.is_paused
-            && let Some((_, value)) = self.values.remove(&self.apply.slot.next())
+            && let Some(AcceptedValue { value, .. }) = self.values.remove(&self.apply.slot.next())
         {
             let slot = self.apply.slot.next();
             let span_end = self.apply.request_span().end;

@@ -1,5 +1,9 @@
 //! Replaces damaged WAL records of chosen values with good copies, and then has the damaged segments compacted away.
 //!
+//! Only chosen values are repaired. All replicas have the same value for a chosen slot, so any replica's copy restores
+//! the acknowledged entries. Damage that a running shard finds costs no vote: the acceptor's state is in memory, and
+//! new summaries record it again after the damage.
+//!
 //! Invariants:
 //! - A good copy is appended, never written over the damage, and enters the WAL index only once it is durable.
 //! - Until then its slot has no location, so compaction and migration stop there, and the segment stays for as long as
@@ -66,12 +70,31 @@ enum Replacement {
     Start(Box<ApplyState>),
 }
 
+/// The location of a record in a submitted WAL frame, and the sequence number of that frame.
+#[derive(Clone, Copy)]
+struct Submitted {
+    location: RecordPlace,
+    sequence: u64,
+}
+
+/// A replacement that is not in use yet.
+struct AppendedReplacement {
+    replacement: Replacement,
+    /// `None` while the record's frame is open.
+    submitted: Option<Submitted>,
+}
+
+/// A record whose read has shown damage.
+pub(super) struct FailedRead<'a> {
+    pub(super) location: RecordPlace,
+    pub(super) error: &'a DiskError,
+}
+
 #[derive(Default)]
 struct GroupRepair {
     damage: GroupDamage,
     search: Search,
-    /// Replacements that are not in use yet. Each has a location and a frame's sequence once it is submitted.
-    appended: BTreeMap<Slot, (Replacement, Option<(RecordPlace, u64)>)>,
+    appended: BTreeMap<Slot, AppendedReplacement>,
 }
 
 /// A shard's repairs in progress.
@@ -96,8 +119,10 @@ impl Repairs {
     }
 
     pub(super) fn on_submitted(&mut self, idx: GroupIdx, slot: Slot, location: RecordPlace, sequence: u64) {
-        if let Some((_, at)) = self.groups.get_mut(&idx).and_then(|repair| repair.appended.get_mut(&slot)) {
-            *at = Some((location, sequence));
+        if let Some(repair) = self.groups.get_mut(&idx)
+            && let Some(appended) = repair.appended.get_mut(&slot)
+        {
+            appended.submitted = Some(Submitted { location, sequence });
         }
     }
 
@@ -114,8 +139,8 @@ pub(crate) fn is_damage(error: &DiskError) -> bool {
 
 impl Storage {
     /// Starts the repair of the records that a read found damaged.
-    pub(super) fn on_damage(&mut self, failed: &[(RecordPlace, &DiskError)], cx: &mut Context, groups: &mut Groups) {
-        let mut left: HashSet<RecordPlace> = failed.iter().map(|(location, _)| *location).collect();
+    pub(super) fn on_damage(&mut self, failed: &[FailedRead<'_>], cx: &mut Context, groups: &mut Groups) {
+        let mut left: HashSet<RecordPlace> = failed.iter().map(|read| read.location).collect();
         let generations: HashSet<u64> = left.iter().map(|location| location.generation).collect();
         for idx in groups.indexes() {
             let group = &mut groups[idx];
@@ -128,20 +153,25 @@ impl Storage {
             group.retention.bases.retain(|anchor| !left.remove(&anchor.location));
             let uid = group.ids.uid;
             let highest = generations.iter().filter_map(|generation| self.index.highest_in(uid, *generation)).max();
-            let mut slots = group.retention.reclaimed_to.0 + 1..=highest.unwrap_or(0).min(group.apply.slot.0);
-            while let Some(slot) = slots.next_back().filter(|_| !left.is_empty()) {
-                if let Some(at) = self.index.get(uid, slot).filter(|at| left.remove(&at.record())) {
-                    self.index.vacate(uid, slot);
-                    let repair = self.repairs.groups.entry(idx).or_default();
-                    repair
-                        .damage
-                        .values
-                        .insert(Slot(slot), DamagedValue { location: at.record(), ballot: at.ballot, remains: None });
-                    repair.search = Search::from(Slot(slot));
+            // Only applied slots are repaired: their values are chosen.
+            let slots = group.retention.reclaimed_to.0 + 1..=highest.unwrap_or(0).min(group.apply.slot.0);
+            for slot in slots.rev() {
+                if left.is_empty() {
+                    break;
                 }
+                let Some(location) = self.index.get(uid, slot) else { continue };
+                if !left.remove(&location.record()) {
+                    continue;
+                }
+                // Without a location, readers wait for the repair, and compaction cannot pass the slot.
+                self.index.vacate(uid, slot);
+                let repair = self.repairs.groups.entry(idx).or_default();
+                let value = DamagedValue { location: location.record(), ballot: location.ballot, remains: None };
+                repair.damage.values.insert(Slot(slot), value);
+                repair.search = Search::from(Slot(slot));
             }
             let records = (before - left.len()) as u64;
-            let error = failed[0].1;
+            let error = failed[0].error;
             if records > 0 {
                 tracing::error!(group = group.ids.id, records, %error, "found damaged WAL records: repairing them");
                 cx.counters.damage.wal.found += records;
@@ -192,11 +222,14 @@ impl Storage {
     /// The state of the repair that a read of these slots from the WAL must wait for, if any.
     pub(crate) fn repair_of_slots(&self, idx: GroupIdx, slots: Range<u64>, group: &Group) -> Option<RepairState> {
         let GroupRepair { damage, search, .. } = self.repairs.groups.get(&idx)?;
-        let is_awaited = |slot: Slot| match slot <= group.retention.reclaimed_to {
-            true => damage.has_lost_start(),
-            false => slot <= group.replica.log().floor() && damage.lacks(slot),
+        let is_awaited = |slot: Slot| {
+            if slot <= group.retention.reclaimed_to {
+                damage.has_lost_start()
+            } else {
+                slot <= group.replica.log().floor() && damage.lacks(slot)
+            }
         };
-        slots.map(Slot).any(is_awaited).then(|| search.state())
+        if slots.map(Slot).any(is_awaited) { Some(search.state()) } else { None }
     }
 
     /// Like [`Self::repair_of_slots`], for an applied entry.
@@ -206,7 +239,7 @@ impl Storage {
             let start = repair.damage.start?;
             let state = repair.search.state();
             let is_lost = start.is_evident && index >= group.released_index();
-            return (is_lost || state == RepairState::Pending).then_some(state);
+            return if is_lost || state == RepairState::Pending { Some(state) } else { None };
         };
         let (slot, _) = group.indexes.at(position);
         self.repair_of_slots(idx, slot.0..slot.0 + group.indexes.slots(slot), group)
@@ -293,24 +326,28 @@ impl Storage {
         damage.values.retain(|slot, _| *slot > start && self.index.get(uid, slot.0).is_none());
         damage.spans.retain(|span| *span.slots().end() > start);
         damage.start.take_if(|lost| lost.end.slot != start);
-        // A compaction that is under way relies on the start of the log.
-        let is_usable = |replacement: &Replacement, sequence| {
-            sequence <= self.writer.durable_through()
-                && (matches!(replacement, Replacement::Value(_)) || !self.compaction.is_active())
-        };
-        let usable = appended.iter().filter_map(|(slot, (of, at))| Some((*slot, at.filter(|at| is_usable(of, at.1))?)));
-        let usable: Vec<_> = usable.collect();
-        for &(slot, (location, sequence)) in &usable {
-            match appended.remove(&slot).expect("the slot was listed").0 {
+        let mut usable = Vec::new();
+        for (slot, AppendedReplacement { replacement, submitted }) in appended.iter() {
+            let Some(submitted) = *submitted else { continue };
+            // The end of a repair lets the damaged segment be reclaimed, so a crash must not lose the replacement.
+            let is_durable = submitted.sequence <= self.writer.durable_through();
+            // A compaction that is in progress relies on the start of the log.
+            let awaits_compaction = matches!(replacement, Replacement::Start(_)) && self.compaction.is_active();
+            if is_durable && !awaits_compaction {
+                usable.push((*slot, submitted));
+            }
+        }
+        for &(slot, submitted) in &usable {
+            match appended.remove(&slot).expect("the slot was listed").replacement {
                 Replacement::Value(value) if damage.lacks(slot) => {
-                    let RecordPlace { generation, offset, bytes } = location;
+                    let RecordPlace { generation, offset, bytes } = submitted.location;
                     let location = SlotLocation { generation, offset, bytes, ballot: 0 };
                     self.index.restore(uid, slot.0, location);
                     damage.values.remove(&slot);
                     damage.candidates.insert(slot, Candidate { value, location, is_chosen: true });
                 }
                 Replacement::Value(_) => {}
-                Replacement::Start(state) => self.extend_log(damage, *state, (location, sequence), group),
+                Replacement::Start(state) => self.extend_log(damage, *state, submitted, group),
             }
         }
         let Some((last, _)) = usable.last() else { return };
@@ -325,8 +362,8 @@ impl Storage {
             if span.is_inconsistent() {
                 let id = group.ids.id;
                 let slot = slots.end();
-                return cx
-                    .fail(format!("the replicas of group {id} differ at or before slot {slot}: replace this node"));
+                cx.fail(format!("the replicas of group {id} differ at or before slot {slot}: replace this node"));
+                return;
             }
             if !cx.is_witness() {
                 group.indexes.replace(slots, runs);
@@ -336,13 +373,7 @@ impl Storage {
     }
 
     /// Makes a group's log begin at a peer's earlier state, whose record is durable.
-    fn extend_log(
-        &mut self,
-        damage: &mut GroupDamage,
-        state: ApplyState,
-        (location, sequence): (RecordPlace, u64),
-        group: &mut Group,
-    ) {
+    fn extend_log(&mut self, damage: &mut GroupDamage, state: ApplyState, record: Submitted, group: &mut Group) {
         let Some(lost) = damage.start.take() else { return };
         let slot = state.slot;
         let next_index = state.next_index;
@@ -350,10 +381,13 @@ impl Storage {
         let oldest = self.oldest_generation();
         damage.candidates.retain(|_, candidate| candidate.location.generation >= oldest);
         let mut written = group.log_start().written;
-        for (slot, of) in damage.candidates.range(span.slots()).filter(|(_, of)| of.is_chosen) {
-            self.index.restore(group.ids.uid, slot.0, of.location);
-            written -= u64::from(of.location.bytes);
+        for (slot, candidate) in damage.candidates.range(span.slots()) {
+            if candidate.is_chosen {
+                self.index.restore(group.ids.uid, slot.0, candidate.location);
+                written -= u64::from(candidate.location.bytes);
+            }
         }
+        let Submitted { location, sequence } = record;
         group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
         group.retention.reclaimed_to = slot;
         group.retention.copied = Copied::default();

@@ -53,7 +53,7 @@ impl Group {
 }
 
 impl Storage {
-    /// Has the group's requests before an index written to the WAL.
+    /// Schedules pages for the group's requests before an index.
     pub(crate) fn save_requests(&mut self, group: &mut Group, before: u64) {
         if !group.apply.request_span().is_empty() {
             group.requests.saved.need_before(before);
@@ -79,7 +79,7 @@ impl Storage {
         group.unsaved_requests(self.replayed_from(group, generation), survives).is_some()
     }
 
-    /// Has the group's requests written again that the oldest segment holds.
+    /// Schedules new pages for the group's requests that the oldest segment holds.
     pub(super) fn move_requests_out(&mut self, group: &mut Group, generation: u64) {
         if !group.apply.request_span().is_empty() {
             group.requests.saved.forget_segments(generation);
@@ -88,7 +88,7 @@ impl Storage {
         }
     }
 
-    /// Frees the oldest segment of the requests that are all that it is needed for.
+    /// Moves the requests of these groups out of the oldest segment. Called when nothing else blocks that segment.
     pub(super) fn renew_pages(
         &mut self,
         oldest: SegmentInfo,
@@ -140,7 +140,7 @@ impl Storage {
             mark(Mark::RequestPageWritten);
             let (header, body) = page_record(group.ids.uid, &page);
             let (open, span) = self.frames.push(&header, &[&body]);
-            open.tracked.push((idx, TrackedRecord::Page { first_index: page.indexes.start }, span));
+            open.track(idx, TrackedRecord::Page { first_index: page.indexes.start }, span);
             self.pages.frame = open.id;
             group.requests.saved.insert(&page.indexes, u64::from(span.end - span.start), None);
         }

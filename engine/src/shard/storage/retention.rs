@@ -1,5 +1,14 @@
 //! Retention: decides when the oldest WAL segment can be reclaimed, and what blocks it.
 //!
+//! An *anchor* is a record of a group's apply state after some slot: a summary, or a base that compaction wrote.
+//! Recovery replays the log from such a record, so reclaiming a segment moves the start of a log to an anchor.
+//!
+//! [`Storage::segment_blocker`] keeps the votes and the acknowledged entries of each group:
+//! - The promise and the commit index survive in a durable summary in a newer segment.
+//! - A vote for an unchosen slot blocks the segment until the value is chosen, or is durable in a newer segment.
+//! - A chosen entry blocks the segment until it has a durable [copy](super::compaction), or until neither the state
+//!   machine, a voter, the archive, a reader nor the retention policy needs the entry.
+//!
 //! Invariants:
 //! - A segment is reclaimed only when everything a restart needs from it is durable elsewhere: in a newer summary, and
 //!   in the state machine or a checkpoint.
@@ -21,6 +30,7 @@ use crate::shard::group::Group;
 use crate::shard::group::stored::{GroupRetention, Pins, UnreadEntries};
 use crate::shard::groups::Groups;
 use crate::state::anchors::{Anchor, LogPosition};
+use crate::state::group_idx::GroupIdx;
 
 /// The minimum interval, per group, between reports of entries deleted unread.
 const UNREAD_REPORT_NS: u64 = 3_600_000_000_000;
@@ -56,6 +66,13 @@ pub(super) enum TrimBlocker {
     Requests,
 }
 
+/// A group that blocks reclaiming the oldest WAL segment.
+#[derive(Clone, Copy)]
+pub(super) struct BlockingGroup {
+    pub(super) idx: GroupIdx,
+    pub(super) blocker: TrimBlocker,
+}
+
 impl Group {
     /// The group's own retention policy, or else the default. An exclusive writer truncates its log itself.
     pub(crate) fn keep(&self, cx: &Context) -> Retention {
@@ -64,7 +81,8 @@ impl Group {
 
     /// The entries before this index are trimmed or truncated, so no retention policy covers them.
     pub(super) fn released_index(&self) -> u64 {
-        self.retention.trim_index.max(if self.apply.has_control() { self.apply.control().first_index() } else { 0 })
+        let truncated = if self.apply.has_control() { self.apply.control().first_index() } else { 0 };
+        self.retention.trim_index.max(truncated)
     }
 
     /// The last possible log starts that satisfy a predicate: one at a summary, and one before compaction copies.
@@ -92,8 +110,12 @@ impl Group {
         if self.retention.pins.trimming_paused {
             return Slot::ZERO;
         }
-        let covered = || if self.checkpoints.on_demand { self.restored_index() } else { self.checkpoints.index() };
-        let held = (hold_entries > 0).then(|| (covered() + 1).saturating_sub(hold_entries));
+        let held = if hold_entries > 0 {
+            let covered = if self.checkpoints.on_demand { self.restored_index() } else { self.checkpoints.index() };
+            Some((covered + 1).saturating_sub(hold_entries))
+        } else {
+            None
+        };
         let pinned = self.pinned_indexes().chain(held).min();
         let unpinned = match pinned {
             Some(index) => self.last_slot_before(index),
@@ -207,7 +229,7 @@ impl Storage {
             mark(Mark::SegmentReleased);
             let generation = oldest.generation;
             for group in groups.iter_mut() {
-                // Only a full disk leaves any.
+                // Remembered requests block the segment, so only a full disk leaves any to be moved here.
                 self.move_requests_out(group, generation);
                 if let Some(start) = self.log_start_after_reclaim(group, generation)
                     && start > group.retention.reclaimed_to
@@ -216,8 +238,10 @@ impl Storage {
                 }
             }
             let slots: Vec<(u128, u64)> = self.index.segment_slots(generation).collect();
-            for (uid, slot) in slots.into_iter().filter(|(uid, _)| groups.find_uid(*uid).is_none()) {
-                self.index.trim(uid, slot);
+            for (uid, slot) in slots {
+                if groups.find_uid(uid).is_none() {
+                    self.index.trim(uid, slot);
+                }
             }
             for group in groups.iter_mut() {
                 group.retention.anchors.forget(generation);
@@ -276,9 +300,11 @@ impl Storage {
     pub(super) fn last_slot_in_segment(&self, group: &Group, generation: u64) -> Slot {
         let Some(highest) = self.index.highest_in(group.ids.uid, generation) else { return Slot::ZERO };
         let chosen = group.replica.log().chosen();
-        let moved = |slot| self.is_stored_after(group, Slot(slot), generation);
-        let durable = group.records.are_durable();
-        let is_resolved = highest <= chosen.0 || durable && (chosen.0 + 1..=highest).all(moved);
+        let is_reappended = |slot| self.is_stored_after(group, Slot(slot), generation);
+        // The index has a value's new location before that record is durable. Until then a crash would leave only the
+        // old record of the vote.
+        let are_durable = group.records.are_durable();
+        let is_resolved = highest <= chosen.0 || are_durable && (chosen.0 + 1..=highest).all(is_reappended);
         Slot(if is_resolved { highest.min(chosen.0) } else { highest })
     }
 
@@ -299,9 +325,10 @@ impl Storage {
         if to == group.retention.reclaimed_to || !group.retention.copied.contains(to) {
             return Some(to);
         }
-        let old = self.last_old_copy(group, generation, to);
+        // The copies count only from a durable base on, after which no slot depends on the oldest segment.
+        let uncopied = self.last_old_copy(group, generation, to);
         let base =
-            group.retention.bases.first_from(old, generation, self.writer.durable_through()).map(|base| base.slot);
+            group.retention.bases.first_from(uncopied, generation, self.writer.durable_through()).map(|base| base.slot);
         Some(base.map_or(to, |base| base.min(to)))
     }
 
@@ -309,7 +336,10 @@ impl Storage {
     fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
         let GroupRetention { reclaimed_to, copied, ref old_copy, .. } = group.retention;
         debug_assert!(reclaimed_to < to && copied.contains(to));
-        if let Some((.., last)) = old_copy.get().filter(|(cached, up_to, _)| (*cached, *up_to) == (generation, to)) {
+        if let Some((cached_generation, cached_to, last)) = old_copy.get()
+            && cached_generation == generation
+            && cached_to == to
+        {
             return last;
         }
         let is_old = |slot: &u64| !self.has_copy_after(group, Slot(*slot), generation);
@@ -329,20 +359,22 @@ impl Storage {
         if group.is_vacant() || group.retention.first_generation > generation {
             return None;
         }
+        // A later election may have to adopt an unchosen value, so the record of that vote must survive a restart.
         if self.last_slot_in_segment(group, generation) > group.replica.log().chosen() {
             return Some(TrimBlocker::Unchosen);
         }
-        let blocker = match self.log_start_after_reclaim(group, generation) {
-            None => Some(TrimBlocker::Summary),
-            Some(start) if start == group.retention.reclaimed_to => None,
-            Some(start) => self.trim_blocker(
-                group,
-                group.anchor_at(start).expect("the log begins at an anchor").position(),
-                window,
-                cx,
-            ),
-        };
-        blocker.or_else(|| self.holds_requests(group, generation).then_some(TrimBlocker::Requests))
+        // Without a newer summary, the segment may hold the only record of the group's promise.
+        let Some(start) = self.log_start_after_reclaim(group, generation) else { return Some(TrimBlocker::Summary) };
+        if start != group.retention.reclaimed_to {
+            let position = group.anchor_at(start).expect("the log begins at an anchor").position();
+            if let Some(blocker) = self.trim_blocker(group, position, window, cx) {
+                return Some(blocker);
+            }
+        }
+        if self.holds_requests(group, generation) {
+            return Some(TrimBlocker::Requests);
+        }
+        None
     }
 
     /// Why a group's log cannot be trimmed up to a position; `None` if it can.
@@ -372,8 +404,13 @@ impl Storage {
         } else {
             0
         };
-        self.blocking_consumer(group, up_to, hold_entries, cx)
-            .or_else(|| self.is_retained(group, up_to, window, cx).then_some(TrimBlocker::Retention))
+        if let Some(blocker) = self.blocking_consumer(group, up_to, hold_entries, cx) {
+            return Some(blocker);
+        }
+        if self.is_retained(group, up_to, window, cx) {
+            return Some(TrimBlocker::Retention);
+        }
+        None
     }
 
     /// The state machine, voter or reader that needs an entry up to a position, whatever the retention policy.
@@ -405,7 +442,10 @@ impl Storage {
         if self.claimed_index(group).is_some_and(|index| up_to.next_index > index) {
             return Some(TrimBlocker::Archive);
         }
-        (slot > group.unpinned(hold_entries, self.served_from(group, cx))).then_some(TrimBlocker::Reader)
+        if slot > group.unpinned(hold_entries, self.served_from(group, cx)) {
+            return Some(TrimBlocker::Reader);
+        }
+        None
     }
 
     /// Whether damage is the only reason to reclaim segments, so that no log should get shorter.
@@ -445,7 +485,8 @@ impl Storage {
     /// trimmed past a large checkpoint during its transfer. Ignored when space is short, so that such peers never cause
     /// rejections.
     fn served_from(&self, group: &Group, cx: &Context) -> Option<Slot> {
-        group.checkpoints.served_from(cx.now_ns).filter(|_| self.pressure() == Pressure::Low)
+        let slot = group.checkpoints.served_from(cx.now_ns)?;
+        if self.pressure() == Pressure::Low { Some(slot) } else { None }
     }
 
     /// Discards a group's log: an installed state replaces everything up to `slot`.
@@ -477,9 +518,12 @@ impl Storage {
         let window = self.retention_window(groups);
         // Report one group per reason, since any of the reasons may be the stuck one.
         let mut reasons = Vec::new();
-        let held = groups.iter().filter_map(|group| {
-            let why =
-                self.segment_blocker(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
+        let mut held = Vec::new();
+        for group in groups.iter() {
+            let Some(why) = self.segment_blocker(group, oldest.generation, window, cx) else { continue };
+            if reasons.contains(&why) {
+                continue;
+            }
             reasons.push(why);
             let slot = self.last_slot_in_segment(group, oldest.generation).0;
             let start = self.log_start_after_reclaim(group, oldest.generation);
@@ -492,12 +536,12 @@ impl Storage {
             let leader = group.replica.leader();
             let last = group.replica.log().last();
             let timer = group.replica.timer();
-            Some(format!(
+            held.push(format!(
                 "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} slot {slot} low \
                  {low} gone {reclaimed_to} begin {start:?} restored {restored}"
-            ))
-        });
-        let held = held.collect::<Vec<_>>().join(", ");
+            ));
+        }
+        let held = held.join(", ");
         Some(format!(
             "refuses; segment {} sealed {}, {} bytes, {:?}, cleaning {:?}: {held}",
             oldest.generation,
@@ -512,7 +556,7 @@ impl Storage {
 /// A group's retention policy; `None` if the replica need not retain entries.
 pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Retention> {
     let retains = group.kind.is_user_group() && !group.replica.is_witness() && !group.checkpoints.supported;
-    retains.then(|| group.keep(cx))
+    if retains { Some(group.keep(cx)) } else { None }
 }
 
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
@@ -521,11 +565,14 @@ fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
     let first = first_before.max(group.retention.unread.next).max(group.released_index());
     let end = group.first_index();
     if first < end && is_window && !group.has_machine() {
-        let lost = &mut group.retention.unread.lost;
-        *lost = if lost.1 == 0 { (first, end) } else { (lost.0.min(first), end) };
+        let (unreported_first, unreported_end) = group.retention.unread.lost;
+        let has_unreported = unreported_end > 0;
+        let first = if has_unreported { unreported_first.min(first) } else { first };
+        group.retention.unread.lost = (first, end);
     }
     let UnreadEntries { lost: (first, end), reported_ns, .. } = group.retention.unread;
-    if end > 0 && (reported_ns == 0 || cx.now_ns >= reported_ns + UNREAD_REPORT_NS) {
+    let is_report_due = reported_ns == 0 || cx.now_ns >= reported_ns + UNREAD_REPORT_NS;
+    if end > 0 && is_report_due {
         group.retention.unread.lost = (0, 0);
         group.retention.unread.reported_ns = cx.now_ns;
         assert!(first < end, "the range of unread entries is not empty");

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use synod_wal::PAGE_BYTES;
 use synod_wal::ops::RecordPlace;
 
+use super::position::WalPosition;
 use crate::marks::{Mark, mark};
 
 /// The records and their locations take at most the cache's size divided by this.
@@ -19,18 +20,21 @@ const BULK_PER_BYTE: usize = 16;
 /// At most this many bytes of earlier large records count.
 const BULK_BYTES_MAX: usize = 1 << 20;
 
-/// A segment's generation, and an offset in it.
-type Location = (u64, u64);
+#[derive(Debug)]
+struct KeptRecord {
+    position: WalPosition,
+    bytes: Box<[u8]>,
+}
 
 /// The memory that a kept record takes.
 fn footprint(record: &[u8]) -> usize {
-    record.len() + size_of::<(Location, Box<[u8]>)>()
+    record.len() + size_of::<KeptRecord>()
 }
 
 #[derive(Default, Debug)]
 pub(super) struct ScatteredRecords {
     /// In WAL order.
-    records: VecDeque<(Location, Box<[u8]>)>,
+    records: VecDeque<KeptRecord>,
     bytes: usize,
     /// The bytes of recent large records that no kept record has used up.
     bulk_bytes: usize,
@@ -40,30 +44,30 @@ impl ScatteredRecords {
     /// Considers a value's record at a WAL location. When memory is used up, the older records stay: compaction needs
     /// those first.
     #[inline]
-    pub(super) fn offer(&mut self, location: Location, record: &[u8], cache_bytes: usize) {
+    pub(super) fn offer(&mut self, position: WalPosition, record: &[u8], cache_bytes: usize) {
         if record.len() > PAGE_BYTES {
             self.bulk_bytes = (self.bulk_bytes + record.len()).min(BULK_BYTES_MAX);
         } else if let Some(rest) = self.bulk_bytes.checked_sub(BULK_PER_BYTE * record.len())
             && self.bytes + footprint(record) <= cache_bytes / CACHE_DIVISOR
         {
-            debug_assert!(self.records.back().is_none_or(|(last, _)| *last < location), "records come in WAL order");
-            self.records.push_back((location, record.into()));
+            debug_assert!(self.records.back().is_none_or(|last| last.position < position), "records come in WAL order");
+            self.records.push_back(KeptRecord { position, bytes: record.into() });
             self.bulk_bytes = rest;
             self.bytes += footprint(record);
         }
     }
 
     pub(super) fn get(&self, location: &RecordPlace) -> Option<&[u8]> {
-        let position = self.records.binary_search_by_key(&(location.generation, location.offset), |(key, _)| *key);
-        let record = &self.records[position.ok()?].1;
+        let found = self.records.binary_search_by_key(&WalPosition::start_of(*location), |kept| kept.position);
+        let record = &self.records[found.ok()?].bytes;
         mark(Mark::CompactedFromMemory);
         Some(record)
     }
 
     /// Drops the records of a reclaimed segment.
     pub(super) fn forget(&mut self, generation: u64) {
-        let count = self.records.partition_point(|((of, _), _)| *of <= generation);
-        self.bytes -= self.records.drain(..count).map(|(_, record)| footprint(&record)).sum::<usize>();
+        let count = self.records.partition_point(|kept| kept.position.generation <= generation);
+        self.bytes -= self.records.drain(..count).map(|kept| footprint(&kept.bytes)).sum::<usize>();
     }
 }
 
@@ -74,8 +78,10 @@ mod tests {
     /// Offers a large record and 100 small ones in a segment, and returns how many of them are kept.
     fn kept(scattered: &mut ScatteredRecords, generation: u64, large_bytes: usize) -> usize {
         let cache_bytes = CACHE_DIVISOR * 150 * footprint(&[0; 128]);
-        scattered.offer((generation, 0), &vec![0; large_bytes], cache_bytes);
-        (1..=100).for_each(|number| scattered.offer((generation, number.into()), &[number; 128], cache_bytes));
+        scattered.offer(WalPosition { generation, offset: 0 }, &vec![0; large_bytes], cache_bytes);
+        for number in 1..=100 {
+            scattered.offer(WalPosition { generation, offset: number.into() }, &[number; 128], cache_bytes);
+        }
         let get = |number: u8| scattered.get(&RecordPlace { generation, offset: number.into(), bytes: 128 });
         (1..=100).filter(|number| get(*number).inspect(|record| assert_eq!(**record, [*number; 128])).is_some()).count()
     }

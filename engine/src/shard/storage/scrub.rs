@@ -4,10 +4,10 @@
 
 use synod_core::Slot;
 use synod_wal::PAGE_BYTES;
-use synod_wal::ops::RecordPlace;
 
 use super::Storage;
 use super::disk_reads::ReadPurpose;
+use super::position::WalPosition;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 
@@ -30,9 +30,10 @@ pub(super) struct Scrub {
 
 /// One pass over all groups.
 struct Pass {
-    /// The WAL's last frame when the pass began, and the generation and offset of its end.
+    /// The WAL's last frame when the pass began. The pass waits until that frame is durable.
     last_frame: u64,
-    end: (u64, u64),
+    /// The end of that frame. Later records may not be durable, and are left to the next pass.
+    end: WalPosition,
     group: usize,
     slot: Slot,
     /// The group's applied slot when the pass reached it. The scrub would never catch up with a busy group.
@@ -75,7 +76,9 @@ impl Storage {
         if writer.durable_through() < pass.last_frame {
             return;
         }
-        let (mut locations, mut bytes, mut visits): (Vec<RecordPlace>, _, _) = (Vec::new(), 0, 0);
+        let mut locations = Vec::new();
+        let mut bytes = 0;
+        let mut visits = 0;
         while pass.group < groups.len() && bytes < READ_BYTES && visits < VISITS_MAX {
             let group = &groups[groups.index_at(pass.group)];
             let slot = pass.slot.max(group.retention.reclaimed_to);
@@ -89,7 +92,7 @@ impl Storage {
             }
             let states = [&group.retention.anchors, &group.retention.bases].map(|anchors| anchors.at(slot));
             let records = value.into_iter().chain(states.into_iter().flatten().map(|anchor| anchor.location));
-            for location in records.filter(|at| (at.generation, at.offset) < pass.end) {
+            for location in records.filter(|location| WalPosition::start_of(*location) < pass.end) {
                 bytes += u64::from(location.bytes).max(PAGE_BYTES as u64);
                 cx.counters.damage.wal.scrubbed_bytes += u64::from(location.bytes);
                 locations.push(location);
@@ -97,8 +100,11 @@ impl Storage {
             pass.slot = slot.next();
         }
         pass.bytes += bytes;
-        let ended = scrub.pass.take_if(|pass| pass.group >= groups.len());
-        scrub.charge(bytes + ended.map_or(0, |pass| PASS_BYTES_MIN.saturating_sub(pass.bytes)), cx);
+        if pass.group >= groups.len() {
+            bytes += PASS_BYTES_MIN.saturating_sub(pass.bytes);
+            scrub.pass = None;
+        }
+        scrub.charge(bytes, cx);
         if !locations.is_empty() {
             scrub.is_reading = true;
             self.read_disk(locations, ReadPurpose::Scrub);

@@ -251,7 +251,11 @@ impl Storage {
                 );
             }
         }
-        self.space.summary_bytes_left.checked_sub(bytes).map(|left| self.space.summary_bytes_left = left).is_some()
+        if self.space.summary_bytes_left < bytes {
+            return false;
+        }
+        self.space.summary_bytes_left -= bytes;
+        true
     }
 
     /// The storage limit (disk, WAL size or index size) that keeps the group's log from growing, if any.

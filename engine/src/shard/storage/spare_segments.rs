@@ -161,7 +161,8 @@ impl Storage {
         let needed = segments * self.writer.segment_bytes() * cx.shards as u64;
         self.spares.is_low_on_space = bytes < needed;
         self.spares.is_contended = bytes < self.writer.segment_bytes() * (cx.shards as u64 - 1);
-        if (self.spares.is_low_on_space && cx.shards > 1 || self.spares.crowds_checkpoints) && cx.started {
+        let crowds_shards = self.spares.is_low_on_space && cx.shards > 1;
+        if (crowds_shards || self.spares.crowds_checkpoints) && cx.started {
             self.writer.discard_surplus(&mut self.disk_ops);
         }
     }
@@ -225,9 +226,11 @@ impl Storage {
         let needed = if frees_log { 3 * self.margin_bytes() } else { self.spares.reserve_bytes };
         let is_too_costly =
             |bytes| bytes > PAGE_BYTES as u64 && self.writer.room_bytes() + self.margin_bytes() < needed + bytes;
-        self.writer.out_of_space().is_some()
-            && (peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]))
-                || !group.replica.leads() && is_too_costly(self.unchosen_bytes(group)))
+        if self.writer.out_of_space().is_none() {
+            return false;
+        }
+        let peer_has_room = peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]));
+        peer_has_room || !group.replica.leads() && is_too_costly(self.unchosen_bytes(group))
     }
 
     pub(super) fn unchosen_bytes(&self, group: &Group) -> u64 {
@@ -283,7 +286,8 @@ impl Storage {
             |peer: &&Peer| voters.iter().any(|voter| voter.node == peer.node) && peers.is_counterpart(group, peer);
         let up = || peers.iter().filter(is_voter).filter(|peer| peer.is_up());
         let with_room = 1 + up().filter(|peer| peer.lacks_room().is_none()).count();
-        up().find_map(Peer::lacks_room).filter(|_| with_room < replica.quorums().phase_2)
+        let overload = up().find_map(Peer::lacks_room)?;
+        if with_room < replica.quorums().phase_2 { Some(overload) } else { None }
     }
 
     /// Reports transitions into and out of the disk-full state.

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use synod_core::{Body, Slot};
 
+use super::cache::CachedValue;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{Payload, PayloadLocation};
 
 /// The memory of a copy besides its entries, roughly.
@@ -20,7 +20,7 @@ const OVERHEAD_BYTES: usize = 160;
 #[derive(Default)]
 pub(super) struct StalledValues {
     /// The bytes of each copy. A value that is accepted again is copied again, but counts once.
-    values: BTreeMap<(GroupIdx, Slot), usize>,
+    values: BTreeMap<CachedValue, usize>,
     bytes: usize,
 }
 
@@ -30,10 +30,10 @@ impl StalledValues {
     }
 
     /// Whether copies of a frame's unapplied values would take at most half of the frame's memory.
-    pub(super) fn are_worth_copying(frame: &[(GroupIdx, Slot)], groups: &Groups) -> bool {
+    pub(super) fn are_worth_copying(frame: &[CachedValue], groups: &Groups) -> bool {
         let mut copied_bytes = 0;
         let mut frame_bytes = 0;
-        for &(idx, slot) in frame {
+        for &CachedValue { idx, slot } in frame {
             if slot > groups[idx].apply.slot
                 && let Some(batch @ Payload::Framed(frame, _)) = batch_in(&groups[idx], slot)
             {
@@ -46,7 +46,7 @@ impl StalledValues {
 
     /// Takes over an unapplied value from the cache, and copies it out of its frame.
     pub(super) fn add(&mut self, group: &mut Group, slot: Slot) {
-        let counted = self.values.entry((group.idx, slot)).or_default();
+        let counted = self.values.entry(CachedValue { idx: group.idx, slot }).or_default();
         if let Some(entry) = group.replica.log().get(slot)
             && let Body::Batch(batch @ Payload::Framed(..)) = &entry.value.body
         {
@@ -59,8 +59,8 @@ impl StalledValues {
     }
 
     /// Removes and returns the values that `matches` selects.
-    pub(super) fn take(&mut self, matches: impl Fn(GroupIdx, Slot) -> bool) -> Vec<(GroupIdx, Slot)> {
-        let taken = Vec::from_iter(self.values.keys().copied().filter(|(idx, slot)| matches(*idx, *slot)));
+    pub(super) fn take(&mut self, matches: impl Fn(CachedValue) -> bool) -> Vec<CachedValue> {
+        let taken = Vec::from_iter(self.values.keys().copied().filter(|value| matches(*value)));
         for value in &taken {
             self.bytes -= self.values.remove(value).expect("it is a key");
         }

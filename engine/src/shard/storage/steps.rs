@@ -13,10 +13,11 @@ use super::disk_reads::ReadPurpose;
 use super::pins::CursorStep;
 use super::records::split_value_record;
 use super::repair::is_damage;
-use super::retention::TrimBlocker;
+use super::retention::{BlockingGroup, TrimBlocker};
 use super::sole_copies;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
+use super::wal_end::DeferredCommit;
 use crate::api::binding::Binding;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
@@ -38,11 +39,11 @@ impl Shard {
         if self.storage.wal_end.deferred.is_empty() || !self.storage.may_vote(&self.cx, &self.peers) {
             return;
         }
-        for (uid, (connection, message)) in std::mem::take(&mut self.storage.wal_end.deferred) {
+        for (uid, DeferredCommit { connection, message }) in std::mem::take(&mut self.storage.wal_end.deferred) {
             let peer = self.peers.peer_by_connection(connection);
             if let Some((idx, peer)) = self.groups.find_uid(uid).zip(peer) {
                 let member = self.peers.member_id_of(&self.groups[idx], peer);
-                self.step_replica(idx, &[], |r, out| r.receive(member, message, out));
+                self.step_replica(idx, &[], |replica, out| replica.receive(member, message, out));
             }
         }
     }
@@ -192,12 +193,18 @@ impl Shard {
             return;
         }
         let window = storage.retention_window(groups);
-        let blocker = |(idx, group)| Some((idx, storage.segment_blocker(group, oldest.generation, window, cx)?));
-        let (holders, blockers): (Vec<_>, Vec<(GroupIdx, TrimBlocker)>) =
-            groups.indexed().filter_map(blocker).partition(|(_, blocker)| *blocker == TrimBlocker::Requests);
+        let mut request_holders = Vec::new();
+        let mut blockers = Vec::new();
+        for (idx, group) in groups.indexed() {
+            match storage.segment_blocker(group, oldest.generation, window, cx) {
+                Some(TrimBlocker::Requests) => request_holders.push(idx),
+                Some(blocker) => blockers.push(BlockingGroup { idx, blocker }),
+                None => {}
+            }
+        }
         if blockers.is_empty() {
             // Pages come last, since their requests may expire while the segment is needed for other reasons.
-            return storage.renew_pages(oldest, holders.into_iter().map(|(idx, _)| idx), groups);
+            return storage.renew_pages(oldest, request_holders.into_iter(), groups);
         }
         storage.renew_summaries(oldest, &blockers, groups);
         if !storage.is_over_disk_budget()
@@ -207,12 +214,14 @@ impl Shard {
             return;
         }
         let mut retaining = Vec::new();
-        for (idx, blocker) in &blockers {
+        for BlockingGroup { idx, blocker } in &blockers {
             match blocker {
                 TrimBlocker::StateMachine if self.groups[*idx].checkpoints.is_periodic() => {
                     self.catch_up.schedule_checkpoint(&mut self.groups[*idx], &self.cx);
                     // A checkpoint may need the space that compaction frees.
-                    retaining.extend(self.storage.writer.out_of_space().map(|_| *idx));
+                    if self.storage.writer.out_of_space().is_some() {
+                        retaining.push(*idx);
+                    }
                 }
                 TrimBlocker::Unchosen => self.rewrite_unchosen(*idx, oldest.generation),
                 TrimBlocker::Summary | TrimBlocker::Requests => {}
@@ -223,11 +232,13 @@ impl Shard {
                 | TrimBlocker::Retention => retaining.push(*idx),
             }
         }
-        if !retaining.is_empty() && retaining.len() == blockers.len() && !self.catalog.is_migrating() {
+        // Copies free the segment only if no group blocks it for another reason.
+        let copies_suffice = !retaining.is_empty() && retaining.len() == blockers.len();
+        if copies_suffice && !self.catalog.is_migrating() {
             self.storage.start_compaction(oldest, &retaining, window, &self.cx, &self.groups);
         }
         // Missing summaries will be written soon.
-        if blockers.iter().any(|(_, blocker)| *blocker != TrimBlocker::Summary) {
+        if blockers.iter().any(|group| group.blocker != TrimBlocker::Summary) {
             self.storage.report_log_full(&self.cx, &self.groups);
         }
     }
@@ -236,7 +247,8 @@ impl Shard {
     fn rewrite_unchosen(&mut self, idx: GroupIdx, generation: u64) {
         let group = &mut self.groups[idx];
         let storage @ Storage { index, .. } = &self.storage;
-        let is_old = |slot: &Slot| index.get(group.ids.uid, slot.0).is_some_and(|at| at.generation <= generation);
+        let is_old =
+            |slot: &Slot| index.get(group.ids.uid, slot.0).is_some_and(|location| location.generation <= generation);
         let log = group.replica.log();
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(is_old).collect();
         // The WAL index does not yet reflect records in flight, which may be a value's newest location.
@@ -247,7 +259,11 @@ impl Shard {
         }
         mark(Mark::UnchosenRewritten);
         group.retention.rewritten_for = generation;
-        self.step_replica(idx, &[], |r, out| old.into_iter().for_each(|slot| r.append_again(slot, out)));
+        self.step_replica(idx, &[], |replica, out| {
+            for slot in old {
+                replica.append_again(slot, out);
+            }
+        });
     }
 
     /// Advances the [closing](super::closing) of the WAL. Returns whether it is complete.
@@ -259,21 +275,21 @@ impl Shard {
                 _ if !self.storage.frames.is_idle() || !self.storage.are_interim_summaries_durable() => return false,
                 Closing::Votes => {
                     for idx in self.storage.groups_to_copy(&self.groups) {
-                        self.step_replica(idx, &[], |r, out| {
-                            for slot in r.log().chosen().0 + 1..=r.log().last().0 {
-                                r.append_again(Slot(slot), out);
+                        self.step_replica(idx, &[], |replica, out| {
+                            for slot in replica.log().chosen().0 + 1..=replica.log().last().0 {
+                                replica.append_again(Slot(slot), out);
                             }
                         });
                     }
-                    Closing::Summaries(None, 0)
+                    Closing::Summaries { after: None, rounds: 0 }
                 }
-                Closing::Summaries(after, rounds)
+                Closing::Summaries { after, rounds }
                     if after != Some(self.storage.essential_end()) && rounds < ROUNDS_MAX =>
                 {
                     self.storage.queue_interim_summaries(&self.groups);
-                    Closing::Summaries(Some(self.storage.essential_end()), rounds + 1)
+                    Closing::Summaries { after: Some(self.storage.essential_end()), rounds: rounds + 1 }
                 }
-                Closing::Summaries(..) => return true,
+                Closing::Summaries { .. } => return true,
             };
         }
     }

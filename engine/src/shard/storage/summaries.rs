@@ -12,7 +12,8 @@ use std::collections::VecDeque;
 use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
-use super::retention::TrimBlocker;
+use super::position::WalPosition;
+use super::retention::{BlockingGroup, TrimBlocker};
 use super::space::Pressure;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::codec::persist::interim_header;
@@ -41,12 +42,15 @@ pub(super) struct SummaryQueue {
     frame: u64,
     /// The groups whose [interim summaries](interim_header) are due.
     interim: VecDeque<GroupIdx>,
-    /// When the need for those was last checked, and the generation and offset of the WAL's end at that time.
-    checked: (u64, (u64, u64)),
-    /// The WAL's end when they were last queued.
-    interim_at: (u64, u64),
-    /// Whether a replica has written a record since then, and from when on that is reason enough.
+    /// When the need for interim summaries was last checked.
+    checked_ns: u64,
+    /// The WAL's end at that check.
+    checked_end: WalPosition,
+    /// The WAL's end when interim summaries were last queued.
+    interim_end: WalPosition,
+    /// Whether a replica has written a record since then.
     has_votes: bool,
+    /// From this time on, [`INTERIM_BYTES_PER_SECOND`] allows interim summaries merely because of such a record.
     affordable_ns: u64,
 }
 
@@ -75,11 +79,15 @@ impl Storage {
         }
         let spacing = SUMMARY_SPACING * summaries_bytes(groups);
         let mut written = 0;
-        let far_enough = self.writer.segments().rev().skip(1).find(|segment| {
+        // The newest segment from which on the WAL, without the new segment, has at least that size; 0 for none.
+        let mut generation = 0;
+        for segment in self.writer.segments().rev().skip(1) {
             written += segment.bytes_used;
-            written >= spacing
-        });
-        let generation = far_enough.map_or(0, |segment| segment.generation);
+            if written >= spacing {
+                generation = segment.generation;
+                break;
+            }
+        }
         let is_due = |idx: &GroupIdx| {
             groups[*idx].retention.anchors.last().is_none_or(|last| last.location.generation <= generation)
         };
@@ -89,14 +97,9 @@ impl Storage {
 
     /// Queues the groups whose missing summaries block the oldest segment. Needed because an idle or full WAL opens no
     /// segment.
-    pub(super) fn renew_summaries(
-        &mut self,
-        oldest: SegmentInfo,
-        blockers: &[(GroupIdx, TrimBlocker)],
-        groups: &Groups,
-    ) {
+    pub(super) fn renew_summaries(&mut self, oldest: SegmentInfo, blockers: &[BlockingGroup], groups: &Groups) {
         let mut blocked =
-            blockers.iter().filter(|(_, blocker)| *blocker == TrimBlocker::Summary).map(|(idx, _)| *idx).peekable();
+            blockers.iter().filter(|group| group.blocker == TrimBlocker::Summary).map(|group| group.idx).peekable();
         if blocked.peek().is_none() || self.writer.open_generation().is_none() || !self.summaries.is_empty() {
             return;
         }
@@ -122,9 +125,8 @@ impl Storage {
 
     /// Appends the next chunk of summaries once the previous chunk is durable.
     pub(crate) fn write_summaries(&mut self, groups: &Groups) {
-        if self.summaries.groups.is_empty() && self.summaries.interim.is_empty()
-            || !self.is_durable(self.summaries.frame)
-        {
+        let is_none_due = self.summaries.groups.is_empty() && self.summaries.interim.is_empty();
+        if is_none_due || !self.is_durable(self.summaries.frame) {
             return;
         }
         let end = self.frames.open_bytes() + CHUNK_BYTES;
@@ -152,15 +154,19 @@ impl Storage {
 
     /// Queues interim summaries if they are due: a gap after the last summaries would cost the replicas their votes.
     pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups) {
-        let (checked_ns, checked_end) = self.summaries.checked;
+        let SummaryQueue { checked_ns, checked_end, interim_end, .. } = self.summaries;
         let follows_votes = self.summaries.has_votes && self.summaries.affordable_ns <= cx.now_ns;
-        if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS || self.end() == checked_end && !follows_votes {
+        if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS {
             return;
         }
-        let (generation, offset) = self.end();
-        let last = self.summaries.interim_at;
-        self.summaries.checked = (cx.now_ns, (generation, offset));
-        let growth = if generation == last.0 { offset - last.1 } else { offset };
+        let end = self.end();
+        if end == checked_end && !follows_votes {
+            return;
+        }
+        self.summaries.checked_ns = cx.now_ns;
+        self.summaries.checked_end = end;
+        let growth =
+            if end.generation == interim_end.generation { end.offset - interim_end.offset } else { end.offset };
         let bytes = summaries_bytes(groups);
         if follows_votes || growth >= INTERIM_SPACING * bytes {
             self.summaries.affordable_ns = cx.now_ns + bytes * 1_000_000_000 / INTERIM_BYTES_PER_SECOND;
@@ -172,7 +178,7 @@ impl Storage {
     pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups) {
         if self.has_room_for_redundancy(|| summaries_bytes(groups)) {
             self.summaries.interim = groups.live_groups().collect();
-            self.summaries.interim_at = self.end();
+            self.summaries.interim_end = self.end();
             self.summaries.has_votes = false;
         }
     }
@@ -182,9 +188,12 @@ impl Storage {
         self.summaries.interim.is_empty() && self.is_durable(self.summaries.frame)
     }
 
-    /// The generation and offset after the last submitted frame.
-    pub(super) fn end(&self) -> (u64, u64) {
-        self.writer.segments().next_back().map_or((0, 0), |newest| (newest.generation, newest.bytes_used))
+    /// The position after the last submitted frame.
+    pub(super) fn end(&self) -> WalPosition {
+        match self.writer.segments().next_back() {
+            Some(newest) => WalPosition { generation: newest.generation, offset: newest.bytes_used },
+            None => WalPosition::default(),
+        }
     }
 
     /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.
@@ -192,7 +201,7 @@ impl Storage {
         let group = &groups[idx];
         let (header, body) = group.summary_record();
         let (open, span) = self.frames.push(&header, &[&body]);
-        open.tracked.push((idx, group.anchor(), span));
+        open.track(idx, group.anchor(), span);
         open.id
     }
 }

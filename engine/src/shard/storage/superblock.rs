@@ -18,6 +18,24 @@ use crate::shard::peers::Peers;
 /// The longest interval between updates, if anything has changed.
 const INTERVAL_NS: u64 = 1_000_000_000;
 
+/// The end of a WAL, as a superblock records it.
+#[derive(Clone, Copy)]
+struct RecordedEnd {
+    /// The generation of the newest segment.
+    newest: u64,
+    /// The last frame that votes may depend on.
+    essential: u64,
+    /// The last durable frame.
+    durable: u64,
+}
+
+/// An operation on a segment's file that waits for an update.
+struct HeldOp {
+    /// The WAL's oldest segment when the operation was held.
+    oldest: u64,
+    op: DiskOp,
+}
+
 #[derive(Default)]
 pub(super) struct SuperblockUpdates {
     /// The last update that was passed to the driver.
@@ -26,13 +44,12 @@ pub(super) struct SuperblockUpdates {
     due_ns: u64,
     /// The oldest segment according to the last completed update.
     recorded_oldest: u64,
-    /// Operations on segment files that wait for an update, each with the WAL's oldest segment at its time.
-    held: VecDeque<(u64, DiskOp)>,
+    held: VecDeque<HeldOp>,
     /// Whether any group was ever trimmed. Otherwise an update visits no group.
     has_trims: bool,
-    /// The newest segment, and the essential and the durable frame, as the start has found them. They stay until
-    /// summaries follow any damage: only they may show that a damaged frame holds no vote.
-    found_end: Option<(u64, u64, u64)>,
+    /// The end that the start has found. It stays until summaries follow any damage: only they may show that a damaged
+    /// frame holds no vote.
+    found_end: Option<RecordedEnd>,
 }
 
 impl SuperblockUpdates {
@@ -54,8 +71,9 @@ impl SuperblockUpdates {
     /// Returns `op`, unless it must wait until `oldest` is recorded as the oldest segment.
     pub(super) fn admit(&mut self, op: DiskOp, oldest: u64) -> Option<DiskOp> {
         let changes_files = matches!(op, DiskOp::Prepare { .. } | DiskOp::Discard { .. });
+        // After a crash, a segment that the superblock names but that has no file would count as damage.
         if changes_files && self.recorded_oldest < oldest {
-            self.held.push_back((oldest, op));
+            self.held.push_back(HeldOp { oldest, op });
             return None;
         }
         Some(op)
@@ -63,8 +81,10 @@ impl SuperblockUpdates {
 
     /// The next operation that has waited long enough. All of them precede the next call of [`Self::admit`].
     pub(super) fn next_released(&mut self) -> Option<DiskOp> {
-        self.held.front().filter(|(oldest, _)| *oldest <= self.recorded_oldest)?;
-        self.held.pop_front().map(|(_, op)| op)
+        if self.held.front()?.oldest > self.recorded_oldest {
+            return None;
+        }
+        self.held.pop_front().map(|held| held.op)
     }
 }
 
@@ -76,7 +96,8 @@ impl Storage {
         if found.log != log {
             return;
         }
-        self.superblock.found_end = Some((found.newest, found.essential, found.durable));
+        let found_end = RecordedEnd { newest: found.newest, essential: found.essential, durable: found.durable };
+        self.superblock.found_end = Some(found_end);
         if self.wal_end.recovered_end <= found.durable && self.writer.newest_generation() <= found.newest {
             self.wal_end.essential = found.essential.min(self.wal_end.recovered_end);
         }
@@ -89,20 +110,27 @@ impl Storage {
     }
 
     /// The end that the start has found, while it may describe damaged frames that the WAL still has.
-    fn needed_found_end(&self) -> Option<(u64, u64, u64)> {
-        let end = self.superblock.found_end.filter(|_| self.is_damage_unsummarized());
-        end.filter(|(newest, ..)| self.oldest_generation() <= *newest)
+    fn needed_found_end(&self) -> Option<RecordedEnd> {
+        let end = self.superblock.found_end?;
+        let is_needed = self.is_damage_unsummarized() && self.oldest_generation() <= end.newest;
+        if is_needed { Some(end) } else { None }
     }
 
     /// The superblock for the shard's present state.
     pub(crate) fn superblock(&self, groups: &Groups, peers: &Peers) -> Superblock {
-        let trimmed = groups.user_groups().take_while(|_| self.superblock.has_trims);
-        let mut trimmed = Vec::from_iter(trimmed.filter(|group| group.retention.trim_index > 0));
+        let mut trimmed = Vec::new();
+        if self.superblock.has_trims {
+            trimmed.extend(groups.user_groups().filter(|group| group.retention.trim_index > 0));
+        }
         // A finished trim matters less, but a crash can bring its segments back.
         trimmed.sort_by_key(|group| group.retention.trim_index <= group.first_index());
-        let end = (self.writer.newest_generation(), self.wal_end.essential, self.writer.durable_through());
+        let end = RecordedEnd {
+            newest: self.writer.newest_generation(),
+            essential: self.wal_end.essential,
+            durable: self.writer.durable_through(),
+        };
         let oldest = self.oldest_generation();
-        let (newest, essential, durable) = self.needed_found_end().unwrap_or(end);
+        let RecordedEnd { newest, essential, durable } = self.needed_found_end().unwrap_or(end);
         debug_assert!(oldest <= newest, "the superblock names a reclaimed segment");
         Superblock {
             oldest,
@@ -128,7 +156,7 @@ impl Storage {
         updates.due_ns = cx.now_ns + INTERVAL_NS;
         updates.is_in_flight = superblock != updates.latest;
         updates.latest = superblock;
-        updates.is_in_flight.then(|| Box::new(updates.latest.clone()))
+        if updates.is_in_flight { Some(Box::new(updates.latest.clone())) } else { None }
     }
 
     pub(crate) fn on_superblock_written(&mut self) {

@@ -43,7 +43,9 @@ impl Group {
             return self.apply.slot;
         }
         let after = self.indexes.partition_point(|(_, first)| *first <= index);
-        after.checked_sub(1).map_or(Slot::ZERO, |position| self.indexes.at(position).0.prev())
+        let Some(position) = after.checked_sub(1) else { return Slot::ZERO };
+        let (slot_with_index, _) = self.indexes.at(position);
+        slot_with_index.prev()
     }
 }
 
@@ -109,35 +111,36 @@ impl Storage {
             return None;
         }
         let first_index = group.visible_first_index();
-        let oldest = self.writer.oldest().filter(|oldest| oldest.sealed);
-        let Some(oldest) = oldest.filter(|oldest| self.trim_covers_segment(request, oldest.generation, groups)) else {
-            return Some(Ok(first_index));
+        let oldest = match self.writer.oldest() {
+            Some(oldest) if oldest.sealed && self.trim_covers_segment(request, oldest.generation, groups) => oldest,
+            _ => return Some(Ok(first_index)),
         };
-        let is_under_way =
-            request.oldest < oldest.generation && !self.compaction_lacks_room() || self.compaction.is_active();
+        let has_reclaimed = request.oldest < oldest.generation;
+        let is_in_progress = has_reclaimed && !self.compaction_lacks_room() || self.compaction.is_active();
         let own_blocker = || {
             let end = self.cut_anchor(group, |anchor| anchor.next_index <= request.before);
-            self.blocking_consumer(group, end, 0, cx).filter(|_| end != group.log_start())
+            if end == group.log_start() { None } else { self.blocking_consumer(group, end, 0, cx) }
         };
-        if (request.is_exhausted || has_timed_out && is_under_way) && own_blocker().is_none() {
+        if (request.is_exhausted || has_timed_out && is_in_progress) && own_blocker().is_none() {
             return Some(Ok(first_index));
         }
-        has_timed_out.then(|| {
-            let window = self.retention_window(groups);
-            let blocker = |group| self.segment_blocker(group, oldest.generation, window, cx);
-            let own = own_blocker().map(|why| (group.ids.id, why));
-            let reason = match own.or_else(|| groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?)))) {
-                Some((id, TrimBlocker::Archive)) if id == group.ids.id && self.has_damaged_records(group.idx) => format!(
-                    "group {id} has damaged records that are not archived. If no replica has a good copy, add a replica, \
-                     from which the archive continues after a gap, or end the archive with `synod archive release`"
-                ),
-                Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
-                None => "trimming the rest timed out".into(),
-            };
-            let reason = self.advice_without_reserve(cx, groups).map_or(reason, |(_, advice)| advice);
-            Err(Error::new(ErrorKind::Unavailable, format!("the log now begins at index {first_index}; {reason}"))
-                .with_effect(true))
-        })
+        if !has_timed_out {
+            return None;
+        }
+        let window = self.retention_window(groups);
+        let blocker = |group| self.segment_blocker(group, oldest.generation, window, cx);
+        let own = own_blocker().map(|why| (group.ids.id, why));
+        let reason = match own.or_else(|| groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?)))) {
+            Some((id, TrimBlocker::Archive)) if id == group.ids.id && self.has_damaged_records(group.idx) => format!(
+                "group {id} has damaged records that are not archived. If no replica has a good copy, add a replica, \
+                 from which the archive continues after a gap, or end the archive with `synod archive release`"
+            ),
+            Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
+            None => "trimming the rest timed out".into(),
+        };
+        let reason = self.advice_without_reserve(cx, groups).map_or(reason, |(_, advice)| advice);
+        let error = Error::new(ErrorKind::Unavailable, format!("the log now begins at index {first_index}; {reason}"));
+        Some(Err(error.with_effect(true)))
     }
 
     /// Fails the trim requests of a group that has left this shard.

@@ -34,6 +34,7 @@ pub(super) struct VoteQueue {
 }
 
 impl VoteQueue {
+    #[cfg(any(test, feature = "simulation"))]
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }

@@ -19,6 +19,13 @@ pub(crate) const VOTE_WAIT_NS: u64 = 1_000_000_000;
 /// After the WAL has been idle this long, an empty marker frame is appended to prove the previous frame durable.
 const IDLE_MARKER_NS: u64 = 100_000_000;
 
+/// A commit announcement that arrived while votes were withheld.
+#[derive(Debug)]
+pub(super) struct DeferredCommit {
+    pub(super) connection: u64,
+    pub(super) message: Message<Payload>,
+}
+
 /// The end of the WAL at startup, and the votes that wait for peers to confirm it.
 #[derive(Debug)]
 pub(super) struct WalEnd {
@@ -30,10 +37,10 @@ pub(super) struct WalEnd {
     pub(super) essential: u64,
     /// Votes are withheld until this time, or until all peers have connected.
     pub(super) votes_from_ns: Option<u64>,
-    /// When the last WAL frame was submitted, and whether it needs no marker.
-    pub(super) idle_since: (u64, bool),
-    /// Each group's last commit announcement received while votes were withheld, by uid, with its connection.
-    pub(super) deferred: BTreeMap<u128, (u64, Message<Payload>)>,
+    /// When the last WAL frame was submitted, if that frame is essential and so needs a marker after it.
+    pub(super) unmarked_since_ns: Option<u64>,
+    /// Each group's last deferred announcement, by uid.
+    pub(super) deferred: BTreeMap<u128, DeferredCommit>,
 }
 
 impl WalEnd {
@@ -43,7 +50,7 @@ impl WalEnd {
             recovered_end,
             essential: recovered_end,
             votes_from_ns: None,
-            idle_since: (0, true),
+            unmarked_since_ns: None,
             deferred: BTreeMap::new(),
         }
     }
@@ -77,7 +84,7 @@ impl Storage {
             && matches!(message, Message::Commit { .. })
             && let Some(connection) = peers[peer].connection
         {
-            self.wal_end.deferred.insert(uid, (connection, message));
+            self.wal_end.deferred.insert(uid, DeferredCommit { connection, message });
         }
     }
 
@@ -124,8 +131,7 @@ impl Storage {
 
     /// When the empty marker frame is due, unless another WAL frame is written first.
     pub(crate) fn idle_marker_due_ns(&self) -> Option<u64> {
-        let (since, is_redundant) = self.wal_end.idle_since;
-        (!is_redundant).then_some(since + IDLE_MARKER_NS + 1)
+        self.wal_end.unmarked_since_ns.map(|since_ns| since_ns + IDLE_MARKER_NS + 1)
     }
 
     #[cfg(test)]

@@ -12,6 +12,7 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 use super::RecoveredGroup;
 use crate::codec::persist::base_of;
 use crate::codec::wire::{kind, value_with};
+use crate::shard::storage::position::WalPosition;
 use crate::shard::storage::repair::damage::{GroupDamage, LostStart};
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
@@ -20,19 +21,16 @@ use crate::state::indexes::IndexRun;
 use crate::state::payload::PayloadLocation;
 use crate::state::span::{Candidate, Candidates, Span, SpanEnd, header_of};
 
-/// A segment's generation and a file offset, which order records as the WAL does.
-type Position = (u64, u64);
-
 /// A stretch of the WAL that may hide records.
 #[derive(Clone, Copy)]
 pub(super) struct Gap {
-    pub(super) position: Position,
+    pub(super) position: WalPosition,
     pub(super) bytes: u64,
 }
 
 impl Gap {
-    pub(super) fn end(&self) -> Position {
-        (self.position.0, self.position.1.saturating_add(self.bytes))
+    pub(super) fn end(&self) -> WalPosition {
+        WalPosition { offset: self.position.offset.saturating_add(self.bytes), ..self.position }
     }
 }
 
@@ -42,9 +40,10 @@ struct RecordedState {
     state: ApplyState,
     /// Only the slot and the next index are valid.
     is_partial: bool,
-    first: Position,
+    /// The position of the first record of this state.
+    first: WalPosition,
     /// The values of all later slots were accepted after this position.
-    values_after: Position,
+    values_after: WalPosition,
     summary: Option<Anchor>,
     base: Option<Anchor>,
 }
@@ -65,49 +64,49 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Takes the next record. `written` is the group's count of WAL bytes so far.
+    /// Takes the next record, which is in the WAL frame `sequence`.
+    /// `written` is the group's count of WAL bytes so far.
     pub(super) fn record(
         &mut self,
-        (sequence, at): (u64, RecordPlace),
+        sequence: u64,
+        location: RecordPlace,
         header: &RecordHeader,
         body: &[u8],
         written: u64,
     ) {
         let [slot, ballot, _, first_index, chosen, ..] = header.numbers;
         let slot = Slot(slot);
-        let RecordPlace { generation, offset, bytes } = at;
+        let RecordPlace { generation, offset, bytes } = location;
         match header.kind {
-            kind::SUMMARY | kind::BASE => return self.record_state((sequence, at), header, body, written),
+            kind::SUMMARY | kind::BASE => return self.record_state(sequence, location, header, body, written),
             kind::ACCEPT | kind::LEARNED | kind::KEPT => {
                 let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
                 let location = SlotLocation { generation, offset, bytes, ballot };
                 self.candidates.insert(slot, Candidate { value, location, is_chosen: header.kind != kind::ACCEPT });
                 self.unchosen.insert(slot);
-                match header.kind {
-                    kind::KEPT => self.copies.insert(slot, first_index),
-                    _ => self.copies.remove(&slot),
-                };
+                if header.kind == kind::KEPT {
+                    self.copies.insert(slot, first_index);
+                } else {
+                    self.copies.remove(&slot);
+                }
             }
             _ => {}
         }
-        while let Some(slot) = self.unchosen.first().copied().filter(|slot| slot.0 <= chosen) {
+        // The record's commit index confirms the values that no gap separates from the record.
+        while let Some(&slot) = self.unchosen.first()
+            && slot.0 <= chosen
+        {
             self.unchosen.remove(&slot);
             self.candidates.get_mut(&slot).expect("the slot has a value").is_chosen = true;
         }
     }
 
-    fn record_state(
-        &mut self,
-        (sequence, location): (u64, RecordPlace),
-        header: &RecordHeader,
-        body: &[u8],
-        written: u64,
-    ) {
+    fn record_state(&mut self, sequence: u64, location: RecordPlace, header: &RecordHeader, body: &[u8], written: u64) {
         let Some((state, is_complete)) = base_of(header, body) else { return };
         let slot = state.slot;
-        let first = (location.generation, location.offset);
+        let first = WalPosition::start_of(location);
         let anchor = Some(Anchor { slot, next_index: state.next_index, written, location, sequence });
-        let values_after = self.newest(slot).map_or((0, 0), |at| (at.generation, at.offset));
+        let values_after = self.newest_position(slot).unwrap_or_default();
         let new = || RecordedState { is_partial: true, first, values_after, ..RecordedState::default() };
         let recorded = self.states.entry(slot).or_insert_with(new);
         if recorded.is_partial {
@@ -126,13 +125,15 @@ impl History {
 
     /// Takes a record from inside a gap, after all others. It may be a leftover from the file's previous use: a value is
     /// doubtful, whereas every recorded state is true for its slot.
-    pub(super) fn record_stray(&mut self, at: RecordPlace, header: &RecordHeader, body: &[u8]) {
+    pub(super) fn record_inside_gap(&mut self, location: RecordPlace, header: &RecordHeader, body: &[u8]) {
         let slot = Slot(header.numbers[0]);
-        let RecordPlace { generation, offset, bytes } = at;
+        let RecordPlace { generation, offset, bytes } = location;
         match header.kind {
             kind::SUMMARY | kind::BASE if !self.states.contains_key(&slot) => {
-                self.record_state((0, at), header, body, u64::MAX);
-                self.states.entry(slot).and_modify(|state| state.values_after = (0, 0));
+                self.record_state(0, location, header, body, u64::MAX);
+                if let Some(state) = self.states.get_mut(&slot) {
+                    state.values_after = WalPosition::default();
+                }
             }
             kind::ACCEPT | kind::LEARNED | kind::KEPT if !self.candidates.contains_key(&slot) => {
                 let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
@@ -143,17 +144,22 @@ impl History {
         }
     }
 
+    /// Handles a gap: a hidden record may have replaced an unchosen value, so no later commit index confirms the value.
     pub(super) fn doubt_unchosen(&mut self) {
         self.unchosen.clear();
     }
 
     pub(super) fn lose_record(&mut self, location: RecordPlace) {
-        self.lost.push(Gap { position: (location.generation, location.offset), bytes: u64::from(location.bytes) });
+        self.lost.push(Gap { position: WalPosition::start_of(location), bytes: u64::from(location.bytes) });
     }
 
     /// The location of a slot's newest record.
     pub(super) fn newest(&self, slot: Slot) -> Option<SlotLocation> {
         self.candidates.get(&slot).map(|candidate| candidate.location)
+    }
+
+    fn newest_position(&self, slot: Slot) -> Option<WalPosition> {
+        self.newest(slot).map(|location| WalPosition::start_of(location.record()))
     }
 
     pub(super) fn is_newest(&self, slot: Slot, location: RecordPlace) -> bool {
@@ -168,13 +174,18 @@ impl History {
         gaps: &[Gap],
         recovered: &mut RecoveredGroup,
         index: &mut Index,
-        (oldest_generation, is_witness): (u64, bool),
+        oldest_generation: u64,
+        is_witness: bool,
     ) -> GroupDamage {
         let gaps = [gaps, &self.lost].concat();
         let mut damage = GroupDamage::default();
         let old_start = recovered.reclaimed_to;
         let hidden_max = gaps.iter().map(|gap| gap.bytes / RECORD_HEADER_BYTES as u64).sum();
-        let Some(mut end) = self.states.remove(&old_start).filter(|_| !gaps.is_empty()) else { return damage };
+        if gaps.is_empty() {
+            return damage;
+        }
+        let Some(mut end) = self.states.remove(&old_start) else { return damage };
+        // Only the earlier states remain.
         self.states.split_off(&old_start);
         let first_state = self.states.keys().next().copied().unwrap_or(old_start);
         if first_state > Slot::ZERO
@@ -208,20 +219,25 @@ impl History {
                     break;
                 }
                 runs.push(replayed);
-                damage.spans.extend((!span.is_done()).then_some(span));
+                if !span.is_done() {
+                    damage.spans.push(span);
+                }
                 recovered.copied = Copied { from: slot, to: slot };
             }
             // A repaired value follows the summary that covers it. Only this rebuild finds it there, so the segment
             // with the gap must stay until the value is compacted or trimmed.
             for gap in gaps.iter().filter(is_among_values) {
-                index.count_in(uid, slots.end().0, gap.position.0);
+                index.count_in(uid, slots.end().0, gap.position.generation);
             }
-            for (slot, of) in self.candidates.range(slots).filter(|(_, of)| of.is_chosen) {
-                index.restore(uid, slot.0, of.location);
-                written -= u64::from(of.location.bytes);
+            // A doubtful value stays out of the index, so that no reader or peer gets it as chosen.
+            for (slot, candidate) in self.candidates.range(slots) {
+                if candidate.is_chosen {
+                    index.restore(uid, slot.0, candidate.location);
+                    written -= u64::from(candidate.location.bytes);
+                }
             }
-            written = start.summary.map_or(written, |anchor| anchor.written.min(written));
             if let Some(anchor) = start.summary {
+                written = written.min(anchor.written);
                 recovered.anchors.insert(Anchor { written, ..anchor });
             }
             if let Some(anchor) = start.base {
@@ -237,8 +253,7 @@ impl History {
         if end.state.next_index > 1 && !end.is_partial {
             let follows_gap = gaps.iter().any(|gap| gap.position < end.first);
             let is_evident = end.base.is_none() || self.copies.contains_key(&start);
-            let has_earlier =
-                self.newest(start).is_some_and(|at| follows_gap || end.first < (at.generation, at.offset));
+            let has_earlier = self.newest_position(start).is_some_and(|position| follows_gap || end.first < position);
             damage.start = Some(LostStart {
                 end: SpanEnd::of(&end.state),
                 is_evident: is_evident && has_earlier,
@@ -258,6 +273,9 @@ impl History {
             Body::Batch(batch) if *first_index > 0 => Some((*slot, batch.slots(), *first_index)),
             _ => None,
         };
-        (copies.clone().count() as u64 == end.0 - start.0).then(|| copies.filter_map(run).collect())
+        if copies.clone().count() as u64 != end.0 - start.0 {
+            return None;
+        }
+        Some(copies.filter_map(run).collect())
     }
 }

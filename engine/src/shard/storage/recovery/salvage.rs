@@ -1,6 +1,10 @@
 //! Replays a damaged WAL, and decides whether its replicas may still vote. `docs/internals/recovery.md` has the
 //! safety argument.
 //!
+//! A chosen batch with a damaged body costs no vote: every replica's copy is the same, so
+//! [repair](crate::shard::storage::repair) can fetch one. A lost promise or unapplied value is never fetched:
+//! [`Salvager::check_votes`] reports the loss.
+//!
 //! Invariant: a replica votes only if its promise, its commit index and its unapplied values are restored exactly.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -12,14 +16,15 @@ use synod_wal::record::RecordHeader;
 use synod_wal::recover::{RecoverError, Recovery, Salvaged, SegmentSource, find_strays};
 
 use super::history::{Gap, History};
-use super::{RecoveredGroup, Recoverer};
+use super::{AcceptedValue, RecoveredGroup, Recoverer};
 use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::GroupId;
 use crate::api::shard_table::ShardTable;
 use crate::codec::persist::{Summary, is_interim};
 use crate::codec::wire::kind;
 use crate::config::Config;
-use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage};
+use crate::shard::storage::position::WalPosition;
+use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage, OwnedRecord};
 use crate::state::catalog::CatalogState;
 use crate::state::payload::{BATCH, PART};
 
@@ -52,23 +57,33 @@ struct SalvagedGroup {
     history: History,
 }
 
+/// A catalog's state at two points of the WAL.
+struct CatalogStates<'a> {
+    at_end: &'a CatalogState,
+    /// According to the catalog's first summary after the last gap.
+    after_gap: &'a CatalogState,
+}
+
 impl Salvager {
     pub(crate) fn take(&mut self, found: Salvaged<'_>, recoverer: &mut Recoverer) {
         match found {
-            Salvaged::Damage { generation, .. } => drop(self.segments.insert(generation)),
+            Salvaged::Damage { generation, .. } => {
+                self.segments.insert(generation);
+            }
             Salvaged::Gap { generation, offset, bytes } => {
                 self.segments.insert(generation);
-                self.gaps.push(Gap { position: (generation, offset), bytes });
+                self.gaps.push(Gap { position: WalPosition { generation, offset }, bytes });
             }
             Salvaged::Record { place, sequence, header, body, is_intact } => {
-                self.take_record((sequence, place), header, body, is_intact, recoverer)
+                self.take_record(sequence, place, header, body, is_intact, recoverer)
             }
         }
     }
 
     fn take_record(
         &mut self,
-        (sequence, location): (u64, RecordPlace),
+        sequence: u64,
+        location: RecordPlace,
         header: &RecordHeader,
         body: &[u8],
         is_intact: bool,
@@ -78,14 +93,20 @@ impl Salvager {
         let group = self.groups.entry(header.uid).or_default();
         let is_first = !recoverer.groups.contains_key(&header.uid);
         let recovered = recoverer.groups.entry(header.uid).or_default();
-        if std::mem::replace(&mut group.gaps_seen, self.gaps.len()) < self.gaps.len() {
+        let follows_gap = group.gaps_seen < self.gaps.len();
+        group.gaps_seen = self.gaps.len();
+        if follows_gap {
             group.lose_track(recovered);
             // Without earlier records nothing is doubtful, and the group may have been created after the gap.
-            recovered.is_paused &= !is_first;
+            if is_first {
+                recovered.is_paused = false;
+            }
         }
         let is_value = matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT);
         let has_body = is_intact || header.check_body(body).is_ok();
-        if !(has_body || is_value && matches!(header.flags, BATCH | PART)) {
+        // The apply state needs only the header of a batch.
+        let is_batch = is_value && matches!(header.flags, BATCH | PART);
+        if !has_body && !is_batch {
             return group.skip_record(location, header, recovered);
         }
         if header.kind == kind::ARRIVAL {
@@ -94,7 +115,11 @@ impl Salvager {
             group.doubtful.remove(&slot);
             if !is_intact {
                 self.remains_bytes += body.len();
-                let remains = (self.remains_bytes <= REMAINS_BYTES_MAX).then(|| (*header, body.to_vec()));
+                let remains = if self.remains_bytes <= REMAINS_BYTES_MAX {
+                    Some(OwnedRecord { header: *header, body: body.to_vec() })
+                } else {
+                    None
+                };
                 group.damaged.insert(slot, DamagedValue { location, ballot: header.numbers[1], remains });
             }
         } else if group.needs_summary
@@ -104,23 +129,27 @@ impl Salvager {
             recoverer.index.trim(header.uid, slot.0);
         }
         let body = if has_body { body } else { &[] };
-        group.history.record((sequence, location), header, body, recovered.written());
+        group.history.record(sequence, location, header, body, recovered.written());
         recoverer.record_in(sequence, location, header, body);
     }
 
-    /// Collects the values and states that survive inside the gaps. They have no bearing on votes.
+    /// Scans the gaps for *strays*: records that are intact although the frame around them is lost. Call this after all
+    /// other records were replayed.
+    ///
+    /// A stray may be a leftover from the file's previous use, so it never restores a promise or a vote. Its value or
+    /// apply state only enters the group's [`History`], from which [`Self::finish`] rebuilds the log before the gap.
     pub(crate) fn collect_strays(
         &mut self,
         source: &mut dyn SegmentSource,
         recovery: &Recovery,
     ) -> Result<(), RecoverError> {
         for gap in &self.gaps {
-            let (generation, offset) = gap.position;
+            let WalPosition { generation, offset } = gap.position;
             let segment = recovery.segments.iter().find(|segment| segment.generation == generation);
-            let end = segment.map_or(offset, |segment| segment.bytes_used).min(gap.end().1);
+            let end = segment.map_or(offset, |segment| segment.bytes_used).min(gap.end().offset);
             find_strays(source, generation, offset..end, &mut |location, header, body| {
                 if let Some(group) = self.groups.get_mut(&header.uid) {
-                    group.history.record_stray(location, header, body);
+                    group.history.record_inside_gap(location, header, body);
                 }
             })?;
         }
@@ -136,7 +165,7 @@ impl Salvager {
     /// migrated here, each with its creation slot.
     ///
     /// # Errors
-    /// What a replica may have lost.
+    /// A text that names the promise or vote that a replica may have lost.
     pub(crate) fn check_votes(
         &self,
         recoverer: &Recoverer,
@@ -147,11 +176,14 @@ impl Salvager {
         let mut catalogs = HashMap::new();
         for number in config.shard_map().catalogs(shard) {
             let uid = config.catalog_uid(number);
-            self.check_replica(recoverer, (catalog_group(number), uid), 0, true)?;
-            if let Some((now, then)) = recoverer.group(uid).zip(self.groups.get(&uid)) {
-                let dynamic = now.apply.catalog.iter().map(|(slot, made)| (made.id, slot));
+            self.check_replica(recoverer, catalog_group(number), uid, 0, true)?;
+            if let Some(recovered) = recoverer.group(uid)
+                && let Some(salvaged) = self.groups.get(&uid)
+            {
+                let dynamic = recovered.apply.catalog.iter().map(|(slot, created)| (created.id, slot));
                 groups.extend(dynamic.filter(|(id, _)| shard_table.away(*id).is_none()));
-                catalogs.insert(number, (&now.apply.catalog, &then.catalog));
+                catalogs
+                    .insert(number, CatalogStates { at_end: &recovered.apply.catalog, after_gap: &salvaged.catalog });
             }
         }
         for (id, created) in groups {
@@ -160,13 +192,18 @@ impl Salvager {
             };
             let entry = shard_table.roster_entry((id, created));
             let catalog_decides = entry.is_none() && config.shard_map().is_with_catalog(id);
-            let catalog = catalogs.get(&config.shard_map().catalog(id)).filter(|_| catalog_decides);
-            let incarnation = catalog.map_or(entry.unwrap_or_default().incarnation(), |(now, _)| incarnation_in(now));
+            let catalog = if catalog_decides { catalogs.get(&config.shard_map().catalog(id)) } else { None };
+            let incarnation = match catalog {
+                Some(catalog) => incarnation_in(catalog.at_end),
+                None => entry.unwrap_or_default().incarnation(),
+            };
             let Some(incarnation) = incarnation else { continue };
-            let predates_gap = catalog.is_none_or(|(_, then)| {
-                (created == Slot::ZERO || then.get(created).is_some()) && incarnation_in(then) == Some(incarnation)
+            // A gap can hide all records of a replica, unless the catalog shows that the replica began after the gap.
+            let predates_gap = catalog.is_none_or(|CatalogStates { after_gap, .. }| {
+                let group_existed = created == Slot::ZERO || after_gap.get(created).is_some();
+                group_existed && incarnation_in(after_gap) == Some(incarnation)
             });
-            self.check_replica(recoverer, (id, config.uid_of_group(id, created)), incarnation, predates_gap)?;
+            self.check_replica(recoverer, id, config.uid_of_group(id, created), incarnation, predates_gap)?;
         }
         Ok(())
     }
@@ -174,23 +211,28 @@ impl Salvager {
     fn check_replica(
         &self,
         recoverer: &Recoverer,
-        (id, uid): (GroupId, u128),
+        id: GroupId,
+        uid: u128,
         incarnation: u64,
         predates_gap: bool,
     ) -> Result<(), String> {
         let found = recoverer.group(uid).filter(|group| group.incarnation == incarnation).zip(self.groups.get(&uid));
         let is_summarized = found.is_some_and(|(_, group)| group.gaps_seen == self.gaps.len() && !group.needs_summary);
         let is_paused = recoverer.group(uid).is_some_and(|group| group.is_paused);
-        if is_paused || predates_gap && !self.gaps.is_empty() && !is_summarized {
+        // A gap can hide any record. Only a later summary states the promise and lists the votes again.
+        let lacks_summary = predates_gap && !self.gaps.is_empty() && !is_summarized;
+        if is_paused || lacks_summary {
             return Err(format!("The damage may hide a promise or a vote in {}", name_of(id)));
         }
         let Some((recovered, group)) = found else { return Ok(()) };
         let last = recovered.values.keys().next_back().copied().unwrap_or(recovered.apply.slot);
         let mut unapplied = group.damaged.range(recovered.apply.slot.next()..);
-        let damaged =
-            unapplied.find(|(slot, of)| of.good_copy().is_none() && group.history.is_newest(**slot, of.location));
-        let lost =
-            recovered.hole().or((last < group.last_slot).then(|| last.next())).or(damaged.map(|(slot, _)| *slot));
+        let damaged = unapplied
+            .find(|(slot, value)| value.good_copy().is_none() && group.history.is_newest(**slot, value.location))
+            .map(|(slot, _)| *slot);
+        let missing_at_end = if last < group.last_slot { Some(last.next()) } else { None };
+        // Each unapplied value is a vote that an election may need, so all of them must be present and intact.
+        let lost = recovered.hole().or(missing_at_end).or(damaged);
         match lost {
             Some(slot) => Err(format!("The vote for slot {slot} of {} is lost", name_of(id))),
             None => Ok(()),
@@ -207,13 +249,15 @@ impl Salvager {
     ) -> GroupDamage {
         let SalvagedGroup { mut damaged, history, .. } = self.groups.remove(&uid).unwrap_or_default();
         let replacements: Vec<_> = damaged.keys().filter_map(|slot| Some((*slot, history.newest(*slot)?))).collect();
-        let mut damage = history.rebuild(uid, &self.gaps, recovered, index, (oldest_generation, is_witness));
+        let mut damage = history.rebuild(uid, &self.gaps, recovered, index, oldest_generation, is_witness);
         for (slot, newest) in replacements {
             let value = damaged.remove(&slot).expect("the slot was listed");
-            if slot > recovered.apply.slot || index.get(uid, slot.0).is_none_or(|at| at.record() != value.location) {
+            let is_indexed = index.get(uid, slot.0).is_some_and(|location| location.record() == value.location);
+            if slot > recovered.apply.slot || !is_indexed {
                 continue;
             }
             if newest.record() == value.location {
+                // No later record replaces the damaged one, so the slot has no location until it is repaired.
                 index.vacate(uid, slot.0);
                 damage.values.insert(slot, value);
             } else {
@@ -268,7 +312,8 @@ impl SalvagedGroup {
             recovered.apply = summary.apply;
         }
         let applied = recovered.apply.slot;
-        recovered.values.retain(|slot, (ballot, value)| {
+        // A doubtful value is still this replica's vote only if the summary lists the same ballot and origin.
+        recovered.values.retain(|slot, AcceptedValue { ballot, value }| {
             *slot > applied && (!doubtful.contains(slot) || summary.accepted.contains(&(*slot, *ballot, value.origin)))
         });
         recovered.promised = summary.promised;

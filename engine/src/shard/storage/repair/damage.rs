@@ -15,26 +15,39 @@ use crate::state::span::{Candidates, Span, SpanEnd};
 /// How many cuts [`splice`] tries. Each try could match the CRC by chance, once in 2^32 times.
 const CUTS_MAX: usize = 4;
 
+/// A WAL record in memory.
+pub(crate) struct OwnedRecord {
+    pub(crate) header: RecordHeader,
+    pub(crate) body: Vec<u8>,
+}
+
+/// A value from a peer that does not know the value to be chosen.
+pub(crate) struct BorrowedValue {
+    pub(super) value: Value<BatchHeader>,
+    pub(super) record: OwnedRecord,
+}
+
 /// A chosen value whose record is damaged.
 pub(crate) struct DamagedValue {
     pub(crate) location: RecordPlace,
     /// The packed ballot at which the value was accepted here; 0 if it was only learned.
     pub(crate) ballot: u64,
     /// The true header and the body as found. Only recovery sees the bytes of a damaged record.
-    pub(crate) remains: Option<(RecordHeader, Vec<u8>)>,
+    pub(crate) remains: Option<OwnedRecord>,
 }
 
 impl DamagedValue {
     /// Whether another replica's record for the same slot holds this value. A ballot proposes one value per slot.
     pub(super) fn is_in(&self, other: &RecordHeader) -> bool {
         let [_, ballot, origin, ..] = other.numbers;
-        self.ballot != 0 && self.ballot == ballot
-            || self.remains.as_ref().is_some_and(|(own, _)| own.numbers[2] == origin)
+        let has_same_ballot = self.ballot != 0 && self.ballot == ballot;
+        let has_same_origin = self.remains.as_ref().is_some_and(|own| own.header.numbers[2] == origin);
+        has_same_ballot || has_same_origin
     }
 
     /// The record, if the damage has spared its body.
-    pub(crate) fn good_copy(&self) -> Option<&(RecordHeader, Vec<u8>)> {
-        self.remains.as_ref().filter(|(header, body)| header.check_body(body).is_ok())
+    pub(crate) fn good_copy(&self) -> Option<&OwnedRecord> {
+        self.remains.as_ref().filter(|record| record.header.check_body(&record.body).is_ok())
     }
 }
 
@@ -61,7 +74,7 @@ pub(crate) struct GroupDamage {
     pub(crate) candidates: Candidates,
     pub(crate) start: Option<LostStart>,
     /// Peers' doubtful values for slots in the spans, with their records. They are written only once confirmed.
-    pub(crate) borrowed: BTreeMap<Slot, (Value<BatchHeader>, RecordHeader, Vec<u8>)>,
+    pub(crate) borrowed: BTreeMap<Slot, BorrowedValue>,
 }
 
 impl GroupDamage {
@@ -71,7 +84,8 @@ impl GroupDamage {
 
     /// The amount of damage, for metrics.
     pub(super) fn count(&self) -> u64 {
-        (self.values.len() + self.spans.len()) as u64 + u64::from(self.has_lost_start())
+        let count = (self.values.len() + self.spans.len()) as u64;
+        if self.has_lost_start() { count + 1 } else { count }
     }
 
     pub(super) fn has_lost_start(&self) -> bool {
@@ -100,18 +114,22 @@ impl GroupDamage {
     fn next_where(&self, from: Slot, is_wanted: impl Fn(Slot) -> bool) -> Option<Slot> {
         let in_spans = self.spans.iter().flat_map(|span| span.slots().start().0.max(from.0)..=span.slots().end().0);
         let wanted = in_spans.map(Slot).find(|slot| is_wanted(*slot));
-        self.values.range(from..).next().map(|(slot, _)| *slot).into_iter().chain(wanted).min()
+        let damaged = self.values.range(from..).next().map(|(slot, _)| *slot);
+        damaged.into_iter().chain(wanted).min()
     }
 
     /// Takes the records of the borrowed values that complete a span.
-    pub(super) fn take_confirmed(&mut self) -> Vec<(RecordHeader, Vec<u8>)> {
+    pub(super) fn take_confirmed(&mut self) -> Vec<OwnedRecord> {
         let mut borrowed = std::mem::take(&mut self.borrowed);
         borrowed.retain(|slot, _| self.is_in_span(*slot) && self.is_unknown(*slot));
-        let value_of = |slot| borrowed.get(&slot).map(|of| &of.0).or_else(|| Some(&self.candidates.get(&slot)?.value));
+        let value_of = |slot| match borrowed.get(&slot) {
+            Some(from_peer) => Some(&from_peer.value),
+            None => self.candidates.get(&slot).map(|candidate| &candidate.value),
+        };
         let complete = self.spans.iter().filter(|span| !borrowed.is_empty() && span.is_completed_by(value_of));
         let slots: Vec<Slot> = complete.flat_map(|span| borrowed.range(span.slots())).map(|(slot, _)| *slot).collect();
         self.borrowed = borrowed;
-        slots.iter().filter_map(|slot| self.borrowed.remove(slot)).map(|(_, header, body)| (header, body)).collect()
+        slots.iter().filter_map(|slot| self.borrowed.remove(slot)).map(|confirmed| confirmed.record).collect()
     }
 
     fn is_unknown(&self, slot: Slot) -> bool {
@@ -125,9 +143,15 @@ pub(super) fn splice(one: &[u8], other: &[u8], crc: u32) -> Option<Vec<u8>> {
     if one.len() != other.len() {
         return None;
     }
-    let differences: Vec<usize> = (0..one.len()).filter(|at| one[*at] != other[*at]).collect();
+    let differences: Vec<usize> = (0..one.len()).filter(|offset| one[*offset] != other[*offset]).collect();
     let mut cuts: Vec<_> = differences.windows(2).map(|pair| (Reverse(pair[1] - pair[0]), pair[1])).collect();
     cuts.sort_unstable();
-    let joined = |(_, cut): (_, usize)| [[&one[..cut], &other[cut..]], [&other[..cut], &one[cut..]]];
-    cuts.into_iter().take(CUTS_MAX).flat_map(joined).find(|parts| body_crc(parts) == crc).map(|parts| parts.concat())
+    for (_, cut) in cuts.into_iter().take(CUTS_MAX) {
+        for parts in [[&one[..cut], &other[cut..]], [&other[..cut], &one[cut..]]] {
+            if body_crc(&parts) == crc {
+                return Some(parts.concat());
+            }
+        }
+    }
+    None
 }

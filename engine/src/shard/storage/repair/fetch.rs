@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use synod_core::{Message, Slot};
 use synod_wal::record::RecordHeader;
 
-use super::damage::splice;
-use super::{GroupRepair, RepairState, Replacement};
+use super::damage::{BorrowedValue, OwnedRecord, splice};
+use super::{AppendedReplacement, GroupRepair, RepairState, Replacement};
 use crate::api::keep::Retention;
 use crate::api::outcome::NodeId;
 use crate::codec::persist::{base_record, kept_header};
@@ -90,7 +90,7 @@ impl Storage {
         cx: &Context,
         peers: &mut Peers,
     ) {
-        for (header, body) in repair.damage.take_confirmed() {
+        for OwnedRecord { header, body } in repair.damage.take_confirmed() {
             self.append_replacement(idx, repair, &header, &body, group);
         }
         let GroupRepair { damage, search, .. } = &mut *repair;
@@ -99,10 +99,11 @@ impl Storage {
         sources.retain(|peer| peers[*peer].is_up() && !peers.replica_of(group, *peer).is_witness());
         // A replica that has yet to learn the voters cannot tell whether it has asked all of them.
         let configuration = group.replica.configuration();
-        let has_all = (!configuration.voters.is_empty() || configuration.is_end())
+        let knows_voters = !configuration.voters.is_empty() || configuration.is_end();
+        let reaches_all = knows_voters
             && other_voters(group, cx).iter().all(|node| sources.iter().any(|peer| peers[*peer].node == *node));
         search.rounds = search.rounds.saturating_add(1);
-        search.rounds_with_all_voters = if has_all { search.rounds_with_all_voters.saturating_add(1) } else { 0 };
+        search.rounds_with_all_voters = if reaches_all { search.rounds_with_all_voters.saturating_add(1) } else { 0 };
         search.due_ns = cx.now_ns + if search.is_slow() { SLOW_ROUND_NS } else { ROUND_NS };
         // Doubtful values come last: they are usually confirmed once the missing ones have arrived.
         let missing = damage.next_missing(search.next).or_else(|| damage.next_missing(Slot::ZERO));
@@ -111,14 +112,23 @@ impl Storage {
         // The first slot keeps readers from the slots after it.
         let first = first.filter(|first| search.rounds > 1 && Some(*first) != slot);
         search.next = slot.map_or(Slot::ZERO, Slot::next);
-        if let Some(slot) = slot.filter(|_| search.rounds_with_all_voters == FAILED_ROUNDS) {
+        if let Some(slot) = slot
+            && search.rounds_with_all_voters == FAILED_ROUNDS
+        {
             tracing::error!(group = group.ids.id, %slot, "no replica has a good copy of a damaged WAL record");
         }
-        let slot = slot.filter(|slot| !self.copy_locally(idx, repair, *slot, group));
+        let mut requested = None;
+        if let Some(slot) = slot {
+            let is_copied = self.copy_locally(idx, repair, slot, group);
+            if !is_copied {
+                requested = Some(slot);
+            }
+        }
         for peer in sources {
             // A peer that has trimmed slot 1 responds with the state at the start of its log.
             let asks_start = repair.damage.start.is_some() && !repair.search.starts.contains_key(&peers[peer].node);
-            for from in slot.into_iter().chain(first).chain(asks_start.then_some(Slot(1))) {
+            let start = if asks_start { Some(Slot(1)) } else { None };
+            for from in [requested, first, start].into_iter().flatten() {
                 let request = Message::LearnRequest { from, bytes: REPAIR_REQUEST_BYTES };
                 peers[peer].push_control(|out| wire::append_message(out, uid, &request));
             }
@@ -132,7 +142,7 @@ impl Storage {
         let mut record = Vec::new();
         if let Some(entry) = group.replica.log().get(slot) {
             wire::append_learned(&mut record, group.ids.uid, slot, slot, Slot::ZERO, &entry.value);
-        } else if let Some((header, body)) = damaged.good_copy() {
+        } else if let Some(OwnedRecord { header, body }) = damaged.good_copy() {
             wire::append_record(&mut record, header, &[body]);
         } else {
             let is_reading = |purpose: &ReadPurpose| matches!(purpose, ReadPurpose::Reread { group } if *group == idx);
@@ -156,6 +166,7 @@ impl Storage {
         group: &Group,
     ) {
         let [slot, _, origin, _, _, client, sequence] = header.numbers;
+        // The replacement has no ballot and no commit index, so its replay raises no promise and counts as no vote.
         let learned =
             RecordHeader { kind: kind::LEARNED, numbers: [slot, 0, origin, 0, 0, client, sequence], ..*header };
         let slot = Slot(slot);
@@ -173,8 +184,8 @@ impl Storage {
         // value's index, which is unknown in a span; compaction copies a span's slots anew.
         let header = if repair.damage.is_in_span(slot) { learned } else { kept_header(&learned, group.index_at(slot)) };
         let (open, span) = self.frames.push(&header, &[body]);
-        open.tracked.push((idx, TrackedRecord::Replacement { slot }, span));
-        repair.appended.insert(slot, (Replacement::Value(value), None));
+        open.track(idx, TrackedRecord::Replacement { slot }, span);
+        repair.appended.insert(slot, AppendedReplacement { replacement: Replacement::Value(value), submitted: None });
     }
 
     /// Offers a verified record of a chosen value to the group's repair, if there is one.
@@ -187,10 +198,10 @@ impl Storage {
 
     /// Offers a peer's damaged copy of a slot's batch.
     pub(super) fn offer_damaged_copy(&mut self, idx: GroupIdx, slot: Slot, other: &[u8], group: &Group) {
-        if let Some((header, own)) = self.remains(idx, slot)
-            && let Some(body) = splice(own, other, header.body_crc)
+        if let Some(own) = self.remains(idx, slot)
+            && let Some(body) = splice(&own.body, other, own.header.body_crc)
         {
-            let header = *header;
+            let header = own.header;
             self.offer_copy(idx, &header, &body, group);
         }
     }
@@ -199,16 +210,20 @@ impl Storage {
     pub(super) fn offer_doubtful(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8], group: &Group) {
         let Some(GroupRepair { damage, search, .. }) = self.repairs.groups.get_mut(&idx) else { return };
         let slot = Slot(header.numbers[0]);
-        let bytes = damage.borrowed.values().map(|of| of.2.len()).sum::<usize>();
+        let borrowed_bytes = damage.borrowed.values().map(|borrowed| borrowed.record.body.len()).sum::<usize>();
+        // This replica knows that its damaged value is chosen, so the same value from a peer is a good copy.
         if damage.values.get(&slot).is_some_and(|damaged| damaged.is_in(header)) {
             return self.offer_copy(idx, header, body, group);
         }
-        if let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of)
-            && damage.is_in_span(slot)
-            && damage.candidates.get(&slot).is_none_or(|own| !own.is_chosen && own.value != value)
-            && bytes < BORROWED_BYTES_MAX
-            && damage.borrowed.insert(slot, (value, *header, body.to_vec())).is_none()
-        {
+        let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
+        let is_useful = damage.is_in_span(slot)
+            && damage.candidates.get(&slot).is_none_or(|own| !own.is_chosen && own.value != value);
+        if !is_useful || borrowed_bytes >= BORROWED_BYTES_MAX {
+            return;
+        }
+        let record = OwnedRecord { header: *header, body: body.to_vec() };
+        let is_new = damage.borrowed.insert(slot, BorrowedValue { value, record }).is_none();
+        if is_new {
             search.due_ns = 0;
             search.rounds = search.rounds.saturating_sub(1);
             search.rounds_with_all_voters = 0;
@@ -216,7 +231,7 @@ impl Storage {
     }
 
     /// The header and the damaged body of a slot's record, if recovery has kept them.
-    pub(super) fn remains(&self, idx: GroupIdx, slot: Slot) -> Option<&(RecordHeader, Vec<u8>)> {
+    pub(super) fn remains(&self, idx: GroupIdx, slot: Slot) -> Option<&OwnedRecord> {
         self.repairs.groups.get(&idx)?.damage.values.get(&slot)?.remains.as_ref()
     }
 
@@ -230,7 +245,10 @@ impl Storage {
     /// Replaces a lost start of the log with the earliest one that a peer has, or concludes that there is none.
     pub(super) fn replace_start(&mut self, idx: GroupIdx, repair: &mut GroupRepair, group: &Group, cx: &Context) {
         let GroupRepair { damage, search, appended } = repair;
-        let Some(lost) = damage.start.filter(|_| appended.is_empty()) else { return };
+        let Some(lost) = damage.start else { return };
+        if !appended.is_empty() {
+            return;
+        }
         let may_be_hidden = |state: &&ApplyState| {
             state.slot < lost.end.slot
                 && state.next_index < lost.end.next_index
@@ -243,14 +261,16 @@ impl Storage {
             Some(state) if is_complete || search.state() >= RepairState::Overdue => {
                 let (header, body) = base_record(group.ids.uid, state, true);
                 let (open, span) = self.frames.push(&header, &[&body]);
-                open.tracked.push((idx, TrackedRecord::Replacement { slot: state.slot }, span));
-                appended.insert(state.slot, (Replacement::Start(Box::new(state.clone())), None));
+                open.track(idx, TrackedRecord::Replacement { slot: state.slot }, span);
+                let replacement = Replacement::Start(Box::new(state.clone()));
+                appended.insert(state.slot, AppendedReplacement { replacement, submitted: None });
             }
             // The visible values may be the last copies: they stay, unless all other voters have trimmed them.
             None if lost.is_evident => {
-                damage
-                    .start
-                    .take_if(|_| is_complete && !voters.is_empty() || group.released_index() >= lost.end.next_index);
+                let is_trimmed_elsewhere = is_complete && !voters.is_empty();
+                if is_trimmed_elsewhere || group.released_index() >= lost.end.next_index {
+                    damage.start = None;
+                }
             }
             // Without another voter, nothing shows that the damaged segments may go.
             None if !voters.is_empty() && (is_complete || search.state() == RepairState::Failed) => damage.start = None,
@@ -274,13 +294,15 @@ impl Storage {
         let is_retained =
             !is_trimmed_elsewhere && self.is_retained(group, anchor.position(), RetentionWindow::UNLIMITED, cx);
         // `hold_entries` only saves peers a checkpoint transfer. In a quiet group it would block compaction for ever.
-        let blocker =
-            self.blocking_consumer(group, anchor.position(), 0, cx).or(is_retained.then_some(TrimBlocker::Retention));
-        if blocker.is_none() {
-            let first_index = anchor.next_index;
-            tracing::warn!(group = group.ids.id, first_index, "trimmed a log past a damaged record that nothing needs");
-            self.advance_log_start(group, anchor.slot, cx);
+        if let Some(blocker) = self.blocking_consumer(group, anchor.position(), 0, cx) {
+            return Some(blocker);
         }
-        blocker
+        if is_retained {
+            return Some(TrimBlocker::Retention);
+        }
+        let first_index = anchor.next_index;
+        tracing::warn!(group = group.ids.id, first_index, "trimmed a log past a damaged record that nothing needs");
+        self.advance_log_start(group, anchor.slot, cx);
+        None
     }
 }

@@ -25,9 +25,14 @@ impl Shard {
         let Self { cx, groups, storage, .. } = self;
         for (uid, mut damage) in found {
             let idx = groups.find_uid(uid).expect("the group was recovered");
-            damage.start.take_if(|_| retention_policy(&groups[idx], cx).is_none());
-            if let Some(start) = &mut damage.start {
-                start.is_evident |= start.follows_gap && storage.misses_retained_entries(idx, cx, groups);
+            if retention_policy(&groups[idx], cx).is_none() {
+                damage.start = None;
+            }
+            if let Some(start) = &mut damage.start
+                && start.follows_gap
+                && storage.misses_retained_entries(idx, cx, groups)
+            {
+                start.is_evident = true;
             }
             if !damage.is_empty() {
                 storage.repairs.groups.insert(idx, GroupRepair { damage, ..GroupRepair::default() });
@@ -108,7 +113,8 @@ impl Shard {
             return;
         }
         let index = group.delivery.machine_next;
-        match storage.repair_of_entry(idx, index, group).filter(|_| index < group.apply.next_index) {
+        let state = if index < group.apply.next_index { storage.repair_of_entry(idx, index, group) } else { None };
+        match state {
             Some(RepairState::Pending) => {}
             // A dropped group has no voters either, but nobody needs its entries.
             Some(state @ RepairState::Failed)
@@ -120,7 +126,9 @@ impl Shard {
             Some(_) => group.checkpoints.needs_fetch = group.checkpoints.supported,
             None => {
                 group.retention.replay_awaits_repair = false;
-                group.checkpoints.needs_fetch &= index < group.first_index();
+                if index >= group.first_index() {
+                    group.checkpoints.needs_fetch = false;
+                }
                 applier.replay_to_machine(idx, cx, groups, peers, storage);
             }
         }
@@ -186,22 +194,23 @@ impl Shard {
     pub(crate) fn decline_repair(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) {
         let Self { cx, groups, peers, storage, .. } = self;
         let group = &groups[idx];
-        let start = groups[idx].retention.reclaimed_to;
+        let start = group.retention.reclaimed_to;
         let damage = storage.repairs.groups.get(&idx).map(|repair| &repair.damage);
         let doubtful = damage.filter(|damage| damage.is_in_span(slot)).and_then(|damage| damage.candidates.get(&slot));
-        if let Some((_, body)) = storage.remains(idx, slot) {
+        if let Some(remains) = storage.remains(idx, slot) {
             let mut record = Vec::new();
-            wire::append_damaged(&mut record, group.ids.uid, slot, body);
+            wire::append_damaged(&mut record, group.ids.uid, slot, &remains.body);
             peers.send_records(peer, record);
-        } else if let Some(doubtful) =
-            doubtful.filter(|value| !value.is_chosen && !peers.replica_of(group, peer).is_witness())
+        } else if let Some(doubtful) = doubtful
+            && !doubtful.is_chosen
+            && !peers.replica_of(group, peer).is_witness()
         {
             storage.read_disk(vec![doubtful.location.record()], ReadPurpose::Doubtful { group: idx, peer });
         } else if slot <= start
             && !damage.is_some_and(GroupDamage::has_lost_start)
             && retention_policy(group, cx).is_some()
-            && let Some(anchor) =
-                group.anchor_at(start).filter(|anchor| anchor.sequence <= storage.writer.durable_through())
+            && let Some(anchor) = group.anchor_at(start)
+            && anchor.sequence <= storage.writer.durable_through()
         {
             storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
@@ -222,6 +231,7 @@ impl Shard {
         {
             let location = anchor.location;
             let first_index = anchor.next_index;
+            // The peer's log will begin after the damage, so this node may be the last with the earlier entries.
             sole_copies::claim(&mut groups[idx], first_index, cx, peers);
             storage.read_disk(vec![location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
