@@ -164,7 +164,7 @@ fn replay(
     salvager.check_votes(&recoverer, (config, spec.shard), groups.collect(), &spec.shard_table).map_err(|loss| {
         AssembleError::Damaged(format!("{damage}. {loss}, so this log must never be used for voting again"))
     })?;
-    salvager.collect_strays(source, &recovery).map_err(|error| AssembleError::Refused(error.to_string()))?;
+    salvager.scan_gaps_for_records(source, &recovery).map_err(|error| AssembleError::Refused(error.to_string()))?;
     let files: Vec<String> = salvager.segments().iter().map(|generation| source.name(*generation)).collect();
     tracing::error!(first = damage, ?files, "found damaged WAL records: no vote is lost, so they are being repaired");
     Ok(Replayed { recoverer, salvager: Some(salvager), recovery })

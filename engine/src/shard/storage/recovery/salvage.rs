@@ -138,7 +138,7 @@ impl Salvager {
     ///
     /// A stray may be a leftover from the file's previous use, so it never restores a promise or a vote. Its value or
     /// apply state only enters the group's [`History`], from which [`Self::finish`] rebuilds the log before the gap.
-    pub(crate) fn collect_strays(
+    pub(crate) fn scan_gaps_for_records(
         &mut self,
         source: &mut dyn SegmentSource,
         recovery: &Recovery,
