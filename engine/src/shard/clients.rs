@@ -193,7 +193,9 @@ impl Clients {
 
     pub(crate) fn queue_stream_read(&mut self, address: RequestAddress, read: StreamRead, cx: &mut Context) {
         let client = self.connections.get_mut(&address.connection);
-        if client.is_some_and(|client| client.streams.queue(address.request, read)) {
+        if let Some(client) = client
+            && client.streams.queue(address.request, read)
+        {
             self.streaming.insert(address.connection);
             cx.due.mark(Part::Reads);
         } else {
@@ -214,9 +216,10 @@ impl Clients {
         let mut reads = Vec::new();
         self.streaming.retain(|connection| {
             let client = self.connections.get_mut(connection).expect("a closed connection is not listed");
-            if client.has_stream_read() {
-                let address = |request| RequestAddress { connection: *connection, request };
-                reads.extend(client.streams.start().map(|(request, position)| (address(request), position)));
+            if client.has_stream_read()
+                && let Some((request, position)) = client.streams.start()
+            {
+                reads.push((RequestAddress { connection: *connection, request }, position));
             }
             client.streams.has_queued()
         });
@@ -376,8 +379,9 @@ impl Clients {
 
     /// Starts a large entry's upload. Any earlier upload was cancelled before this one's memory permit was taken.
     pub(crate) fn begin_upload(&mut self, connection: u64, key: UploadKey, permit: LargePermit, now_ns: u64) {
+        let (_, _, total_bytes) = key;
         // A growing buffer would leave its smaller copies with the allocator.
-        let bytes = Vec::with_capacity(key.2 as usize);
+        let bytes = Vec::with_capacity(total_bytes as usize);
         let earlier = self.uploads.insert(connection, Upload { key, bytes, permit, last_part_ns: now_ns });
         debug_assert!(earlier.is_none(), "a connection has at most one upload");
     }
@@ -391,6 +395,7 @@ impl Clients {
         bytes: &[u8],
         cx: &mut Context,
     ) -> Option<(Vec<u8>, LargePermit)> {
+        let (_, _, total_bytes) = key;
         let upload = self.uploads.get_mut(&address.connection);
         let Some(upload) = upload.filter(|upload| upload.key == key && upload.bytes.len() == offset) else {
             let text = "upload part is out of order or timed out: restart the upload".into();
@@ -399,13 +404,13 @@ impl Clients {
         };
         upload.bytes.extend_from_slice(bytes);
         upload.last_part_ns = cx.now_ns;
-        if upload.bytes.len() < key.2 as usize {
+        if upload.bytes.len() < total_bytes as usize {
             self.reply(address, &ReplyV1::Done, cx);
             return None;
         }
         let Upload { bytes, permit, .. } =
             self.uploads.remove(&address.connection).expect("the upload was found above");
-        debug_assert_eq!(bytes.len(), key.2 as usize, "the decoder rejects parts that end beyond the total");
+        debug_assert_eq!(bytes.len(), total_bytes as usize, "the decoder rejects parts that end beyond the total");
         Some((bytes, permit))
     }
 }

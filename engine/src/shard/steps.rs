@@ -28,7 +28,10 @@ impl Shard {
 
     /// Prefetches for the calls that are about to arrive, each given by its group and by whether it is a submission.
     pub(crate) fn expect_calls(&self, calls: impl Iterator<Item = (GroupId, bool)>) {
-        for (group, is_submission) in calls.take_while(|_| self.groups.are_many()) {
+        for (group, is_submission) in calls {
+            if !self.groups.are_many() {
+                return;
+            }
             match self.groups.find(group) {
                 Some(idx) if is_submission => {
                     self.groups.prefetch(PrefetchFor::Submit, idx);
@@ -54,10 +57,14 @@ impl Shard {
         }
     }
 
+    /// Proposes a batch by the shortcut. `None` if the shortcut does not apply.
     #[inline(never)]
     fn propose_next(&mut self, idx: GroupIdx, batch: BatchHeader, body: &[&[u8]]) -> Option<()> {
         let Self { cx, groups, peers, storage, catch_up, writes, .. } = self;
-        let group = Some(&mut groups[idx]).filter(|group| group.is_live())?;
+        let group = &mut groups[idx];
+        if !group.is_live() {
+            return None;
+        }
         let mut appended = None;
         let recipients = group.replica.propose_next(|seq, record| {
             let last = LastRecord { group: idx, seq, is_awaited: true };
@@ -91,7 +98,10 @@ impl Shard {
         body: &[u8],
     ) -> Option<()> {
         let Self { cx, groups, peers, storage, catch_up, writes, applier, reads, .. } = self;
-        let accept = decode_accept(header, body).filter(|_| !storage.memory_full())?;
+        let accept = decode_accept(header, body)?;
+        if storage.memory_full() {
+            return None;
+        }
         let group = &mut groups[idx];
         let batch = BatchHeader::of(header);
         let leader = peers.voter_on(group, peer)?;
@@ -102,7 +112,8 @@ impl Shard {
             |seq, record| {
                 let last = LastRecord { group: idx, seq, is_awaited: false };
                 let header = accept_header(header.uid, record, batch);
-                storage.append_value(last, &mut group.records, &header, &[body], cx).0
+                let (payload, _span) = storage.append_value(last, &mut group.records, &header, &[body], cx);
+                payload
             },
         )?;
         catch_up.record_live_traffic(cx);
@@ -117,7 +128,8 @@ impl Shard {
 
     /// Handles a vote in a live group.
     #[inline(always)]
-    pub(super) fn count_vote(&mut self, idx: GroupIdx, peer: PeerIdx, ack @ Ack { ballot, up_to, stable, .. }: Ack) {
+    pub(super) fn count_vote(&mut self, idx: GroupIdx, peer: PeerIdx, ack: Ack) {
+        let Ack { ballot, up_to, stable, .. } = ack;
         let group = &mut self.groups[idx];
         let member = self.peers.voter_on(group, peer).unwrap_or_else(|| self.peers.member_id_of(group, peer));
         if up_to > group.replica.log().chosen() {
@@ -126,8 +138,8 @@ impl Shard {
         }
         match group.replica.count_vote(member, ballot, up_to, stable) {
             Some(tally) => self.on_tally(idx, tally),
-            None => self.step_replica(idx, &[], move |r, out| {
-                r.receive_vote(member, Vote::Accepted { ballot, up_to, stable }, out)
+            None => self.step_replica(idx, &[], move |replica, out| {
+                replica.receive_vote(member, Vote::Accepted { ballot, up_to, stable }, out)
             }),
         }
         self.leadership.end_lingering(idx, &self.groups);

@@ -77,7 +77,8 @@ impl BundleReply {
         self.respond_alone(Err(error));
     }
 
-    /// Joins the response to the preceding submissions, if that is the last one that is ready.
+    /// Joins the last ready response if that ends just before this submission, both in the bundle and in the slot. The
+    /// client can then tell each submission's position and result by counting.
     pub(crate) fn succeed(self, committed: Committed, answer: Option<Vec<u8>>) {
         if answer.as_ref().is_none_or(|answer| answer.len() <= SHARED_ANSWER_BYTES_MAX)
             && let Some(last) = self.ready.lock().last_mut()

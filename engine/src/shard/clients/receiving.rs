@@ -16,8 +16,14 @@ pub(super) struct ReceiveBudget {
     free_bytes: usize,
     /// By connection.
     granted: BTreeMap<u64, Grant>,
-    /// Connections, with the sizes that they need.
-    waiting: VecDeque<(u64, usize)>,
+    /// Oldest first.
+    waiting: VecDeque<BufferRequest>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct BufferRequest {
+    connection: u64,
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -37,10 +43,14 @@ impl ReceiveBudget {
     pub(super) fn request(&mut self, connection: u64, bytes: Option<usize>, mut grant: impl FnMut(u64)) {
         match self.granted.remove(&connection) {
             Some(held) => self.free_bytes += held.bytes,
-            None => self.waiting.retain(|(other, _)| *other != connection),
+            None => self.waiting.retain(|request| request.connection != connection),
         }
-        self.waiting.extend(bytes.map(|bytes| (connection, bytes)));
-        while let Some(&(next, bytes)) = self.waiting.front().filter(|(_, bytes)| *bytes <= self.free_bytes) {
+        if let Some(bytes) = bytes {
+            self.waiting.push_back(BufferRequest { connection, bytes });
+        }
+        while let Some(&BufferRequest { connection: next, bytes }) = self.waiting.front()
+            && bytes <= self.free_bytes
+        {
             self.waiting.pop_front();
             self.free_bytes -= bytes;
             self.granted.insert(next, Grant { bytes, checks: 0, silent_checks: 0 });
@@ -49,11 +59,13 @@ impl ReceiveBudget {
     }
 
     pub(super) fn is_waiting(&self, connection: u64) -> bool {
-        self.waiting.iter().any(|(other, _)| *other == connection)
+        self.waiting.iter().any(|request| request.connection == connection)
     }
 
     pub(super) fn on_progress(&mut self, connection: u64) {
-        self.granted.entry(connection).and_modify(|grant| grant.silent_checks = 0);
+        if let Some(grant) = self.granted.get_mut(&connection) {
+            grant.silent_checks = 0;
+        }
     }
 
     /// A periodic check. Returns the stalled connections, if others wait for their buffers.
@@ -62,7 +74,8 @@ impl ReceiveBudget {
         for (connection, grant) in &mut self.granted {
             grant.checks += 1;
             grant.silent_checks += 1;
-            if !self.waiting.is_empty() && (grant.silent_checks > STALLED_CHECKS || grant.checks > FRAME_CHECKS_MAX) {
+            let is_stalled = grant.silent_checks > STALLED_CHECKS || grant.checks > FRAME_CHECKS_MAX;
+            if is_stalled && !self.waiting.is_empty() {
                 stalled.push(*connection);
             }
         }

@@ -39,10 +39,11 @@ impl SendBudget {
 
     /// Counts a response, even beyond the budget; `None` for a short one.
     pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> Option<SendCharge> {
-        (bytes > UNCOUNTED_BYTES).then(|| {
-            self.used.fetch_add(bytes, Ordering::Relaxed);
-            SendCharge { budget: Arc::clone(self), bytes }
-        })
+        if bytes <= UNCOUNTED_BYTES {
+            return None;
+        }
+        self.used.fetch_add(bytes, Ordering::Relaxed);
+        Some(SendCharge { budget: Arc::clone(self), bytes })
     }
 }
 
@@ -75,7 +76,9 @@ impl Backlog {
 
     /// A periodic check. Returns whether the client has stopped reading.
     pub(super) fn check(&mut self) -> bool {
-        self.silent_checks += u32::from(self.charge.is_some());
+        if self.charge.is_some() {
+            self.silent_checks += 1;
+        }
         self.silent_checks > STALLED_CHECKS
     }
 }

@@ -22,12 +22,23 @@ pub(crate) struct StreamPosition {
     pub(crate) binding: Binding,
 }
 
+#[derive(Debug)]
+struct Stream {
+    id: u32,
+    position: StreamPosition,
+}
+
+#[derive(Debug)]
+struct QueuedRead {
+    request: u64,
+    read: StreamRead,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Streams {
-    /// By stream id; the most recently used is last.
-    positions: Vec<(u32, StreamPosition)>,
-    /// Reads with their request ids.
-    queued: VecDeque<(u64, StreamRead)>,
+    /// The most recently used stream is last.
+    positions: Vec<Stream>,
+    queued: VecDeque<QueuedRead>,
     /// The request id of the read that is being served.
     serving: Option<u64>,
     /// The bytes that have entered the outbox since the last response to a stream.
@@ -37,9 +48,11 @@ pub(super) struct Streams {
 impl Streams {
     /// Returns false if too many reads are queued.
     pub(super) fn queue(&mut self, request: u64, read: StreamRead) -> bool {
-        let has_room = self.queued.len() < QUEUED_MAX;
-        self.queued.extend(has_room.then_some((request, read)));
-        has_room
+        if self.queued.len() >= QUEUED_MAX {
+            return false;
+        }
+        self.queued.push_back(QueuedRead { request, read });
+        true
     }
 
     pub(super) fn has_queued(&self) -> bool {
@@ -52,17 +65,17 @@ impl Streams {
 
     /// The id of the next read, and its start; `None` for an unknown stream.
     pub(super) fn start(&mut self) -> Option<(u64, Option<StreamPosition>)> {
-        let (request, StreamRead { group, stream, from_index }) = self.queued.pop_front()?;
-        let known = self.positions.extract_if(.., |(id, position)| (*id, position.group) == (stream, group)).next();
+        let QueuedRead { request, read: StreamRead { group, stream, from_index } } = self.queued.pop_front()?;
+        let known = self.positions.extract_if(.., |known| known.id == stream && known.position.group == group).next();
         let position = match (from_index, known) {
             (CONTINUES, None) => return Some((request, None)),
-            (CONTINUES, Some((_, position))) => position,
+            (CONTINUES, Some(known)) => known.position,
             (next_index, _) => StreamPosition { group, next_index, binding: Binding::on_first_use() },
         };
         if self.positions.len() == STREAMS_MAX {
             self.positions.remove(0);
         }
-        self.positions.push((stream, position.clone()));
+        self.positions.push(Stream { id: stream, position: position.clone() });
         self.serving = Some(request);
         Some((request, Some(position)))
     }
@@ -74,15 +87,18 @@ impl Streams {
 
     /// Advances a stream past the response that has just entered the outbox, or ends the stream.
     pub(super) fn on_reply(&mut self, request: u64, reply: &ReplyV1) {
-        if self.serving.take_if(|serving| *serving == request).is_none() {
+        if self.serving != Some(request) {
             return;
         }
+        self.serving = None;
         self.bytes_behind = Some(0);
         match (reply, self.positions.last_mut()) {
-            (ReplyV1::Entries { ends, .. }, Some((_, position))) => {
+            (ReplyV1::Entries { ends, .. }, Some(Stream { position, .. })) => {
                 position.next_index = position.next_index.saturating_add(ends.len() as u64);
             }
-            _ => drop(self.positions.pop()),
+            _ => {
+                self.positions.pop();
+            }
         }
     }
 }

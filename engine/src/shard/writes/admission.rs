@@ -72,7 +72,10 @@ impl Writes {
         } else if self.admission.has_timed_out(submitted_ns, cx.now_ns) {
             Err(self.overloaded(Overload::Wait))
         } else {
-            self.overload(group, bytes, cx, peers, storage).map_or(Ok(()), |what| Err(self.overloaded(what)))
+            match self.overload(group, bytes, cx, peers, storage) {
+                Some(limit) => Err(self.overloaded(limit)),
+                None => Ok(()),
+            }
         }
     }
 
@@ -153,7 +156,8 @@ impl Writes {
             mark(Mark::QueueExpired);
             let rejection = self.overloaded(Overload::Wait);
             let begun = self.queues[idx].open.front().is_some_and(OpenBatch::has_begun);
-            self.reject_from(idx, usize::from(begun), rejection);
+            let first_rejected = if begun { 1 } else { 0 };
+            self.reject_from(idx, first_rejected, rejection);
         }
     }
 

@@ -72,10 +72,14 @@ pub(crate) enum ProposalReply {
     ExecutedBatch(Box<dyn FnOnce(Result<ExecutedBatch, ProposeError>) + Send>),
     /// A submitter, on any node, that forwarded the proposal to this leader.
     Forwarded(Box<ForwardedAttempt>),
-    /// Likewise, this shard's submitter with a batch that is proposed as it is. With the flag, the state machine's
-    /// responses are reported, which make a verdict needless.
-    Submitted(Attempt, bool),
-    /// A forwarding node's submitter that waits for the responses of this replica's state machine.
+    /// This shard's submitter, with a batch that is proposed as it is. Unlike `Forwarded`, this needs no allocation.
+    Submitted {
+        attempt: Attempt,
+        /// Set by [`watch_batch`](super::Writes::watch_batch) when the batch takes effect. The submitter then gets the
+        /// state machine's responses instead of a verdict.
+        is_watched: bool,
+    },
+    /// A submitter, on any node, that waits for the responses of this replica's state machine. Proposes nothing.
     Watched(Box<ForwardedAttempt>),
     /// The submitter of requests with ids.
     Requests(Box<RequestReply>),
@@ -99,7 +103,7 @@ impl ProposalReply {
             | Self::FailedLocal(..)
             | Self::Client(..)
             | Self::Forwarded(_)
-            | Self::Submitted(..)
+            | Self::Submitted { .. }
             | Self::Watched(_)
             | Self::Requests(_) => {
                 unreachable!("these proposers are notified by the shard")

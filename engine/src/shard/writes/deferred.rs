@@ -15,26 +15,35 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 
+/// A group's deferred requests, oldest first, and their total bytes.
 #[derive(Default)]
-pub(crate) struct DeferredRequests {
-    /// Each group's deferred requests, and their total bytes.
-    groups: BTreeMap<GroupId, (VecDeque<WriteRequest>, usize)>,
+struct GroupRequests {
+    requests: VecDeque<WriteRequest>,
     bytes: usize,
 }
 
-/// The submission time and memory use of a request that writes to the log. Large entries have a separate budget.
-pub(super) fn age_and_bytes(request: &WriteRequest) -> (u64, usize) {
+#[derive(Default)]
+pub(crate) struct DeferredRequests {
+    groups: BTreeMap<GroupId, GroupRequests>,
+    bytes: usize,
+}
+
+fn submitted_ns(request: &WriteRequest) -> u64 {
     match request {
-        WriteRequest::Propose { submitted_ns, entries, permit: None, .. } => {
-            (*submitted_ns, size_of::<WriteRequest>() + entries.body_bytes())
-        }
-        WriteRequest::Requests { submitted_ns, attempt, permit: None, .. } => {
-            (*submitted_ns, size_of::<WriteRequest>() + attempt.entries.body_bytes())
-        }
         WriteRequest::Propose { submitted_ns, .. }
         | WriteRequest::Requests { submitted_ns, .. }
-        | WriteRequest::Session { submitted_ns, .. } => (*submitted_ns, size_of::<WriteRequest>()),
+        | WriteRequest::Session { submitted_ns, .. } => *submitted_ns,
     }
+}
+
+/// The memory use of a request. Large entries have a separate budget.
+fn bytes_of(request: &WriteRequest) -> usize {
+    let entry_bytes = match request {
+        WriteRequest::Propose { entries, permit: None, .. } => entries.body_bytes(),
+        WriteRequest::Requests { attempt, permit: None, .. } => attempt.entries.body_bytes(),
+        WriteRequest::Propose { .. } | WriteRequest::Requests { .. } | WriteRequest::Session { .. } => 0,
+    };
+    size_of::<WriteRequest>() + entry_bytes
 }
 
 impl DeferredRequests {
@@ -43,25 +52,25 @@ impl DeferredRequests {
     }
 
     pub(crate) fn requests(&self, group: GroupId) -> impl Iterator<Item = &WriteRequest> {
-        self.groups.get(&group).into_iter().flat_map(|(requests, _)| requests)
+        self.groups.get(&group).into_iter().flat_map(|queue| &queue.requests)
     }
 
     /// The groups that have deferred requests.
     pub(super) fn groups(&self) -> Vec<GroupId> {
-        debug_assert_eq!(self.bytes, self.groups.values().map(|(_, bytes)| bytes).sum::<usize>());
+        debug_assert_eq!(self.bytes, self.groups.values().map(|queue| queue.bytes).sum::<usize>());
         self.groups.keys().copied().collect()
     }
 
     /// Defers a write request. Returns the request if it exceeds a queue limit.
     pub(super) fn push(&mut self, group: GroupId, request: WriteRequest, cx: &Context) -> Option<WriteRequest> {
-        let (_, bytes) = age_and_bytes(&request);
-        let group_bytes = self.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
+        let bytes = bytes_of(&request);
+        let group_bytes = self.groups.get(&group).map_or(0, |queue| queue.bytes);
         if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || !has_queue_memory(group_bytes + bytes, self.bytes + bytes, cx)
         {
             return Some(request);
         }
         mark(Mark::ProposalDeferred);
-        let (requests, group_bytes) = self.groups.entry(group).or_default();
+        let GroupRequests { requests, bytes: group_bytes } = self.groups.entry(group).or_default();
         requests.push_back(request);
         *group_bytes += bytes;
         self.bytes += bytes;
@@ -70,8 +79,12 @@ impl DeferredRequests {
 
     /// Takes the group's oldest request if `is_ready` accepts its submission time.
     pub(crate) fn pop(&mut self, group: GroupId, is_ready: impl Fn(u64) -> bool) -> Option<WriteRequest> {
-        let (requests, group_bytes) = self.groups.get_mut(&group)?;
-        let (_, bytes) = requests.front().map(age_and_bytes).filter(|(submitted_ns, _)| is_ready(*submitted_ns))?;
+        let GroupRequests { requests, bytes: group_bytes } = self.groups.get_mut(&group)?;
+        let oldest = requests.front()?;
+        if !is_ready(submitted_ns(oldest)) {
+            return None;
+        }
+        let bytes = bytes_of(oldest);
         let request = requests.pop_front();
         *group_bytes -= bytes;
         self.bytes -= bytes;

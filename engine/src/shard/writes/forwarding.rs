@@ -5,6 +5,17 @@
 //! machine's responses come from the local replica or, without one, from replicas that watch the session ([`serving`]).
 //! This file sends and receives the messages.
 //!
+//! Who tells the submitter of a session's batch what became of the batch:
+//!
+//! | The batch | Reported by | With |
+//! |---|---|---|
+//! | is applied by the submitter's own replica | that replica | the responses |
+//! | is applied by a replica that watches the session | that replica | the responses |
+//! | has any outcome at a leader on another node | that leader | a verdict |
+//! | fails, or is a duplicate, at a leader on this shard | that leader | a verdict |
+//!
+//! Only the responses let a call succeed. A verdict ends the retries, or causes the next one.
+//!
 //! Invariants:
 //! - Any message may be lost. A loss delays a submission or loses its response, but never applies it twice.
 //! - A submitter is bound to one group's uid: its entries never reach the next group with the id.
@@ -32,7 +43,7 @@ use crate::api::batch::Entries;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::condition::Release;
-use crate::codec::wire::forwarding::{CommitPosition, FORWARDING, ForwardMessage, GroupName, Verdict};
+use crate::codec::wire::forwarding::{CommitPosition, FORWARDING, ForwardMessage, Verdict};
 use crate::shard::context::Context;
 use crate::shard::group::GroupIds;
 use crate::shard::groups::Groups;
@@ -69,7 +80,7 @@ impl SubmitterOrigin {
     }
 }
 
-/// The calls that submitters have completed in this turn.
+/// Calls that submitters have completed, with one batch or in a whole turn.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Completed {
     pub(super) calls: u32,
@@ -83,8 +94,20 @@ impl Completed {
     }
 }
 
-/// The verdicts on some requests of an attempt: its group, its number, and each client with its verdict.
-type RequestVerdicts = (GroupId, u64, Vec<(u64, Verdict)>);
+/// The verdict on a whole attempt.
+struct AttemptVerdict {
+    group: GroupId,
+    attempt: u64,
+    verdict: Verdict,
+}
+
+/// The verdicts on some requests of an attempt.
+struct RequestVerdicts {
+    group: GroupId,
+    attempt: u64,
+    /// Each client, with the verdict on its request.
+    verdicts: Vec<(u64, Verdict)>,
+}
 
 /// A shard's state for forwarding entries to leaders, and for reporting state machine responses to peers.
 #[derive(Default)]
@@ -92,8 +115,8 @@ pub(crate) struct Forwarding {
     submitters: Submitters,
     /// The last number assigned to a send attempt.
     number: u64,
-    /// The leaders' replies to batches that this shard forwarded.
-    verdicts: Vec<(GroupId, u64, Verdict)>,
+    /// This shard's verdicts on its own submitters' attempts. They wait here until the submitters' next step.
+    verdicts: Vec<AttemptVerdict>,
     request_verdicts: Vec<RequestVerdicts>,
     completed: Completed,
     deduplication: Deduplication,
@@ -113,7 +136,9 @@ impl Forwarding {
     /// Prefetches a group's first submitter.
     #[inline(always)]
     pub(crate) fn prefetch(&self, group: GroupId) {
-        self.submitters.first(group).into_iter().for_each(fetch_one);
+        if let Some(submitter) = self.submitters.first(group) {
+            fetch_one(submitter);
+        }
     }
 
     pub(crate) fn has_watchers(&self) -> bool {
@@ -172,14 +197,18 @@ impl Forwarding {
     }
 
     /// Passes an event to all of a group's submitters, and schedules them.
-    fn notify(&mut self, group: GroupId, event: impl FnMut(&mut Submitter)) {
+    fn notify(&mut self, group: GroupId, mut event: impl FnMut(&mut Submitter)) {
         if self.submitters.contains(group) {
-            self.submitters.update(group, |submitters| submitters.iter_mut().for_each(event));
+            self.submitters.update(group, |submitters| {
+                for submitter in submitters {
+                    event(submitter);
+                }
+            });
         }
     }
 
     /// Likewise, for the submitters of requests to this group, and not to another with its id.
-    fn notify_requests(&mut self, (group, uid): GroupName, mut event: impl FnMut(&mut RequestSubmitter)) {
+    fn notify_requests(&mut self, group: GroupId, uid: Option<u128>, mut event: impl FnMut(&mut RequestSubmitter)) {
         self.notify(group, |submitter| {
             if uid.is_none_or(|uid| uid == submitter.uid)
                 && let Some(requests) = submitter.requests()
@@ -189,16 +218,17 @@ impl Forwarding {
         });
     }
 
-    /// Likewise, for those of sessions. `event` returns the number of calls that it has completed, and their send time.
+    /// Likewise, for those of sessions. `event` returns the calls that it has completed.
     fn notify_sessions(
         &mut self,
-        (group, uid): GroupName,
-        mut event: impl FnMut(&mut SessionSubmitter) -> Option<(u32, u64)>,
+        group: GroupId,
+        uid: Option<u128>,
+        mut event: impl FnMut(&mut SessionSubmitter) -> Option<Completed>,
     ) {
         let mut completed = self.completed;
         self.notify(group, |submitter| {
             if uid.is_none_or(|uid| uid == submitter.uid)
-                && let Some((calls, sent_ns)) = submitter.session().and_then(&mut event)
+                && let Some(Completed { calls, sent_ns }) = submitter.session().and_then(&mut event)
             {
                 completed.add(calls, sent_ns);
             }
@@ -206,9 +236,10 @@ impl Forwarding {
         self.completed = completed;
     }
 
-    fn on_request_verdicts(&mut self, (group, attempt, verdicts): RequestVerdicts, now_ns: u64) {
-        self.notify_requests((group, None), |submitter| {
-            for (client, verdict) in verdicts.iter() {
+    fn on_request_verdicts(&mut self, verdicts: RequestVerdicts, now_ns: u64) {
+        let RequestVerdicts { group, attempt, verdicts } = verdicts;
+        self.notify_requests(group, None, |submitter| {
+            for (client, verdict) in &verdicts {
                 submitter.on_verdict(attempt, *client, verdict, now_ns);
             }
         });
@@ -217,25 +248,33 @@ impl Forwarding {
     /// Passes state machine responses to the group's submitters.
     fn on_responses(
         &mut self,
-        name: GroupName,
+        group: GroupId,
+        uid: Option<u128>,
         kind_fields: KindFields,
         position: CommitPosition,
         mut responses: Vec<Option<Vec<u8>>>,
         now_ns: u64,
     ) {
-        self.notify_sessions(name, |submitter| submitter.on_responses(kind_fields, position, &mut responses, now_ns));
+        self.notify_sessions(group, uid, |submitter| {
+            submitter.on_responses(kind_fields, position, &mut responses, now_ns)
+        });
     }
 
-    /// The submitter, if any, that awaits the responses to a batch applied here.
+    /// The submitter, if any, that awaits the responses to a batch applied here. This shard's own submitter also learns
+    /// that its batch has taken effect, and stops resending the batch.
     fn find_watcher(
         &mut self,
         ids: &GroupIds,
         kind_fields: KindFields,
         position: CommitPosition,
     ) -> Option<SubmitterOrigin> {
-        let own = self.submitters.of(ids.id).filter(|submitter| submitter.uid == ids.uid);
-        if own.filter_map(Submitter::session).any(|submitter| submitter.on_chosen(kind_fields, position)) {
-            return Some(SubmitterOrigin::Here);
+        for submitter in self.submitters.of_group(ids.id) {
+            if submitter.uid == ids.uid
+                && let Some(session) = submitter.session()
+                && session.on_chosen(kind_fields, position)
+            {
+                return Some(SubmitterOrigin::Here);
+            }
         }
         let watch = self
             .watches
@@ -271,16 +310,19 @@ impl Writes {
 
     /// Queues a submission with the group's submitter, or fails it if a queue limit is reached.
     pub(crate) fn submit_entries(&mut self, group: GroupId, mut submission: Submission, cx: &Context, groups: &Groups) {
-        let uid = match groups.current_uid(group, cx) {
-            _ if cx.stopping => return submission.fail(Rejection::Stopping.into()),
-            Some(uid) if submission.binding().bind(uid) => uid,
-            Some(_) => return submission.fail(Rejection::GroupDropped.into()),
-            None => return submission.fail(Rejection::UnknownGroup.into()),
-        };
+        let uid = groups.current_uid(group, cx);
+        if cx.stopping {
+            return submission.fail(Rejection::Stopping.into());
+        }
+        let Some(uid) = uid else { return submission.fail(Rejection::UnknownGroup.into()) };
+        if !submission.binding().bind(uid) {
+            return submission.fail(Rejection::GroupDropped.into());
+        }
         let config = &cx.config;
         let idle_ns = config.session_idle_seconds.saturating_mul(1_000_000_000);
         if submission.id.is_some() {
-            // A retry must not arrive after the group has expired the request id.
+            // A retry must not arrive after the group has expired the request id, so retries end after half its
+            // lifetime.
             let last_ns = cx.now_ns.saturating_add(config.request_id_seconds.saturating_mul(500_000_000));
             submission.deadline_ns = submission.deadline_ns.min(last_ns);
         }
@@ -288,13 +330,18 @@ impl Writes {
         self.forwarding.submitters.update(group, |submitters| {
             let group_bytes = bytes_of(submitters) + submission.bytes();
             // The submitters of an earlier group with the id fail in their next step.
-            let is_current = |of: &Submitter| of.uid == uid;
-            let i = submitters.iter().position(|of| is_current(of) && of.takes(&submission)).unwrap_or_else(|| {
-                submitters.reserve_exact(1);
-                submitters.push(Submitter::new(uid, &submission));
-                submitters.len() - 1
-            });
-            if submitters.iter().all(|of| group_bytes > of.bytes_max()) {
+            let is_current = |submitter: &Submitter| submitter.uid == uid;
+            let existing =
+                submitters.iter().position(|submitter| is_current(submitter) && submitter.takes(&submission));
+            let i = match existing {
+                Some(i) => i,
+                None => {
+                    submitters.reserve_exact(1);
+                    submitters.push(Submitter::new(uid, &submission));
+                    submitters.len() - 1
+                }
+            };
+            if submitters.iter().all(|submitter| group_bytes > submitter.bytes_max()) {
                 submission.fail(Overload::Group.rejection().into());
             } else if !has_queue_memory(group_bytes, bytes + submission.bytes(), cx) {
                 submission.fail(Overload::Memory.rejection().into());
@@ -318,7 +365,8 @@ fn request_watches(group: GroupId, submitter: &mut SessionSubmitter, groups: &Gr
     let Some(session) = submitter.session else { return };
     let connection = |peer: PeerIdx| {
         let state = &peers[peer];
-        Some(PeerConnection { peer, connection: state.connection.filter(|_| state.fitness.supports_forwarding())? })
+        let connection = state.connection?;
+        state.fitness.supports_forwarding().then_some(PeerConnection { peer, connection })
     };
     let connected: Vec<PeerConnection> =
         replica_peers(group, groups, peers).into_iter().filter_map(connection).collect();
@@ -340,8 +388,11 @@ fn route(
         return Some(Ok(Route { peer: None, epoch }));
     }
     let (leader, epoch) = locator.leader(group, cx.now_ns, groups, peers)?;
-    let route = peers.runs(leader.peer, Release::Forwarding)?.then_some(Route { peer: Some(leader), epoch });
-    Some(route.ok_or(SubmitError::NeedsUpgrade(peers[leader.peer].node)))
+    if peers.runs(leader.peer, Release::Forwarding)? {
+        Some(Ok(Route { peer: Some(leader), epoch }))
+    } else {
+        Some(Err(SubmitError::NeedsUpgrade(peers[leader.peer].node)))
+    }
 }
 
 /// Sends a forwarding message without payload, if the peer supports forwarding.
@@ -356,7 +407,8 @@ pub(crate) fn send_forwarding(peer: PeerIdx, group: GroupId, message: &ForwardMe
 /// Queues a message with entries or responses as bulk data. Drops the message if the outbox is full.
 fn send_forwarding_with(
     peer: PeerIdx,
-    (id, uid): (GroupId, u128),
+    id: GroupId,
+    uid: u128,
     message: &ForwardMessage,
     tail: &Entries,
     peers: &mut Peers,

@@ -8,7 +8,7 @@ use synod_core::{Ballot, Slot};
 
 use super::Writes;
 use super::batches::{ProposalReply, ProposalRun};
-use super::proposals::GroupProposals;
+use super::proposals::{Completion, DeferredOutcome, GroupProposals};
 use crate::api::outcome::{Committed, Outcome, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
@@ -44,6 +44,7 @@ impl Writes {
             }
             self.scheduler.on_slot_applied(batch, now_ns);
             self.admission.record_slot_latency(now_ns.saturating_sub(batch.times.closed));
+            // Another leader's value in the slot means that this batch has not taken effect there.
             let is_ours = origin == batch.origin && batch.slot == slot;
             let mut first = match effect {
                 Effect::Entries { first_index } => first_index,
@@ -51,6 +52,7 @@ impl Writes {
             };
             let runs = std::mem::take(&mut batch.runs);
             in_flight.pop_front();
+            // The runs are in the order of their entries, so each proposer gets the indexes of its own.
             for run in runs {
                 let count = run.count;
                 let outcome = match effect {
@@ -89,15 +91,16 @@ impl Writes {
         applier: &Applier,
     ) {
         let index = group.apply.next_index - 1;
+        // No outcome overtakes a deferred one of its group.
         if self.queues[idx].deferred_outcomes.is_empty() && !applier.awaits_machine(group, index) {
-            self.proposals.completions.push((run, idx, outcome));
+            self.proposals.completions.push(Completion { run, idx, outcome });
             return;
         }
         mark(Mark::OutcomeHeld);
         if self.queues[idx].deferred_outcomes.is_empty() {
             self.proposals.deferring.push(idx);
         }
-        self.queues[idx].deferred_outcomes.push_back((index, run, outcome));
+        self.queues[idx].deferred_outcomes.push_back(DeferredOutcome { index, run, outcome });
     }
 
     /// Fails entries that were never proposed, while earlier ones may still be in flight.
@@ -105,6 +108,7 @@ impl Writes {
         let GroupProposals { open, in_flight, .. } = &mut self.queues[idx];
         let earlier =
             open.back_mut().map(|batch| &mut batch.runs).or(in_flight.back_mut().map(|batch| &mut batch.runs));
+        // A producer gets its outcomes in order, so its failure waits in the last batch before it.
         match (&run.reply, earlier) {
             (&ProposalReply::Local(producer), Some(runs)) => {
                 runs.push(ProposalRun { reply: ProposalReply::FailedLocal(producer, Box::new(error)), ..run });
@@ -118,8 +122,10 @@ impl Writes {
     pub(super) fn queue_failure(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError) {
         let deferred = &mut self.queues[idx].deferred_outcomes;
         match deferred.back() {
-            Some(&(index, ..)) => deferred.push_back((index, run, Err(error))),
-            None => self.proposals.completions.push((run, idx, Err(error))),
+            Some(&DeferredOutcome { index, .. }) => {
+                deferred.push_back(DeferredOutcome { index, run, outcome: Err(error) })
+            }
+            None => self.proposals.completions.push(Completion { run, idx, outcome: Err(error) }),
         }
     }
 
@@ -130,9 +136,9 @@ impl Writes {
         }
         self.proposals.deferring.retain(|idx| {
             let outcomes = &self.queues[*idx].deferred_outcomes;
-            let count = outcomes.partition_point(|(index, ..)| !applier.awaits_machine(&groups[*idx], *index));
+            let count = outcomes.partition_point(|deferred| !applier.awaits_machine(&groups[*idx], deferred.index));
             let outcomes = &mut self.queues[*idx].deferred_outcomes;
-            self.proposals.completions.extend(outcomes.drain(..count).map(|(_, run, outcome)| (run, *idx, outcome)));
+            self.proposals.completions.extend(outcomes.drain(..count).map(|deferred| deferred.release(*idx)));
             !outcomes.is_empty()
         });
     }
@@ -144,7 +150,7 @@ impl Writes {
         self.forwarding.upkeep.forget(idx);
         self.proposals.deferring.retain(|other| *other != idx);
         let outcomes = std::mem::take(&mut self.queues[idx].deferred_outcomes);
-        self.proposals.completions.extend(outcomes.into_iter().map(|(_, run, outcome)| (run, idx, outcome)));
+        self.proposals.completions.extend(outcomes.into_iter().map(|deferred| deferred.release(idx)));
         assert!(self.queues[idx].is_empty(), "a removed group's proposals have failed");
         self.queues.reset(idx);
     }

@@ -31,6 +31,27 @@ use crate::state::requests::block::OpenBlock;
 /// How many closed `Proposer`s a shard remembers.
 pub(crate) const CLOSED_PROPOSERS_MAX: usize = 4096;
 
+/// An outcome that is ready for its proposer.
+pub(super) struct Completion {
+    pub(super) run: ProposalRun,
+    pub(super) idx: GroupIdx,
+    pub(super) outcome: Outcome,
+}
+
+/// An outcome that waits until the state machine has applied the entry at `index`.
+pub(super) struct DeferredOutcome {
+    pub(super) index: u64,
+    pub(super) run: ProposalRun,
+    pub(super) outcome: Outcome,
+}
+
+impl DeferredOutcome {
+    #[inline]
+    pub(super) fn release(self, idx: GroupIdx) -> Completion {
+        Completion { run: self.run, idx, outcome: self.outcome }
+    }
+}
+
 /// A shard's proposals, from admission until their outcome is delivered.
 #[derive(Default)]
 pub(crate) struct Proposals {
@@ -51,7 +72,7 @@ pub(crate) struct Proposals {
     /// The times of applied slots that are not in the histograms yet.
     pub(super) times: Repeats<SlotTimes>,
     /// Outcomes awaiting delivery.
-    pub(super) completions: Vec<(ProposalRun, GroupIdx, Outcome)>,
+    pub(super) completions: Vec<Completion>,
     /// Entries reported as committed in this event loop turn.
     pub(super) completed: u64,
     /// `Proposer`s closed by a rejection, oldest first. The rejection notifies the owner, so the list only has to cover
@@ -67,7 +88,7 @@ pub(crate) struct Proposals {
 pub(crate) struct GroupProposals {
     pub(super) in_flight: Queue<InFlightBatch>,
     /// Outcomes deferred until the state machine has applied their indexes.
-    pub(super) deferred_outcomes: VecDeque<(u64, ProposalRun, Outcome)>,
+    pub(super) deferred_outcomes: VecDeque<DeferredOutcome>,
     pub(super) backoff: Backoff,
     /// In the shard's list of groups with open batches.
     pub(super) dirty: bool,
@@ -156,7 +177,7 @@ impl Writes {
     /// index.
     pub(crate) fn expect_responses(&self, group: &Group, slot: Slot, origin: Ballot, first: u64) {
         let oldest = self.queues[group.idx].in_flight.front();
-        let Some(batch) = oldest.filter(|batch| (batch.slot, batch.origin) == (slot, origin)) else { return };
+        let Some(batch) = oldest.filter(|batch| batch.slot == slot && batch.origin == origin) else { return };
         let mut index = first;
         for run in &batch.runs {
             if matches!(
@@ -171,12 +192,7 @@ impl Writes {
 
     /// An open batch with room for `entries` more entries totalling `bytes`. Opens a new batch if the last one is full
     /// or cannot be shared.
-    pub(super) fn batch_for(
-        &mut self,
-        idx: GroupIdx,
-        (entries, bytes): (usize, usize),
-        cx: &Context,
-    ) -> &mut OpenBatch {
+    pub(super) fn batch_for(&mut self, idx: GroupIdx, entries: usize, bytes: usize, cx: &Context) -> &mut OpenBatch {
         let fits = |batch: &OpenBatch| {
             batch.kind_fields.is_none()
                 && batch.large.is_none()
@@ -243,7 +259,8 @@ impl Writes {
         &mut self,
         group: &Group,
         runs: ProposalRuns,
-        (entries, bytes): (u32, usize),
+        entries: u32,
+        bytes: usize,
         rank: Option<u64>,
         times: SlotTimes,
     ) {
@@ -305,6 +322,7 @@ impl Writes {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;
             mark(Mark::FlightUnknown);
+            // The next leader may still choose the slot, so this is no rejection.
             let error = ProposeError::Unknown;
             for run in batch.runs {
                 self.queue_failure(idx, run, error);

@@ -89,8 +89,12 @@ impl RequestExpiry {
 
     pub(super) fn take_due(&mut self, now_ns: u64) -> Option<(GroupIdx, Deadline)> {
         let running_ns = self.running.tick(now_ns);
-        let first = self.deadlines.first_entry().filter(|first| first.key().0 <= running_ns)?;
-        let ((due_ns, idx), deadline) = first.remove_entry();
+        let first = self.deadlines.first_entry()?;
+        let &(due_ns, idx) = first.key();
+        if due_ns > running_ns {
+            return None;
+        }
+        let deadline = first.remove();
         if self.newest_ns.get(&idx) == Some(&due_ns) {
             self.newest_ns.remove(&idx);
         }

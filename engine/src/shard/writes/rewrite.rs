@@ -59,9 +59,10 @@ impl Group {
             return Ok(Cow::Borrowed(entry));
         }
         let has_state = !self.lacks_state();
-        let Some(machine) = self.delivery.machine_mut().filter(|_| has_state) else {
+        let machine = match self.delivery.machine_mut() {
+            Some(machine) if has_state => machine,
             // The state machine awaits or restores a checkpoint, or is on an apply thread.
-            return Err(Overload::Machine.rejection());
+            _ => return Err(Overload::Machine.rejection()),
         };
         match machine.before_propose(entry) {
             Ok(None) => Ok(Cow::Borrowed(entry)),
@@ -106,11 +107,13 @@ impl Group {
         if entries.len() == 1 {
             return vec![0];
         }
-        (0..)
-            .zip(entries.iter())
-            .filter(|(_, entry)| self.rewrite_entry(entry, reasons).is_err())
-            .map(|(i, _)| i)
-            .collect()
+        let mut rejected = Vec::new();
+        for (position, entry) in (0..).zip(entries.iter()) {
+            if self.rewrite_entry(entry, reasons).is_err() {
+                rejected.push(position);
+            }
+        }
+        rejected
     }
 }
 

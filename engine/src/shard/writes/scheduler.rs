@@ -92,7 +92,8 @@ impl Scheduler {
         // On a fast disk, a second frame would only queue, closed to the light slots that arrive meanwhile.
         let stays_open =
             || self.sharing.is_isolating(now_ns) && frames.open() <= 1 && frames.in_flight() > 0 && self.disk.is_fast();
-        if queued == 0 && frames.open() == 0 || !storage.writer().may_start_frame() || stays_open() {
+        let has_nothing = queued == 0 && frames.open() == 0;
+        if has_nothing || !storage.writer().may_start_frame() || stays_open() {
             return u64::MAX;
         }
         // A second frame without the bulk would take the place of the one that keeps the disk busy.
@@ -103,22 +104,26 @@ impl Scheduler {
 
     /// The time until which the proposals wait, unless an event ends the delay first.
     pub(super) fn delays_proposals(&self, queued: usize, now_ns: u64) -> Option<u64> {
-        let for_callers = self.refill.wait(now_ns).map(|(until_ns, _)| until_ns);
-        for_callers
-            .or_else(|| self.rounds.delay(self.disk.overlapping_ns(), now_ns))
-            .filter(|_| queued < FRAME_WORTH_BYTES)
+        if queued >= FRAME_WORTH_BYTES {
+            return None;
+        }
+        match self.refill.wait(now_ns) {
+            Some(wait) => Some(wait.until_ns),
+            None => self.rounds.delay(self.disk.overlapping_ns(), now_ns),
+        }
     }
 
     /// When a batch that waits only for the spacing of slots, bursts or overtaking is due.
     pub(crate) fn next_slot_ns(&self, now_ns: u64) -> u64 {
         let pass_ns = self.sharing.overtaking.due_ns().unwrap_or(u64::MAX).max(now_ns);
-        let burst_ns = Some(self.sharing.budget.next_slot_ns()).filter(|due_ns| *due_ns > now_ns);
-        burst_ns.into_iter().chain(self.window.next_slot_ns(now_ns)).fold(pass_ns, u64::min)
+        let slot_ns = self.window.next_slot_ns(now_ns).map_or(pass_ns, |window_ns| window_ns.min(pass_ns));
+        let burst_ns = self.sharing.budget.next_slot_ns();
+        if burst_ns > now_ns { slot_ns.min(burst_ns) } else { slot_ns }
     }
 
     /// How many more proposals and submissions would end the delay; 0 if no number would.
     pub(crate) fn awaited_proposals(&self, now_ns: u64) -> u32 {
-        self.refill.wait(now_ns).map_or(0, |(_, missing)| missing)
+        self.refill.wait(now_ns).map_or(0, |wait| wait.missing)
     }
 
     /// Whether a write may block the shard's thread, which could then not start an overlapping frame.
@@ -130,7 +135,7 @@ impl Scheduler {
 /// Events.
 impl Scheduler {
     pub(crate) fn on_tick(&mut self, peers: &Peers, now_ns: u64) {
-        self.sharing.adapt(self.disk.lone_ns(), peers, now_ns);
+        self.sharing.adapt(self.disk.lone_ns(), self.disk.shortest_ns(), peers, now_ns);
     }
 
     pub(crate) fn on_proposals(&mut self, calls: u32) {
@@ -150,7 +155,7 @@ impl Scheduler {
     pub(super) fn on_slot_applied(&mut self, batch: &InFlightBatch, now_ns: u64) {
         self.window.on_committed(batch.bytes);
         self.rounds.end(&batch.times);
-        self.sharing.budget.on_chosen((batch.ticket, batch.bytes), now_ns.saturating_sub(batch.times.closed), now_ns);
+        self.sharing.budget.on_chosen(batch.ticket, batch.bytes, now_ns.saturating_sub(batch.times.closed), now_ns);
     }
 
     pub(super) fn on_leadership_lost(&mut self) {

@@ -9,6 +9,7 @@ use super::batches::{OpenBatch, ProposalReply, ProposalRun, WriteRequest};
 use super::deferred::awaits_rewrite_hook;
 use super::forwarding::serving::ForwardedAttempt;
 use super::large::LargeEntry;
+use super::proposals::Completion;
 use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
 use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_MAX, SESSION_BYTES};
@@ -33,10 +34,12 @@ impl Shard {
         let mut totals = Repeats::default();
         while !self.writes.proposals.completions.is_empty() {
             let mut completions = std::mem::take(&mut self.writes.proposals.completions);
-            for (run, idx, outcome) in completions.drain(..) {
+            for Completion { run, idx, outcome } in completions.drain(..) {
                 let outcome =
                     if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
-                self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
+                if outcome.is_ok() {
+                    self.writes.proposals.completed += u64::from(run.count);
+                }
                 // Forwarded entries are counted by the leader, not by replicas that only report responses.
                 let is_counted = match &run.reply {
                     ProposalReply::Watched(_) => false,
@@ -53,6 +56,7 @@ impl Shard {
                 {
                     self.cx.phases.total.record_weighted(ns, entries);
                 }
+                // These callers may propose again at once, so the scheduler may wait for them.
                 let is_caller = matches!(
                     run.reply,
                     ProposalReply::Each(_)
@@ -81,8 +85,9 @@ impl Shard {
                         committed,
                         answers: self.groups[idx].delivery.responses.take_all(committed),
                     })),
-                    ProposalReply::Submitted(attempt, is_watched) => {
-                        let own = ForwardedAttempt::own(&self.groups[idx], attempt, is_watched);
+                    ProposalReply::Submitted { attempt, is_watched } => {
+                        let mut own = ForwardedAttempt::own(&self.groups[idx], attempt);
+                        own.is_watched = is_watched;
                         self.writes.finish_attempt(&own, outcome, &self.cx, &self.groups, &mut self.peers)
                     }
                     ProposalReply::Requests(reply) => {
@@ -93,6 +98,7 @@ impl Shard {
                     }
                 }
             }
+            // Delivering an outcome may have queued others. The emptied buffer is reused for them.
             completions.append(&mut self.writes.proposals.completions);
             self.writes.proposals.completions = completions;
         }
@@ -115,6 +121,7 @@ impl Shard {
             let Some(refused) = self.writes.deferred.push(group, request, &self.cx) else { return };
             request = refused;
         } else if self.writes.deferred.has_requests() {
+            // The group's deferred requests go first, which keeps a proposer's batches in order.
             self.resume_group(group);
             debug_assert!(self.writes.deferred.requests(group).next().is_none(), "no request overtakes a deferred one");
         }
@@ -135,20 +142,23 @@ impl Shard {
                 let count = entries.len() as u32;
                 let proposer = handle.map(|(id, _)| id);
                 let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: proposer };
-                let proposed = match self.groups.find(group) {
-                    None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
-                    Some(idx) => match handle {
-                        Some((id, epoch)) if !self.writes.proposer_is_open(id, idx, epoch, &self.groups) => {
-                            Err((run, Rejection::HandleClosed))
-                        }
-                        _ => self.propose_user_entries(idx, entries, kind_fields, run, permit).inspect_err(|_| {
-                            if let Some(id) = proposer {
-                                self.writes.close_proposer(id);
-                            }
-                            self.writes.expiry.spare_session(&self.groups[idx], kind_fields);
-                        }),
-                    },
+                let Some(idx) = self.groups.find(group) else {
+                    let rejection = self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers);
+                    return self.report_rejection(Err((run, rejection)));
                 };
+                if let Some((id, epoch)) = handle
+                    && !self.writes.proposer_is_open(id, idx, epoch, &self.groups)
+                {
+                    return self.report_rejection(Err((run, Rejection::HandleClosed)));
+                }
+                let proposed = self.propose_user_entries(idx, entries, kind_fields, run, permit);
+                if proposed.is_err() {
+                    // The `Proposer`'s later entries must fail too, or they would commit after a gap.
+                    if let Some(id) = proposer {
+                        self.writes.close_proposer(id);
+                    }
+                    self.writes.expiry.spare_session(&self.groups[idx], kind_fields);
+                }
                 self.report_rejection(proposed);
             }
             WriteRequest::Requests { sender, attempt, submitted_ns, permit } => {
@@ -342,7 +352,7 @@ impl Shard {
                 OpenBatch { entries, runs: [run].into(), kind_fields, opened_ns: now_ns, large: None, requests: None };
             self.writes.queues[idx].open.push_back(batch);
         } else {
-            let batch = self.writes.batch_for(idx, (entries.len(), entries.bytes.len()), &self.cx);
+            let batch = self.writes.batch_for(idx, entries.len(), entries.bytes.len(), &self.cx);
             batch.entries.append(&entries);
             batch.runs.push(run);
         }
@@ -369,9 +379,10 @@ impl Shard {
             let permit = self.writes.large.budget.admit(&entries)?;
             return self.propose_large(idx, entries, None, run(), permit).map_err(|(_, rejection)| rejection);
         }
-        let batch = self.writes.batch_for(idx, (1, entry.len()), &self.cx);
+        let batch = self.writes.batch_for(idx, 1, entry.len(), &self.cx);
         batch.entries.append_one(entry);
         match batch.runs.last_mut() {
+            // A producer's entries with consecutive tags share a run, and so an outcome.
             Some(ProposalRun { reply: ProposalReply::Local(last), tag: first, count, submitted_ns, handle: None })
                 if *last == producer && *first + u64::from(*count) == tag && *submitted_ns == now_ns =>
             {
@@ -397,9 +408,9 @@ impl Shard {
             return Err((run, rejection));
         }
         // At `sessions_max` a new session replaces another.
-        let adds =
+        let adds_session =
             request == SessionRequest::Open && (group.apply.sessions.len() as u64) < self.writes.expiry.sessions_max;
-        if adds
+        if adds_session
             && group.replica.epoch().is_some()
             && !self.storage.admit_to_summary(SESSION_BYTES, &self.cx, &self.groups)
         {

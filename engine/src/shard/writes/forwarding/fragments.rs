@@ -13,10 +13,16 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName};
 use crate::shard::peers::Peers;
 
+/// An encoded message, and how many of its bytes are sent.
+struct Outgoing {
+    body: Vec<u8>,
+    sent: usize,
+}
+
 #[derive(Default)]
 pub(crate) struct Fragments {
-    /// By connection: the encoded messages, and how much of each is sent.
-    queued: BTreeMap<u64, VecDeque<(Vec<u8>, usize)>>,
+    /// By connection, oldest first.
+    queued: BTreeMap<u64, VecDeque<Outgoing>>,
     queued_bytes: usize,
     bytes_max: Option<usize>,
     arriving: BTreeMap<u64, Vec<u8>>,
@@ -38,7 +44,7 @@ impl Fragments {
             let mut body = Vec::with_capacity(tail.body_bytes() + 128);
             message.append(group, tail, &mut body);
             self.queued_bytes += body.len();
-            self.queued.entry(connection).or_default().push_back((body, 0));
+            self.queued.entry(connection).or_default().push_back(Outgoing { body, sent: 0 });
         }
         has_room
     }
@@ -47,12 +53,12 @@ impl Fragments {
     pub(crate) fn send(&mut self, fragment_bytes: usize, peers: &mut Peers) {
         self.queued.retain(|connection, messages| {
             let Some(peer) = peers.peer_by_connection(*connection) else {
-                self.queued_bytes -= messages.iter().map(|(body, _)| body.len()).sum::<usize>();
+                self.queued_bytes -= messages.iter().map(|message| message.body.len()).sum::<usize>();
                 return false;
             };
             let outbox = &mut peers[peer].outbox;
             while outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2
-                && let Some((body, sent)) = messages.front_mut()
+                && let Some(Outgoing { body, sent }) = messages.front_mut()
             {
                 let piece = &body[*sent..body.len().min(*sent + fragment_bytes)];
                 if outbox.push_bulk([Chunk::Owned(frame_of(piece, body.len()))]).is_err() {

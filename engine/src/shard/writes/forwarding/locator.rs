@@ -14,10 +14,16 @@ use crate::state::peer_idx::PeerIdx;
 /// How long a lookup, and the connections to the group's nodes, outlive the last call.
 const IDLE_NS: u64 = 10_000_000_000;
 
+#[derive(Clone, Copy)]
+struct KnownLeader {
+    node: NodeId,
+    epoch: u64,
+}
+
 #[derive(Default)]
 struct Lookup {
-    /// With its epoch.
-    leader: Option<(NodeId, u64)>,
+    leader: Option<KnownLeader>,
+    /// When the replicas may be asked again.
     repeat_ns: u64,
     used_ns: u64,
 }
@@ -39,11 +45,15 @@ impl Locator {
     ) -> Option<(PeerConnection, u64)> {
         let (peer, epoch) = match groups.find(id).map(|idx| &groups[idx]).filter(|group| group.replica.votes()) {
             Some(group) => {
-                group.replica.leader().and_then(|of| Some((peers.peer_of(group, of.member())?, of.pack())))?
+                let ballot = group.replica.leader()?;
+                (peers.peer_of(group, ballot.member())?, ballot.pack())
             }
             None => self.look_up(id, now_ns, groups, peers)?,
         };
-        let connection = peers[peer].connection.filter(|_| peers[peer].is_up())?;
+        let connection = peers[peer].connection?;
+        if !peers[peer].is_up() {
+            return None;
+        }
         Some((PeerConnection { peer, connection }, epoch))
     }
 
@@ -51,11 +61,12 @@ impl Locator {
         let lookup = self.lookups.entry(id).or_default();
         let replicas = replica_peers(id, groups, peers);
         lookup.used_ns = now_ns;
-        if let Some((node, epoch)) = lookup.leader
+        if let Some(KnownLeader { node, epoch }) = lookup.leader
             && let Some(peer) = replicas.iter().find(|peer| peers[**peer].node == node && peers[**peer].is_up())
         {
             return Some((*peer, epoch));
-        } else if now_ns >= lookup.repeat_ns {
+        }
+        if now_ns >= lookup.repeat_ns {
             lookup.leader = None;
             lookup.repeat_ns = now_ns + RETRY_NS;
             for peer in replicas {
@@ -67,14 +78,18 @@ impl Locator {
     }
 
     pub(super) fn on_leads(&mut self, id: GroupId, node: NodeId, epoch: u64) {
-        self.lookups
-            .entry(id)
-            .and_modify(|of| of.leader = of.leader.filter(|known| known.1 > epoch).or(Some((node, epoch))));
+        if let Some(lookup) = self.lookups.get_mut(&id)
+            && lookup.leader.is_none_or(|known| known.epoch <= epoch)
+        {
+            lookup.leader = Some(KnownLeader { node, epoch });
+        }
     }
 
     /// The supposed leader has not served a call.
     pub(crate) fn on_miss(&mut self, id: GroupId) {
-        self.lookups.entry(id).and_modify(|lookup| lookup.leader = None);
+        if let Some(lookup) = self.lookups.get_mut(&id) {
+            lookup.leader = None;
+        }
     }
 
     /// The groups whose nodes this shard needs connections to.

@@ -88,16 +88,19 @@ pub(crate) struct Relay {
     number: u64,
     relayed: BTreeMap<u64, Relayed>,
     check_ns: u64,
-    /// A channel, because callbacks cannot reach the shard.
-    served: (Sender<ServedCall>, Receiver<ServedCall>),
-    /// An upper bound on the callbacks that may still send. While it is 0, no turn checks the channel.
+    /// The results of served calls pass through a channel, because callbacks cannot reach the shard.
+    served_tx: Sender<ServedCall>,
+    served_rx: Receiver<ServedCall>,
+    /// Only a guard that lets a turn skip the channel while the count is 0. Counts the callbacks whose result has not
+    /// been received. A callback that is dropped without being called leaves the count too high, which only costs those
+    /// checks.
     serving: Cell<usize>,
 }
 
 impl Default for Relay {
     fn default() -> Self {
-        let served = crossbeam_channel::unbounded();
-        Self { number: 0, relayed: BTreeMap::new(), check_ns: 0, served, serving: Cell::new(0) }
+        let (served_tx, served_rx) = crossbeam_channel::unbounded();
+        Self { number: 0, relayed: BTreeMap::new(), check_ns: 0, served_tx, served_rx, serving: Cell::new(0) }
     }
 }
 
@@ -145,17 +148,20 @@ impl Relay {
         caller: Caller,
         served: impl FnOnce(T) -> Served + Send + 'static,
     ) -> Callback<T> {
-        let sender = self.served.0.clone();
+        let sender = self.served_tx.clone();
         self.serving.set(self.serving.get() + 1);
         Box::new(move |result| drop(sender.send((group, caller, served(result)))))
     }
 
     pub(crate) fn has_served(&self) -> bool {
-        self.serving.get() > 0 && !self.served.1.is_empty()
+        self.serving.get() > 0 && !self.served_rx.is_empty()
     }
 
     pub(crate) fn next_served(&self) -> Option<ServedCall> {
-        let served = self.has_served().then(|| self.served.1.try_recv().ok())??;
+        if !self.has_served() {
+            return None;
+        }
+        let served = self.served_rx.try_recv().ok()?;
         self.serving.set(self.serving.get() - 1);
         Some(served)
     }

@@ -33,7 +33,7 @@ impl RequestAttempt {
         Self { number: attempt.number, epoch: attempt.epoch, requests: vec![request], entries }
     }
 
-    /// The message and its entries. A leader that does not `share_slots` takes one request, in its release's form.
+    /// The message and its entries. A leader that cannot share slots takes one request, in its release's form.
     pub(super) fn into_message(self, shares_slots: bool) -> (ForwardMessage, Entries) {
         let Self { number, epoch, requests, entries } = self;
         if shares_slots {

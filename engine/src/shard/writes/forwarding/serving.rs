@@ -3,7 +3,7 @@
 
 use synod_core::{Ballot, Body, Slot};
 
-use super::{SubmitterOrigin, send_forwarding, send_forwarding_with};
+use super::{AttemptVerdict, SubmitterOrigin, send_forwarding, send_forwarding_with};
 use crate::api::answers::RequestResponses;
 use crate::api::batch::Entries;
 use crate::api::limits::{ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
@@ -32,16 +32,16 @@ pub(crate) struct ForwardedAttempt {
     pub(super) attempt: Attempt,
     /// The positions of the entries that `before_propose` rejected.
     pub(in crate::shard::writes) refused: Vec<u32>,
-    /// The state machine's responses are reported, which make a verdict needless.
-    pub(super) is_watched: bool,
+    /// The submitter gets the state machine's responses instead of a verdict. See [`Writes::watch_batch`].
+    pub(in crate::shard::writes) is_watched: bool,
 }
 
 impl ForwardedAttempt {
-    /// An attempt of this shard's submitter.
+    /// An attempt of this shard's submitter, which is not watched yet.
     #[inline]
-    pub(crate) fn own(group: &Group, attempt: Attempt, is_watched: bool) -> Self {
+    pub(crate) fn own(group: &Group, attempt: Attempt) -> Self {
         let GroupIds { id, uid, .. } = group.ids;
-        Self { origin: SubmitterOrigin::Here, group: id, uid, attempt, refused: Vec::new(), is_watched }
+        Self { origin: SubmitterOrigin::Here, group: id, uid, attempt, refused: Vec::new(), is_watched: false }
     }
 }
 
@@ -55,35 +55,42 @@ impl Group {
 
 impl Writes {
     /// The reply to a forwarded batch that is not proposed: a rejection only if no other attempt can take effect.
-    pub(crate) fn rejection(&self, group: GroupId, attempt: Attempt, obstacle: Obstacle, groups: &Groups) -> Verdict {
+    fn rejection_verdict(&self, group: GroupId, attempt: Attempt, obstacle: Obstacle, groups: &Groups) -> Verdict {
         if self.may_take_effect(group, attempt, groups) { Verdict::Retry } else { Verdict::Rejected(obstacle) }
     }
 
-    /// Reports the outcome of a forwarded batch to its sender.
+    /// Reports the outcome of a forwarded batch to its submitter: the responses if the batch is watched and has taken
+    /// effect, and otherwise a verdict.
     pub(crate) fn finish_attempt(
         &mut self,
-        of: &ForwardedAttempt,
+        forwarded: &ForwardedAttempt,
         outcome: Outcome,
         cx: &Context,
         groups: &Groups,
         peers: &mut Peers,
     ) {
-        let ForwardedAttempt { origin, group, uid, attempt, ref refused, is_watched } = *of;
+        let ForwardedAttempt { origin, group, uid, attempt, ref refused, is_watched } = *forwarded;
         if is_watched && let Ok(committed) = outcome {
             let local = groups.find(group).map(|idx| &groups[idx]).filter(|local| local.ids.uid == uid);
-            let responses =
-                local.map(|local| (local.delivery.responses.take_all(committed), local.has_skipped(committed)));
-            let responses = if let Some((responses, false)) = responses { responses } else { Vec::new() };
+            // An empty list tells the submitter that the responses are lost.
+            let mut responses = Vec::new();
+            if let Some(local) = local {
+                let taken = local.delivery.responses.take_all(committed);
+                if !local.has_skipped(committed) {
+                    responses = taken;
+                }
+            }
             if origin == SubmitterOrigin::Here {
                 self.forwarding.on_responses(
-                    (group, Some(uid)),
+                    group,
+                    Some(uid),
                     attempt.kind_fields,
                     CommitPosition::of(committed),
                     responses,
                     cx.now_ns,
                 );
             } else {
-                self.send_responses(of, committed, &responses, peers);
+                self.send_responses(forwarded, committed, &responses, peers);
             }
             return;
         }
@@ -92,8 +99,12 @@ impl Writes {
             Err(ProposeError::Duplicate) => Verdict::Committed(None),
             Err(ProposeError::SessionExpired) => Verdict::SessionExpired,
             Err(ProposeError::Superseded | ProposeError::OutOfSession | ProposeError::Unknown) => Verdict::Retry,
-            Err(ProposeError::Rejected(rejection)) => obstacle_of(rejection, group, origin, refused, groups, peers)
-                .map_or(Verdict::NotLeader, |obstacle| self.rejection(group, attempt, obstacle, groups)),
+            Err(ProposeError::Rejected(rejection)) => {
+                match obstacle_of(rejection, group, origin, refused, groups, peers) {
+                    Some(obstacle) => self.rejection_verdict(group, attempt, obstacle, groups),
+                    None => Verdict::NotLeader,
+                }
+            }
         };
         let is_expired = verdict == Verdict::Retry && has_expired(group, attempt, groups);
         let verdict = if is_expired { Verdict::SessionExpired } else { verdict };
@@ -108,13 +119,14 @@ impl Writes {
         responses: &[Option<Vec<u8>>],
         peers: &mut Peers,
     ) {
-        let (SubmitterOrigin::Peer(connection), Some(peer)) = (to.origin, to.origin.peer(peers)) else { return };
+        let SubmitterOrigin::Peer(connection) = to.origin else { return };
+        let Some(peer) = to.origin.peer(peers) else { return };
         let kind_fields = to.attempt.kind_fields;
         let position = CommitPosition::of(committed);
         let fit_messages = responses.chunks(1).all(|response| packed_bytes(response) <= LARGE_ENTRY_BYTES_MAX);
         if responses.is_empty() || !fit_messages || !peers.both_run(peer, Release::SharedRequests) {
             let message = ForwardMessage::Applied { kind_fields, position };
-            return send_forwarding_with(peer, (to.group, to.uid), &message, &pack_answers(responses), peers);
+            return send_forwarding_with(peer, to.group, to.uid, &message, &pack_answers(responses), peers);
         }
         let mut rest = responses.chunks(1).peekable();
         let mut offset = 0;
@@ -138,12 +150,17 @@ impl Writes {
     /// Whether another attempt of the same batch has taken effect, or still may. A leader with an open epoch has
     /// applied everything chosen under earlier leaders, and their remaining proposals are void.
     fn may_take_effect(&self, id: GroupId, attempt: Attempt, groups: &Groups) -> bool {
-        let Some(idx) = groups.find(id).filter(|_| groups.leader_epoch(id) == Some(attempt.epoch)) else { return true };
+        let Some(idx) = groups.find(id) else { return true };
+        if groups.leader_epoch(id) != Some(attempt.epoch) {
+            // Only the leader of the attempt's epoch knows about all other attempts.
+            return true;
+        }
         let group = &groups[idx];
         let log = group.replica.log();
         let sessions = &group.apply.sessions;
         let in_log = group.convert_session_id(Some(attempt.kind_fields)).expect("a session was passed");
         let session = in_log.session();
+        // An ended session no longer shows whether it has committed the batch.
         let is_decided = !sessions.contains(session) || sessions.has_committed(session, in_log.first_sequence(), 1);
         let is_proposed = |slot| {
             let body = log.get(Slot(slot)).map(|entry| &entry.value.body);
@@ -154,6 +171,7 @@ impl Writes {
             WriteRequest::Propose { kind_fields, .. } => *kind_fields == Some(attempt.kind_fields),
             _ => false,
         };
+        // Another attempt may be at any stage: applied, proposed, queued or deferred.
         !attempt.opens_session()
             && (is_decided
                 || (group.apply.slot.0 + 1..=log.last().0).any(is_proposed)
@@ -171,14 +189,18 @@ impl Writes {
     ) {
         if origin == SubmitterOrigin::Here {
             // The submitter may be in its step, in which no event reaches it.
-            self.forwarding.verdicts.push((group, attempt, verdict));
+            self.forwarding.verdicts.push(AttemptVerdict { group, attempt, verdict });
         } else if let Some(peer) = origin.peer(peers) {
             send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, peers);
         }
     }
 
-    /// Called when a batch of a session takes effect. If a submitter awaits the responses from this
-    /// replica, returns where to report them, unless the slot's own proposal does that.
+    /// Called when a batch of a session takes effect. If a submitter awaits the responses from this replica, arranges
+    /// for one report of them.
+    ///
+    /// If this shard has proposed the slot for its own submitter, that proposal is about to get an outcome anyway. It
+    /// is marked as watched, so that [`Self::finish_attempt`] reports the responses instead of a verdict. Otherwise the
+    /// result says where to report the responses, and the caller queues an outcome for that.
     pub(crate) fn watch_batch(
         &mut self,
         group: &Group,
@@ -189,17 +211,28 @@ impl Writes {
         let origin = self.forwarding.find_watcher(&group.ids, kind_fields, CommitPosition::of(committed))?;
         mark(Mark::SubmissionWatched);
         group.delivery.responses.expect(committed.first_index, committed.count);
-        let own =
-            self.queues[group.idx].in_flight.get_mut(0).filter(|of| (of.slot.0, of.origin) == (committed.slot, ballot));
-        match own.filter(|_| origin == SubmitterOrigin::Here).and_then(|of| Some(&mut of.runs.first_mut()?.reply)) {
-            Some(ProposalReply::Submitted(_, is_watched)) => *is_watched = true,
-            Some(ProposalReply::Forwarded(own)) if own.origin == origin => own.is_watched = true,
-            _ => {
-                let attempt = Attempt { number: 0, epoch: 0, kind_fields };
-                return Some(ForwardedAttempt { origin, ..ForwardedAttempt::own(group, attempt, true) }.into());
+        let oldest = self.queues[group.idx].in_flight.get_mut(0);
+        if origin == SubmitterOrigin::Here
+            && let Some(batch) = oldest
+            && batch.slot.0 == committed.slot
+            && batch.origin == ballot
+            && let Some(run) = batch.runs.first_mut()
+        {
+            match &mut run.reply {
+                ProposalReply::Submitted { is_watched, .. } => {
+                    *is_watched = true;
+                    return None;
+                }
+                ProposalReply::Forwarded(forwarded) if forwarded.origin == origin => {
+                    forwarded.is_watched = true;
+                    return None;
+                }
+                _ => {}
             }
         }
-        None
+        // Responses find their batch by session and sequence number, so they need no attempt number or epoch.
+        let attempt = Attempt { number: 0, epoch: 0, kind_fields };
+        Some(Box::new(ForwardedAttempt { origin, is_watched: true, ..ForwardedAttempt::own(group, attempt) }))
     }
 }
 
@@ -215,7 +248,9 @@ pub(super) fn obstacle_of(
 ) -> Option<Obstacle> {
     match rejection {
         Rejection::Overloaded { what, retry_after_ms } => Some(Obstacle::Overloaded(what as u8, retry_after_ms)),
-        Rejection::Refused => closure(group, origin, groups, peers).or_else(|| Some(Obstacle::Refused(refused.into()))),
+        Rejection::Refused => {
+            closed_log_obstacle(group, origin, groups, peers).or_else(|| Some(Obstacle::Refused(refused.into())))
+        }
         Rejection::TooLarge => Some(Obstacle::TooLarge),
         Rejection::GroupDropped => Some(Obstacle::GroupDropped),
         Rejection::NotLeader { .. } | Rejection::UnknownGroup | Rejection::HandleClosed | Rejection::Stopping => None,
@@ -223,25 +258,25 @@ pub(super) fn obstacle_of(
 }
 
 /// The obstacle if the log is sealed or has an exclusive writer, in a form that the submitter's release knows.
-fn closure(group: GroupId, origin: SubmitterOrigin, groups: &Groups, peers: &Peers) -> Option<Obstacle> {
-    Some(match groups[groups.find(group)?].apply.control().refusal(0)? {
-        _ if origin.peer(peers).is_some_and(|peer| !peers[peer].fitness.supports_log_calls()) => {
-            Obstacle::Refused(vec![0])
-        }
-        LogError::Sealed => Obstacle::Sealed,
-        _ => Obstacle::Fenced,
-    })
+fn closed_log_obstacle(group: GroupId, origin: SubmitterOrigin, groups: &Groups, peers: &Peers) -> Option<Obstacle> {
+    let refusal = groups[groups.find(group)?].apply.control().refusal(0)?;
+    if origin.peer(peers).is_some_and(|peer| !peers[peer].fitness.supports_log_calls()) {
+        return Some(Obstacle::Refused(vec![0]));
+    }
+    match refusal {
+        LogError::Sealed => Some(Obstacle::Sealed),
+        _ => Some(Obstacle::Fenced),
+    }
 }
 
 /// Whether this leader knows that the forwarded batch's session has ended.
 fn has_expired(group: GroupId, attempt: Attempt, groups: &Groups) -> bool {
-    let idx = groups
-        .find(group)
-        .filter(|_| is_session(attempt.kind_fields.client) && groups.leader_epoch(group) == Some(attempt.epoch));
-    idx.is_some_and(|idx| {
-        let group = &groups[idx];
-        !group.apply.sessions.contains(attempt.kind_fields.session().toggle_prefix(group.kind.session_id_prefix()))
-    })
+    let Some(idx) = groups.find(group) else { return false };
+    if !is_session(attempt.kind_fields.client) || groups.leader_epoch(group) != Some(attempt.epoch) {
+        return false;
+    }
+    let group = &groups[idx];
+    !group.apply.sessions.contains(attempt.kind_fields.session().toggle_prefix(group.kind.session_id_prefix()))
 }
 
 /// Whether both the replica and its state machine have applied these entries.
@@ -253,8 +288,14 @@ pub(super) fn has_applied(group: &Group, committed: Committed, applier: &Applier
 /// The cached responses to a request that this replica has applied.
 pub(super) fn cached_responses(group: &Group, committed: Committed, cx: &Context) -> Option<RequestResponses> {
     if !group.has_machine() {
-        return (!cx.is_witness()).then(|| smallvec::smallvec![None; committed.count as usize]);
+        if cx.is_witness() {
+            return None;
+        }
+        return Some(smallvec::smallvec![None; committed.count as usize]);
     }
-    let responses = group.delivery.responses.cached(committed.first_index).filter(|_| !group.has_skipped(committed));
-    responses.filter(|responses| responses.len() == committed.count as usize)
+    let responses = group.delivery.responses.cached(committed.first_index)?;
+    if group.has_skipped(committed) || responses.len() != committed.count as usize {
+        return None;
+    }
+    Some(responses)
 }

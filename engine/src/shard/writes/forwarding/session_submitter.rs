@@ -1,5 +1,8 @@
 //! A node's plain submissions to one group. They are merged into batches, and sequenced in a session.
 //!
+//! A batch keeps its sequence numbers over all attempts, and the session applies a batch only if its numbers are the
+//! next ones. So a repeated attempt has no second effect, and no batch overtakes an earlier one.
+//!
 //! Invariants:
 //! - A sequence number is reused for other entries only after a leader has confirmed that no attempt with it can take
 //!   effect, at an epoch no lower than that of any attempt.
@@ -12,9 +15,9 @@ use std::time::Duration;
 use smallvec::SmallVec;
 use synod_core::Queue;
 
-use super::RESPONSE_TIMEOUT_NS;
 use super::submission::Submission;
-use super::submitter::Route;
+use super::submitter::{Route, TrustedEpoch};
+use super::{Completed, RESPONSE_TIMEOUT_NS};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, GROUP_QUEUE_BYTES_MAX, POSITIONS_MAX};
 use crate::api::outcome::{Committed, Overload, Rejection};
@@ -37,6 +40,9 @@ const REMOTE_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The expected size of a response before any is known.
 const UNKNOWN_RESPONSE_BYTES: usize = 64 << 10;
 
+/// Attempts are numbered from 1.
+const NO_ATTEMPT: u64 = 0;
+
 type Responses = Vec<Option<Vec<u8>>>;
 
 #[derive(Default)]
@@ -46,9 +52,9 @@ struct Batch {
     count: u32,
     submissions: SmallVec<[Submission; 1]>,
     created_ns: u64,
-    /// The batches that were in flight then.
+    /// The number of batches that were in flight when this one was created.
     ahead: usize,
-    /// The number of the latest send attempt; 0 once that has failed.
+    /// The number of the latest send attempt; [`NO_ATTEMPT`] once that has failed, or the route has changed.
     attempt: u64,
     /// Send attempts that may have taken effect, or still may.
     open_attempts: u32,
@@ -61,10 +67,11 @@ struct Batch {
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum BatchState {
+    /// The outcome is not known yet, so the batch is resent when it is due.
     #[default]
     Open,
     /// A leader reported the batch committed, at this local time.
-    Committed(Option<CommitPosition>, u64),
+    Committed { position: Option<CommitPosition>, since_ns: u64 },
     /// The local state machine is about to apply the batch.
     Applying(CommitPosition),
 }
@@ -78,7 +85,7 @@ impl Batch {
     fn positions(&mut self) -> impl Iterator<Item = (&mut Submission, Option<Committed>)> {
         let mut position = match self.state {
             BatchState::Open => None,
-            BatchState::Committed(position, _) => position,
+            BatchState::Committed { position, .. } => position,
             BatchState::Applying(position) => Some(position),
         };
         self.submissions.iter_mut().map(move |submission| {
@@ -99,6 +106,7 @@ impl Batch {
         }
     }
 
+    /// Gives each submission the responses to its own entries. The responses are in the order of the entries.
     fn complete(&mut self, responses: Responses) {
         if responses.len() != self.count as usize {
             return self.fail_matching(|_| true);
@@ -108,7 +116,12 @@ impl Batch {
             let own = responses.by_ref().take(submission.entries.len());
             match submission.reply.take().zip(committed) {
                 Some((reply, committed)) => reply.succeed(committed, own),
-                None => own.for_each(drop),
+                // The caller has timed out. Its responses are skipped, or the next caller would get them.
+                None => {
+                    for response in own {
+                        drop(response);
+                    }
+                }
             }
         }
     }
@@ -130,8 +143,8 @@ pub(super) struct SessionSubmitter {
     depth: Depth,
     pub(super) session: Option<SessionId>,
     next_sequence: SequenceNumber,
-    /// The highest leader epoch of any send attempt in this session.
-    highest_epoch: u64,
+    /// Decides which rejections are final in this session.
+    trusted_epoch: TrustedEpoch,
     /// The numbers of the unanswered attempts to open a session.
     openings: Vec<u64>,
     /// The route of the last send attempt.
@@ -195,7 +208,7 @@ impl SessionSubmitter {
     fn forget_session(&mut self) {
         self.session = None;
         self.next_sequence = SequenceNumber::FIRST;
-        self.highest_epoch = 0;
+        self.trusted_epoch = TrustedEpoch::default();
         self.paused_until_ns = 0;
         self.openings.clear();
         self.watching.clear();
@@ -204,10 +217,9 @@ impl SessionSubmitter {
     pub(super) fn on_migrated(&mut self) {
         self.route = None;
         self.openings.clear();
-        // At this epoch, a rejection says nothing about the attempts of the old shard.
-        self.highest_epoch += 1;
+        self.trusted_epoch.on_migrated();
         for batch in self.in_flight.iter_mut() {
-            batch.attempt = 0;
+            batch.attempt = NO_ATTEMPT;
         }
         self.watching.clear();
     }
@@ -226,10 +238,12 @@ impl SessionSubmitter {
         buffer: impl FnOnce() -> Entries,
     ) -> Option<(Attempt, Entries)> {
         if self.route.replace(route) != Some(route) {
+            // All open batches are resent at once over the new route, with the same sequence numbers.
             self.paused_until_ns = 0;
             self.timeout_error = None;
             for batch in self.in_flight.iter_mut() {
-                (batch.attempt, batch.due_ns) = (0, 0);
+                batch.attempt = NO_ATTEMPT;
+                batch.due_ns = 0;
             }
             for submission in self.queue.iter_mut() {
                 submission.queued_ns = now_ns;
@@ -237,18 +251,19 @@ impl SessionSubmitter {
         }
         if self.session.is_none() {
             debug_assert!(self.in_flight.is_empty(), "batches are in flight only within a session");
-            let is_due = !self.queue.is_empty() && now_ns >= self.paused_until_ns;
-            return is_due.then(|| {
-                if self.openings.len() == OPENINGS_MAX {
-                    self.openings.remove(0);
-                }
-                self.openings.push(number);
-                self.paused_until_ns = now_ns + timeout_ns;
-                (Attempt { number, epoch: route.epoch, kind_fields: KindFields::PLAIN }, Entries::new())
-            });
+            if self.queue.is_empty() || now_ns < self.paused_until_ns {
+                return None;
+            }
+            if self.openings.len() == OPENINGS_MAX {
+                self.openings.remove(0);
+            }
+            self.openings.push(number);
+            self.paused_until_ns = now_ns + timeout_ns;
+            // An attempt without a session asks the leader to open one.
+            return Some((Attempt { number, epoch: route.epoch, kind_fields: KindFields::PLAIN }, Entries::new()));
         }
         let i = self.due_batch(now_ns)?;
-        self.highest_epoch = self.highest_epoch.max(route.epoch);
+        self.trusted_epoch.on_attempt(route.epoch);
         let batch = &mut self.in_flight[i];
         if batch.open_attempts > 0 {
             mark(Mark::SubmissionRepeated);
@@ -260,7 +275,7 @@ impl SessionSubmitter {
         let bytes = batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum();
         let mut entries = buffer();
         entries.bytes.reserve(bytes);
-        for submission in batch.submissions.iter() {
+        for submission in &batch.submissions {
             entries.append(&submission.entries);
         }
         Some((Attempt { number, epoch: route.epoch, kind_fields: batch.kind_fields }, entries))
@@ -271,19 +286,21 @@ impl SessionSubmitter {
         for (i, batch) in self.in_flight.iter().enumerate().filter(|(_, batch)| batch.is_open()) {
             if batch.due_ns <= now_ns {
                 return Some(i);
-            } else if batch.attempt == 0 || batch.submissions[0].entries.is_large() {
+            } else if batch.attempt == NO_ATTEMPT || batch.submissions[0].entries.is_large() {
                 // This batch is backing off, or travels in fragments. Sending later batches would leave a sequence gap.
                 return None;
             }
         }
-        self.queue.front()?;
+        if self.queue.is_empty() {
+            return None;
+        }
         let ahead = self.in_flight.len();
         let is_full = self.queued_bytes >= MERGED_BYTES_MAX;
         let has_room = ahead < PARTIAL_BATCHES_MAX
             || self
                 .depth
                 .spacing_ns(ahead, is_full)
-                .is_some_and(|ns| self.in_flight[ahead - 1].created_ns + ns <= now_ns);
+                .is_some_and(|spacing_ns| self.in_flight[ahead - 1].created_ns + spacing_ns <= now_ns);
         if !has_room || now_ns < self.paused_until_ns {
             return None;
         }
@@ -300,7 +317,9 @@ impl SessionSubmitter {
         let mut bytes = first.entries.body_bytes();
         let is_unmergeable = first.is_unmergeable;
         let mut submissions = SmallVec::from_buf([first]);
-        while let Some(next) = self.queue.front().filter(|next| !is_unmergeable && !next.is_unmergeable)
+        while !is_unmergeable
+            && let Some(next) = self.queue.front()
+            && !next.is_unmergeable
             && count + next.entries.len() <= entries_max
             && bytes + next.entries.body_bytes() <= MERGED_BYTES_MAX
         {
@@ -332,29 +351,38 @@ impl SessionSubmitter {
 
     /// Handles the leader's reply to a forwarded batch. Ignores replies to all but the latest send attempt.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) {
-        if attempt == 0 {
+        if attempt == NO_ATTEMPT {
             return;
-        } else if self.openings.contains(&attempt) {
+        }
+        if self.openings.contains(&attempt) {
             return self.on_opened(attempt, verdict, now_ns);
-        } else if matches!(verdict, Verdict::Committed(_)) {
+        }
+        if matches!(verdict, Verdict::Committed(_)) {
             self.on_progress(attempt, now_ns);
         }
         let Some(i) = self.in_flight.iter().position(|batch| batch.attempt == attempt && batch.is_open()) else {
             return;
         };
         debug_assert!(self.in_flight[i].open_attempts > 0);
-        let is_latest_epoch = self.route.is_some_and(|route| route.epoch == self.highest_epoch);
-        let is_next = !self.in_flight.iter().take(i).any(Batch::is_open);
+        let is_trusted = self.trusted_epoch.trusts(self.route);
+        let is_first_open = !self.in_flight.iter().take(i).any(Batch::is_open);
         match verdict {
-            Verdict::Rejected(obstacle) if is_next && (is_latest_epoch || obstacle.closes_log()) => {
+            // A rejection releases the sequence numbers of this batch and of all later ones. That requires that no
+            // earlier batch is undecided, and that no leader can still commit an attempt of this one.
+            Verdict::Rejected(obstacle) if is_first_open && (is_trusted || obstacle.closes_log()) => {
                 self.on_rejected(i, obstacle, now_ns)
             }
-            Verdict::Committed(position) => self.set_state(i, BatchState::Committed(*position, now_ns)),
+            Verdict::Committed(position) => {
+                self.set_state(i, BatchState::Committed { position: *position, since_ns: now_ns })
+            }
             Verdict::SessionExpired if i == 0 => self.on_expired(),
             _ => {
                 let batch = &mut self.in_flight[i];
-                batch.open_attempts -= u32::from(!matches!(verdict, Verdict::Retry | Verdict::Committed(_)));
-                batch.attempt = 0;
+                // After `Retry` the attempt may still take effect, so it stays open. The other verdicts rule that out.
+                if *verdict != Verdict::Retry {
+                    batch.open_attempts -= 1;
+                }
+                batch.attempt = NO_ATTEMPT;
                 batch.due_ns = now_ns + RETRY_NS;
             }
         }
@@ -387,7 +415,9 @@ impl SessionSubmitter {
         self.in_flight[i].state = state;
         self.timeout_error = None;
         // The next batch may have failed only because of the sequence gap, so retry it now.
-        for next in self.in_flight.get_mut(i + 1).into_iter().filter(|next| next.attempt == 0) {
+        if let Some(next) = self.in_flight.get_mut(i + 1)
+            && next.attempt == NO_ATTEMPT
+        {
             next.due_ns = 0;
         }
     }
@@ -398,12 +428,14 @@ impl SessionSubmitter {
         mark(Mark::SubmissionRejected);
         let submissions = &mut self.in_flight[i].submissions;
         if matches!(obstacle, Obstacle::Refused(_) | Obstacle::TooLarge) {
+            // Merged calls are independent, so only the calls with an offending entry may fail.
             *submissions = submissions.drain(..).flat_map(Submission::separate).collect();
         }
         match (obstacle, &mut submissions[..]) {
             (Obstacle::Refused(positions), all) => {
                 let mut end = 0;
                 for submission in all {
+                    // The first refused position at or after this submission's first entry.
                     let refused = positions.get(positions.partition_point(|position| *position < end));
                     end += submission.entries.len() as u32;
                     if refused.is_some_and(|position| *position < end) {
@@ -413,7 +445,7 @@ impl SessionSubmitter {
             }
             (Obstacle::TooLarge, [only]) => only.fail(Rejection::TooLarge.into()),
             (Obstacle::TooLarge, all) => {
-                for submission in all.iter_mut() {
+                for submission in all {
                     submission.is_unmergeable = true;
                 }
             }
@@ -447,6 +479,7 @@ impl SessionSubmitter {
 
     /// Returns the batches from position `i` on to the queue, and releases their sequence numbers.
     fn requeue(&mut self, i: usize) {
+        // Going backwards to the front of the queue keeps the submissions in their order.
         for batch in self.in_flight.edit(|all| all.split_off(i)).into_iter().rev() {
             self.in_flight_bytes -= batch.bytes();
             self.next_sequence = batch.kind_fields.first_sequence();
@@ -477,19 +510,21 @@ impl SessionSubmitter {
         found.is_some()
     }
 
-    /// Takes a replica's responses from an offset in a batch on. Returns as [`Self::on_responses`] once it has all.
+    /// Takes a part of a replica's responses, which starts at `offset` in the batch. Once all responses are here,
+    /// completes the batch like [`Self::on_responses`].
     pub(super) fn on_some_responses(
         &mut self,
         kind_fields: KindFields,
         position: CommitPosition,
-        (offset, responses): (usize, &mut Responses),
+        offset: usize,
+        responses: &mut Responses,
         now_ns: u64,
-    ) -> Option<(u32, u64)> {
+    ) -> Option<Completed> {
         let i = self.in_flight.iter().position(|batch| batch.kind_fields == kind_fields)?;
         let largest = responses.iter().flatten().map(Vec::len).max().unwrap_or(0);
         self.response_bytes = Some(largest.max(self.response_bytes.unwrap_or(0) / 4 * 3));
-        self.set_state(i, BatchState::Committed(Some(position), now_ns));
-        // Each replica sends the same responses.
+        self.set_state(i, BatchState::Committed { position: Some(position), since_ns: now_ns });
+        // Each replica sends the same responses, so known ones are skipped. A part behind a gap is dropped.
         let batch = &mut self.in_flight[i];
         let known = batch.responses.len().checked_sub(offset)?;
         batch.responses.extend(responses.drain(..).skip(known));
@@ -501,14 +536,14 @@ impl SessionSubmitter {
     }
 
     /// Called when a replica has applied a batch; `responses` is empty if the responses were too large. If the batch is
-    /// in this session, completes it and returns its number of calls and its creation time.
+    /// in flight, completes and removes it. So a second replica's report finds no batch, and no call completes twice.
     pub(super) fn on_responses(
         &mut self,
         kind_fields: KindFields,
         position: CommitPosition,
         responses: &mut Responses,
         now_ns: u64,
-    ) -> Option<(u32, u64)> {
+    ) -> Option<Completed> {
         let i = self.in_flight.iter().position(|batch| batch.kind_fields == kind_fields)?;
         self.on_progress(self.in_flight[i].attempt, now_ns);
         self.set_state(i, BatchState::Applying(position));
@@ -517,23 +552,28 @@ impl SessionSubmitter {
             self.depth.on_response(batch.ahead, Duration::from_nanos(now_ns.saturating_sub(batch.created_ns)));
         }
         batch.complete(std::mem::take(responses));
-        let completed = (batch.submissions.iter().map(Submission::calls).sum(), batch.created_ns);
+        let completed =
+            Completed { calls: batch.submissions.iter().map(Submission::calls).sum(), sent_ns: batch.created_ns };
         self.remove(i);
         Some(completed)
     }
 
     #[inline(always)]
     fn remove(&mut self, i: usize) -> Batch {
-        let batch = if i == 0 { self.in_flight.pop_front() } else { self.in_flight.edit(|all| all.remove(i)) }
-            .expect("the position is valid");
+        let removed = if i == 0 { self.in_flight.pop_front() } else { self.in_flight.edit(|all| all.remove(i)) };
+        let batch = removed.expect("the position is valid");
         self.in_flight_bytes -= batch.bytes();
         debug_assert!(!self.in_flight.is_empty() || self.in_flight_bytes == 0);
         batch
     }
 
-    /// Completes the committed batches whose responses will never come, which `is_lost` tells by session, sequence number and commit time.
-    pub(super) fn settle(&mut self, is_lost: impl Fn(KindFields, u64) -> bool) {
-        let has_ended = |batch: &Batch| matches!(batch.state, BatchState::Committed(_, since_ns) if is_lost(batch.kind_fields, since_ns));
+    /// Fails the committed batches whose responses will never come. `is_lost` gets a batch's session and sequence
+    /// number, and the time since which the batch is known to be committed.
+    pub(super) fn fail_lost_responses(&mut self, is_lost: impl Fn(KindFields, u64) -> bool) {
+        let has_ended = |batch: &Batch| match batch.state {
+            BatchState::Committed { since_ns, .. } => is_lost(batch.kind_fields, since_ns),
+            BatchState::Open | BatchState::Applying(_) => false,
+        };
         while let Some(i) = (0..self.in_flight.len()).find(|i| has_ended(&self.in_flight[*i])) {
             self.remove(i).fail_matching(|_| true);
             self.watching.clear();
@@ -560,6 +600,7 @@ impl SessionSubmitter {
             self.abandon_ns = None;
             return;
         }
+        // No call waits for the batches in flight. If all are committed, the session can continue without them.
         let abandon_ns = *self.abandon_ns.get_or_insert(now_ns + ORPHANS_NS);
         if !self.in_flight.iter().any(Batch::is_open) {
             self.in_flight = Queue::default();

@@ -8,13 +8,16 @@ use super::requests::RequestAttempt;
 use super::serving::ForwardedAttempt;
 use super::session_submitter::SessionSubmitter;
 use super::submitter::{Machine, Route, Submitter};
-use super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin, request_watches, route, send_forwarding, send_forwarding_with};
+use super::{
+    AttemptVerdict, RESPONSE_TIMEOUT_NS, RequestVerdicts, SubmitterOrigin, request_watches, route, send_forwarding,
+    send_forwarding_with,
+};
 use crate::api::batch::Entries;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::outcome::{Epoch, GroupId, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::Malformed;
-use crate::codec::wire::forwarding::{AppliedRequest, Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
+use crate::codec::wire::forwarding::{AppliedRequest, Attempt, ForwardMessage, Verdict, unpack_answers};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::clients::replies::RequestAddress;
@@ -37,7 +40,7 @@ impl Shard {
         if !forwarding.has_due_submitters() {
             return;
         }
-        for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
+        for AttemptVerdict { group, attempt, verdict } in std::mem::take(&mut forwarding.verdicts) {
             forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
         }
         for verdicts in std::mem::take(&mut forwarding.request_verdicts) {
@@ -52,12 +55,17 @@ impl Shard {
                 self.prefetch(PrefetchFor::Admit, self.groups.find(far));
                 self.writes.forwarding.prefetch(far);
             }
-            all.due(NEAR).and_then(|near| all.first(near)?.queued_entries()).into_iter().for_each(fetch_bytes);
+            if let Some(near) = all.due(NEAR)
+                && let Some(bytes) = all.first(near).and_then(Submitter::queued_entries)
+            {
+                fetch_bytes(bytes);
+            }
             let idx = self.groups.find(group);
             if idx.is_none()
                 && let home = self.cx.shard_table.shard(group)
                 && home != self.cx.shard
             {
+                // The group has migrated. Its submitters follow with their sessions, so retries are still deduplicated.
                 for submitter in submitters.drain(..).filter(|submitter| !submitter.is_idle()) {
                     self.catalog.mail.forward(group, home, MigrationBody::Submitter(submitter.into()), &self.cx);
                 }
@@ -86,17 +94,23 @@ impl Shard {
             // The new group's replica starts once its predecessor is deleted and its state machine is open.
             submitter.on_no_route(false);
             return submitter.expire(now_ns);
-        } else if !has_route {
-            let is_static = group <= cx.shard_map.groups;
-            return submitter
-                .fail_all(if is_static { Rejection::UnknownGroup } else { Rejection::GroupDropped }.into());
         }
-        let local = idx.filter(|_| !self.cx.is_witness()).map(|idx| &self.groups[idx]);
+        if !has_route {
+            let is_static = group <= cx.shard_map.groups;
+            let rejection = if is_static { Rejection::UnknownGroup } else { Rejection::GroupDropped };
+            return submitter.fail_all(rejection.into());
+        }
+        // A witness has no state machine, and so no responses.
+        let local = match idx {
+            Some(idx) if !self.cx.is_witness() => Some(&self.groups[idx]),
+            _ => None,
+        };
         let has_replica = local.is_some();
         let votes = local.is_some_and(|local| local.replica.votes());
         match &mut submitter.machine {
-            Machine::Requests(requests) => self.settle_requests(local, requests),
-            Machine::Session(session) => session.settle(|kind_fields, since_ns| match local {
+            Machine::Requests(requests) => self.complete_applied_requests(local, requests),
+            Machine::Session(session) => session.fail_lost_responses(|kind_fields, since_ns| match local {
+                // The replica has passed the batch without reporting responses, for example by restoring a checkpoint.
                 Some(local) => {
                     let session = kind_fields.session().toggle_prefix(local.kind.session_id_prefix());
                     local.apply.sessions.has_committed(session, kind_fields.first_sequence(), 1)
@@ -138,17 +152,18 @@ impl Shard {
         if let Some(leader) = outdated {
             submitter.fail_unsent(SubmitError::NeedsUpgrade(leader.node), |submission| submission.entries.is_large());
         }
-        let name = (group, submitter.uid);
+        let uid = submitter.uid;
         match &mut submitter.machine {
-            Machine::Session(session) => self.send_batches(name, idx, route, session),
-            Machine::Requests(requests) => self.send_requests(name, route, requests),
+            Machine::Session(session) => self.send_batches(group, uid, idx, route, session),
+            Machine::Requests(requests) => self.send_requests(group, uid, route, requests),
         }
     }
 
     /// Sends the batches of a session that are due to their leader.
     fn send_batches(
         &mut self,
-        (group, uid): (GroupId, u128),
+        group: GroupId,
+        uid: u128,
         idx: Option<GroupIdx>,
         route: Route,
         submitter: &mut SessionSubmitter,
@@ -156,6 +171,7 @@ impl Shard {
         let now_ns = self.cx.now_ns;
         let timeout_ns = self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS);
         submitter.is_distant = self.peers.longest_round_trip_ns() > 0;
+        // The group, if this shard leads it and no `before_propose` hook can defer or rewrite a batch.
         let direct = idx.filter(|idx| route.peer.is_none() && !self.groups[*idx].delivery.rewrites_proposals);
         while self.has_room_for_attempt(route)
             && let Some((attempt, entries)) =
@@ -166,9 +182,9 @@ impl Shard {
             self.writes.forwarding.number += 1;
             let is_plain = !attempt.opens_session() && !self.writes.large.split_limits.splits(&entries);
             match (route.peer, direct) {
-                (Some(to), _) => self.send_attempt(to, (group, uid), &ForwardMessage::Propose(attempt), &entries),
+                (Some(to), _) => self.send_attempt(to, group, uid, &ForwardMessage::Propose(attempt), &entries),
                 (None, Some(idx)) if is_plain => self.propose_own(idx, attempt, entries),
-                (None, _) => self.on_attempt(SubmitterOrigin::Here, (group, Some(uid)), attempt, entries),
+                (None, _) => self.on_attempt(SubmitterOrigin::Here, group, Some(uid), attempt, entries),
             }
         }
     }
@@ -182,14 +198,15 @@ impl Shard {
     pub(super) fn send_attempt(
         &mut self,
         PeerConnection { peer, connection }: PeerConnection,
-        (group, uid): (GroupId, u128),
+        group: GroupId,
+        uid: u128,
         message: &ForwardMessage,
         entries: &Entries,
     ) {
         if self.peers[peer].fitness.supports_log_calls() && self.writes.large.split_limits.splits(entries) {
             self.writes.forwarding.fragments.push(connection, (group, Some(uid)), message, entries);
         } else if !entries.is_large() {
-            send_forwarding_with(peer, (group, uid), message, entries, &mut self.peers);
+            send_forwarding_with(peer, group, uid, message, entries, &mut self.peers);
         }
         // Otherwise an earlier leader has got the entry. This one cannot, so the attempt counts as lost.
     }
@@ -198,14 +215,15 @@ impl Shard {
     #[inline]
     fn propose_own(&mut self, idx: GroupIdx, attempt: Attempt, entries: Entries) {
         let count = entries.len();
-        let reply = ProposalReply::Submitted(attempt, false);
+        let reply = ProposalReply::Submitted { attempt, is_watched: false };
         let run = ProposalRun { reply, tag: 0, count: count as u32, submitted_ns: self.cx.now_ns, handle: None };
         self.writes.scheduler.on_proposals(1);
         let proposed = self.propose_user_entries(idx, entries, Some(attempt.kind_fields), run, None);
-        let forwarded = || ProposalReply::Forwarded(ForwardedAttempt::own(&self.groups[idx], attempt, false).into());
-        self.report_rejection(
-            proposed.map_err(|(run, rejection)| (ProposalRun { reply: forwarded(), ..run }, rejection)),
-        );
+        if let Err((run, rejection)) = proposed {
+            // A rejection is reported without the group at hand, so its return address must name the group.
+            let reply = ProposalReply::Forwarded(ForwardedAttempt::own(&self.groups[idx], attempt).into());
+            self.report_rejection(Err((ProposalRun { reply, ..run }, rejection)));
+        }
     }
 
     /// Handles a forwarding message from a peer.
@@ -233,10 +251,10 @@ impl Shard {
                 if let Some(idx) = idx.filter(|idx| !self.groups[*idx].replica.votes()) {
                     let member = self.peers.member_id_of(&self.groups[idx], peer);
                     let notice = Message::Behind { chosen: Slot::ZERO, ballot: Ballot::unpack(epoch) };
-                    self.step_replica(idx, &[], |r, out| r.receive(member, notice, out));
+                    self.step_replica(idx, &[], |replica, out| replica.receive(member, notice, out));
                 }
                 // A replica that was migrating has dropped the watch.
-                self.writes.forwarding.notify_sessions((group, None), |submitter| {
+                self.writes.forwarding.notify_sessions(group, None, |submitter| {
                     submitter.watching.clear();
                     None
                 });
@@ -248,9 +266,9 @@ impl Shard {
                 let origin = SubmitterOrigin::Peer(connection);
                 match attempt.request() {
                     Some(key) => {
-                        self.on_requests(origin, (group, uid), RequestAttempt::of_lone(attempt, key, tail), Some(key))
+                        self.on_requests(origin, group, uid, RequestAttempt::of_lone(attempt, key, tail), Some(key))
                     }
-                    None => self.on_attempt(origin, (group, uid), attempt, tail),
+                    None => self.on_attempt(origin, group, uid, attempt, tail),
                 }
             }
             ForwardMessage::ProposeRequests { attempt: number, epoch, requests } => {
@@ -258,15 +276,15 @@ impl Shard {
                     self.reads.add_hint_subscriber(idx, peer, &self.cx);
                 }
                 let attempt = RequestAttempt { number, epoch, requests, entries: tail };
-                self.on_requests(SubmitterOrigin::Peer(connection), (group, uid), attempt, None);
+                self.on_requests(SubmitterOrigin::Peer(connection), group, uid, attempt, None);
             }
             ForwardMessage::RequestVerdicts { attempt, verdicts } => {
                 if verdicts.iter().any(|(_, verdict)| *verdict == Verdict::NotLeader) {
                     self.writes.forwarding.locator.on_miss(group);
                 }
-                self.writes.forwarding.on_request_verdicts((group, attempt, verdicts), now_ns);
+                self.writes.forwarding.on_request_verdicts(RequestVerdicts { group, attempt, verdicts }, now_ns);
             }
-            ForwardMessage::RequestsApplied { requests } => self.on_requests_applied((group, uid), &requests, &tail),
+            ForwardMessage::RequestsApplied { requests } => self.on_requests_applied(group, uid, &requests, &tail),
             ForwardMessage::WantPage { indexes } => {
                 if let Some(idx) = same_group {
                     self.on_page_wanted(idx, peer, indexes);
@@ -292,19 +310,20 @@ impl Shard {
             ForwardMessage::Applied { kind_fields, position } => {
                 if let Some(key) = RequestKey::of(kind_fields.client, kind_fields.sequence) {
                     let request = AppliedRequest { key, position, responses: tail.len() as u32 };
-                    self.on_requests_applied((group, uid), &[request], &tail);
+                    self.on_requests_applied(group, uid, &[request], &tail);
                 } else {
                     let responses = unpack_answers(&tail);
-                    self.writes.forwarding.on_responses((group, uid), kind_fields, position, responses, now_ns);
+                    self.writes.forwarding.on_responses(group, uid, kind_fields, position, responses, now_ns);
                 }
             }
             ForwardMessage::Responses { session, sequence, position, offset } => {
                 let mut responses = unpack_answers(&tail);
-                self.writes.forwarding.notify_sessions((group, uid), |submitter| {
+                self.writes.forwarding.notify_sessions(group, uid, |submitter| {
                     submitter.on_some_responses(
                         KindFields::in_session(session, sequence),
                         position,
-                        (offset as usize, &mut responses),
+                        offset as usize,
+                        &mut responses,
                         now_ns,
                     )
                 });
@@ -330,16 +349,24 @@ impl Shard {
     }
 
     /// Proposes a batch of a session, or replies to its sender at once.
-    fn on_attempt(&mut self, origin: SubmitterOrigin, (group, uid): GroupName, attempt: Attempt, entries: Entries) {
+    fn on_attempt(
+        &mut self,
+        origin: SubmitterOrigin,
+        group: GroupId,
+        uid: Option<u128>,
+        attempt: Attempt,
+        entries: Entries,
+    ) {
         let Self { cx, groups, peers, writes, .. } = self;
-        // The next group with the id may be led at the same epoch.
-        let is_led = |of: &Group| {
-            uid.is_none_or(|uid| uid == of.ids.uid) && of.epoch().map(Epoch::number) == Some(attempt.epoch)
+        // Only the leader of the attempt's epoch may propose it, so a later leader's rejection also covers this
+        // attempt. The uid is checked because the next group with the id may be led at the same epoch.
+        let is_led = |local: &Group| {
+            uid.is_none_or(|uid| uid == local.ids.uid) && local.epoch().map(Epoch::number) == Some(attempt.epoch)
         };
         let Some(idx) = groups.find(group).filter(|idx| is_led(&groups[*idx])) else {
             return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, peers);
         };
-        let forwarded = ForwardedAttempt { origin, ..ForwardedAttempt::own(&groups[idx], attempt, false) };
+        let forwarded = ForwardedAttempt { origin, ..ForwardedAttempt::own(&groups[idx], attempt) };
         let (permit, reply) = match writes.large.budget.admit(&entries) {
             Ok(permit) => (permit, ProposalReply::Forwarded(forwarded.into())),
             Err(rejection) => return writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers),

@@ -65,7 +65,7 @@ pub(crate) struct Submission {
     pub(super) deadline_ns: u64,
     /// Since when it waits behind other submissions, and not for a leader.
     pub(super) queued_ns: u64,
-    /// `None` once the caller has its outcome, such as a timeout.
+    /// `None` once the caller has its outcome, such as a timeout. Each outcome takes the reply, so none follows.
     pub(super) reply: Option<SubmitReply>,
     /// Must not be merged with other submissions: the leader rejected the merged batch as too large.
     pub(super) is_unmergeable: bool,

@@ -21,6 +21,35 @@ pub(crate) struct Route {
     pub(super) epoch: u64,
 }
 
+/// The lowest leader epoch whose rejection covers all of a submitter's attempts so far.
+///
+/// Rejected entries are reported as failed, or sent again under other sequence numbers. Both are safe only if no
+/// attempt with those entries can still take effect. A leader vouches for the attempts that it has received, and for
+/// those of earlier epochs. It knows nothing of an attempt that went to a later leader.
+#[derive(Clone, Copy, Default)]
+pub(super) struct TrustedEpoch {
+    lowest: u64,
+}
+
+impl TrustedEpoch {
+    #[inline]
+    pub(super) fn on_attempt(&mut self, epoch: u64) {
+        self.lowest = self.lowest.max(epoch);
+    }
+
+    /// An attempt from the old shard may reach its leader after that leader has rejected a newer attempt. So only the
+    /// leader of a later epoch is trusted from now on.
+    pub(super) fn on_migrated(&mut self) {
+        self.lowest += 1;
+    }
+
+    /// Whether a rejection from the leader at `route`, the route of the last attempt, is final.
+    #[inline]
+    pub(super) fn trusts(self, route: Option<Route>) -> bool {
+        route.is_some_and(|route| route.epoch == self.lowest)
+    }
+}
+
 #[allow(clippy::large_enum_variant, reason = "a box would cost each submission a cache miss")]
 pub(super) enum Machine {
     Session(SessionSubmitter),

@@ -62,7 +62,7 @@ impl Submitters {
     }
 
     /// For changes that leave the submissions as they are, and need no step.
-    pub(super) fn of(&mut self, group: GroupId) -> impl Iterator<Item = &mut Submitter> {
+    pub(super) fn of_group(&mut self, group: GroupId) -> impl Iterator<Item = &mut Submitter> {
         self.by_group.get_mut(&group).into_iter().flat_map(|entry| entry.submitters.iter_mut())
     }
 
@@ -89,7 +89,9 @@ impl Submitters {
             let group = self.polled.pop_front().expect("the count is within the queue");
             let entry = self.by_group.get_mut(&group).expect("a scheduled group has an entry");
             entry.is_polled = bytes_of(&entry.submitters) > 0;
-            self.polled.extend(entry.is_polled.then_some(group));
+            if entry.is_polled {
+                self.polled.push_back(group);
+            }
             if !std::mem::replace(&mut entry.is_due, true) {
                 self.due.push_back(group);
             }
@@ -128,8 +130,10 @@ impl Submitters {
     pub(super) fn forget(&mut self, is_gone: impl Fn(GroupId) -> bool) {
         self.by_group.retain(|group, entry| {
             let is_gone = is_gone(*group);
-            for submitter in entry.submitters.iter_mut() {
-                submitter.is_retired |= is_gone;
+            if is_gone {
+                for submitter in &mut entry.submitters {
+                    submitter.is_retired = true;
+                }
             }
             entry.is_due || entry.is_polled || !is_gone
         });

@@ -133,7 +133,7 @@ impl Budget {
         self.sent += bytes as u64;
         self.newest_bytes = bytes;
         if is_admitted {
-            self.bursts.add((bytes, self.bytes() + bytes), self.timing(), now_ns);
+            self.bursts.add(bytes, self.bytes() + bytes, self.timing(), now_ns);
         } else {
             // A budget shrinks faster than it grows, so it begins at the unrestricted amount.
             self.bytes = self.bytes.max(self.in_flight());
@@ -146,7 +146,7 @@ impl Budget {
         }
     }
 
-    pub(super) fn on_chosen(&mut self, (ticket, bytes): (Ticket, usize), took_ns: u64, now_ns: u64) {
+    pub(super) fn on_chosen(&mut self, ticket: Ticket, bytes: usize, took_ns: u64, now_ns: u64) {
         if ticket.position > self.cleared {
             self.cleared = ticket.position;
             self.progress_ns = now_ns;

@@ -45,7 +45,7 @@ impl Bursts {
     }
 
     /// Accounts for a slot.
-    pub(super) fn add(&mut self, (bytes, budget): (usize, usize), timing: Timing, now_ns: u64) {
+    pub(super) fn add(&mut self, bytes: usize, budget: usize, timing: Timing, now_ns: u64) {
         let Timing { base_ns, burst_ns, late_burst_ns } = timing;
         if now_ns != self.started_ns {
             self.was_previous_full = self.is_full();
@@ -65,7 +65,7 @@ mod tests {
     fn burst(bursts: &mut Bursts, queued: usize, base_us: u64, now_us: u64) -> usize {
         let (base_ns, now_ns) = (base_us * 1000, now_us * 1000);
         let timing = Timing { base_ns, burst_ns: 1_000_000, late_burst_ns: base_ns / 8 };
-        (0..queued).map_while(|_| bursts.admit(now_ns).then(|| bursts.add((1, 80), timing, now_ns))).count()
+        (0..queued).map_while(|_| bursts.admit(now_ns).then(|| bursts.add(1, 80, timing, now_ns))).count()
     }
 
     #[test]

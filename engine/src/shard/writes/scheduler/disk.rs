@@ -22,10 +22,16 @@ enum Write {
     Large,
 }
 
+#[derive(Debug)]
+struct StartedFrame {
+    write: Write,
+    started_ns: u64,
+}
+
 #[derive(Default, Debug)]
 pub(super) struct DiskLatency {
-    /// The frames in flight with their start times, oldest first.
-    in_flight: VecDeque<(Write, u64)>,
+    /// The frames in flight, oldest first.
+    in_flight: VecDeque<StartedFrame>,
     /// Average latencies of small frames; 0 before the first.
     lone_ns: u64,
     overlapping_ns: u64,
@@ -34,8 +40,12 @@ pub(super) struct DiskLatency {
 }
 
 impl DiskLatency {
-    pub(super) fn lone_ns(&self) -> (u64, u64) {
-        (self.lone_ns, self.shortest_ns)
+    pub(super) fn lone_ns(&self) -> u64 {
+        self.lone_ns
+    }
+
+    pub(super) fn shortest_ns(&self) -> u64 {
+        self.shortest_ns
     }
 
     /// Judges by the shortest latency, because the average includes the writes of other shards to the same disk.
@@ -51,26 +61,25 @@ impl DiskLatency {
 
     /// When a small frame may join the one in flight. Leaders space their rounds more widely, so followers keep up.
     pub(super) fn next_frame_ns(&self) -> Option<u64> {
-        let (write, started_ns) = self.in_flight.back()?;
-        Some(
-            self.overlapping_ns()
-                .filter(|_| *write != Write::Large)
-                .map_or(u64::MAX, |write_ns| started_ns + write_ns / 3),
-        )
+        let newest = self.in_flight.back()?;
+        match self.overlapping_ns() {
+            Some(write_ns) if newest.write != Write::Large => Some(newest.started_ns + write_ns / 3),
+            _ => Some(u64::MAX),
+        }
     }
 
     pub(super) fn on_started(&mut self, is_small: bool, now_ns: u64) {
         let write = match self.in_flight.back() {
             _ if !is_small => Write::Large,
             None => Write::Lone,
-            Some((Write::Large, _)) => Write::BehindLarge,
+            Some(StartedFrame { write: Write::Large, .. }) => Write::BehindLarge,
             Some(_) => Write::Overlapping,
         };
-        self.in_flight.push_back((write, now_ns));
+        self.in_flight.push_back(StartedFrame { write, started_ns: now_ns });
     }
 
     pub(super) fn on_durable(&mut self, now_ns: u64) {
-        let (write, started_ns) = self.in_flight.pop_front().expect("a durable frame was started");
+        let StartedFrame { write, started_ns } = self.in_flight.pop_front().expect("a durable frame was started");
         let took_ns = now_ns.saturating_sub(started_ns);
         match write {
             Write::Lone => {

@@ -22,6 +22,13 @@ pub(super) struct Refill {
     skips: u32,
 }
 
+/// A batching delay: its deadline, and the number of proposals that would end it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Wait {
+    pub(super) until_ns: u64,
+    pub(super) missing: u32,
+}
+
 impl Refill {
     /// Records that `callers` got responses in this turn, the last with a latency of `took_ns`.
     pub(super) fn on_responses(&mut self, callers: u32, took_ns: u64, now_ns: u64) {
@@ -36,7 +43,8 @@ impl Refill {
     }
 
     pub(super) fn on_proposals(&mut self, calls: u32) {
-        if (1..=calls).contains(&self.missing) {
+        let ends_wait = self.missing > 0 && calls >= self.missing;
+        if ends_wait {
             self.backoff /= 2;
         }
         self.missing = self.missing.saturating_sub(calls);
@@ -52,9 +60,12 @@ impl Refill {
         }
     }
 
-    /// The deadline of the current batching delay, and the number of proposals awaited.
-    pub(super) fn wait(&self, now_ns: u64) -> Option<(u64, u32)> {
-        (self.missing > 0 && now_ns < self.until_ns).then_some((self.until_ns, self.missing))
+    /// The current batching delay.
+    pub(super) fn wait(&self, now_ns: u64) -> Option<Wait> {
+        if self.missing == 0 || now_ns >= self.until_ns {
+            return None;
+        }
+        Some(Wait { until_ns: self.until_ns, missing: self.missing })
     }
 }
 
@@ -66,6 +77,7 @@ mod tests {
     use crate::shard::clients::replies::RequestAddress;
     use crate::shard::tests::started_with;
     use crate::shard::writes::batches::{ProposalReply, ProposalRun};
+    use crate::shard::writes::proposals::Completion;
 
     /// The number of rounds, out of 1,000, in which the batch waits if `returning` of 8 callers propose again in time.
     fn waits(returning: u32) -> usize {
@@ -73,7 +85,7 @@ mod tests {
         let round = |now_ns: &u64| {
             refill.on_responses(8, 400, *now_ns);
             let wait = refill.wait(*now_ns);
-            assert!(wait.is_none_or(|wait| wait == (now_ns + 200, 8)));
+            assert!(wait.is_none_or(|wait| wait == Wait { until_ns: now_ns + 200, missing: 8 }));
             (0..returning).for_each(|_| refill.on_proposals(1));
             assert_eq!(refill.wait(now_ns + 199).is_some(), wait.is_some() && returning < 8);
             refill.expire(now_ns + 200);
@@ -95,7 +107,7 @@ mod tests {
         for request in 0..3 {
             let reply = ProposalReply::Client(RequestAddress { connection: 100, request });
             let run = ProposalRun { reply, tag: 0, count: 1, submitted_ns: 0, handle: None };
-            shard.writes.proposals.completions.push((run, group, Ok(committed)));
+            shard.writes.proposals.completions.push(Completion { run, idx: group, outcome: Ok(committed) });
         }
         shard.deliver_completions();
         assert_eq!(shard.writes.scheduler.awaited_proposals(shard.cx.now_ns), 3);

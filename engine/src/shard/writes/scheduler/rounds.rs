@@ -58,7 +58,8 @@ impl Rounds {
             None if self.chosen_ns <= 2 * self.write_ns => 2 * self.chosen_ns,
             None => 0,
         };
-        Some(self.started_ns + wait_ns).filter(|until_ns| self.open > 0 && now_ns < *until_ns)
+        let until_ns = self.started_ns + wait_ns;
+        if self.open > 0 && now_ns < until_ns { Some(until_ns) } else { None }
     }
 }
 

@@ -105,7 +105,7 @@ impl Sharing {
 
     /// Passes on the latencies of the disk and the links. A probe would wait behind another leader's bulk, and the two
     /// leaders would raise each other's base without end. So beside such a leader, an estimate limits the base.
-    pub(super) fn adapt(&mut self, (typical_ns, shortest_ns): (u64, u64), peers: &Peers, now_ns: u64) {
+    pub(super) fn adapt(&mut self, typical_ns: u64, shortest_ns: u64, peers: &Peers, now_ns: u64) {
         let estimate_ns = || {
             let round_trips = peers.iter().filter(|peer| peer.is_up()).map(|peer| peer.link.shortest_ns());
             round_trips.max().unwrap_or(0) + 2 * shortest_ns

@@ -45,9 +45,11 @@ impl Window {
     ) -> bool {
         let open = proposals.open();
         let in_flight = proposals.in_flight();
-        let (Some(batch), Some(newest), BURST_SLOTS..) = (open.front(), in_flight.back(), in_flight.len()) else {
+        if in_flight.len() < BURST_SLOTS {
             return true;
-        };
+        }
+        let Some(batch) = open.front() else { return true };
+        let Some(newest) = in_flight.back() else { return true };
         let round_trip_ns = peers.quorum_round_trip_ns(group, group.replica.quorums().phase_2);
 
         // Without spacing, a steady load would use up the slots at once, and later entries would wait a round trip.

@@ -28,7 +28,10 @@ pub(crate) struct Compressor {
 impl Compressor {
     /// A buffer that starts with the compressed body, and the body's length; `None` to store the batch plain.
     pub(super) fn compress(&mut self, entries: &Entries, backoff: &mut Backoff) -> Option<(Rc<Vec<u8>>, usize)> {
-        let plain = Some(entries.body_bytes()).filter(|bytes| *bytes >= BYTES_MIN)?;
+        let plain = entries.body_bytes();
+        if plain < BYTES_MIN {
+            return None;
+        }
         if backoff.skips > 0 {
             backoff.skips -= 1;
             return None;

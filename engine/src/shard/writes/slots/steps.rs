@@ -41,13 +41,17 @@ impl Shard {
             // Each pass leaves the bulk groups first, and new groups join at the end.
             let has_light = || proposals.dirty.last().is_some_and(|idx| is_light(&self.groups[*idx], &queues[*idx]));
             let is_first = proposals.slots == 0;
-            let (overtakes, writes) =
-                match scheduler.next_step(proposals.dirty_bytes, has_light, &self.storage, self.cx.now_ns) {
-                    Step::Wait => return,
-                    Step::SendAhead { takes_bulk } => (self.close_batches(takes_bulk).slots > 0, false),
-                    Step::Fill { overtakes } => (self.close_batches(true).light_slots > 0 && overtakes, true),
-                    Step::Write => (false, true),
-                };
+            let step = scheduler.next_step(proposals.dirty_bytes, has_light, &self.storage, self.cx.now_ns);
+            let starts_frame = matches!(step, Step::Fill { .. } | Step::Write);
+            let overtakes = match step {
+                Step::Wait => return,
+                Step::SendAhead { takes_bulk } => self.close_batches(takes_bulk).slots > 0,
+                Step::Fill { overtakes } => {
+                    let pass = self.close_batches(true);
+                    overtakes && pass.light_slots > 0
+                }
+                Step::Write => false,
+            };
             if self.storage.format_failed() {
                 return;
             }
@@ -55,7 +59,7 @@ impl Shard {
                 mark(Mark::AcceptsOvertake);
                 self.storage.send_accepts_ahead(&mut self.groups, &mut self.peers);
             }
-            if writes {
+            if starts_frame {
                 let open = self.storage.frames().open();
                 if open == 0 || !self.storage.make_room_for_frame() {
                     return;
@@ -118,7 +122,9 @@ impl Shard {
                 continue;
             }
             self.close_light(idx, &mut pass);
-            light.extend(self.writes.queues[idx].stays_dirty().then_some(idx));
+            if self.writes.queues[idx].stays_dirty() {
+                light.push(idx);
+            }
         }
         pass.light_slots = pass.slots;
         self.storage.expect_records(0);
@@ -158,7 +164,9 @@ impl Shard {
                 Err(Waits::ForGroup) => return,
             };
             if !has_room {
-                pass.first_without_room = pass.first_without_room.or((closed == 0).then_some(idx));
+                if closed == 0 {
+                    pass.first_without_room.get_or_insert(idx);
+                }
                 return;
             }
             self.close_next(idx, None, pass);
@@ -178,7 +186,8 @@ impl Shard {
             }
             // Light groups may fill every frame, so the first bulk slot always has room.
             let is_first = pass.slots == pass.light_slots;
-            if !is_first && pass.slots >= SLOTS_PER_FRAME_MAX || !self.has_room(bytes, is_first) {
+            let is_frame_full = !is_first && pass.slots >= SLOTS_PER_FRAME_MAX;
+            if is_frame_full || !self.has_room(bytes, is_first) {
                 return;
             }
             let parts = pass.parts;
@@ -186,7 +195,9 @@ impl Shard {
             // A large entry gets one part into each frame.
             if pass.parts == parts {
                 let rank = self.writes.scheduler.sharing.bulk_rank(&self.groups[idx], &self.writes.queues[idx], now_ns);
-                ranked.extend(rank.map(|rank| Reverse((rank, idx))));
+                if let Some(rank) = rank {
+                    ranked.push(Reverse((rank, idx)));
+                }
             }
         }
     }
@@ -204,7 +215,9 @@ impl Shard {
             mark(Mark::ReserveKept);
             return Err(Waits::ForGroup);
         }
-        if self.leadership.transfer(idx).is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
+        let awaits_transfer =
+            self.leadership.transfer(idx).is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun();
+        if awaits_transfer
             || self.leadership.quorum_is_leaving(group, &self.cx, &self.peers)
             || !group.replica.can_propose()
         {
@@ -214,7 +227,7 @@ impl Shard {
         let slot_bytes = self.writes.proposals.slot_bytes;
         let waits = if is_part && pass.parts >= PARTS_PER_FRAME_MAX {
             Waits::ForFrame
-        } else if is_part && self.writes.is_large_stale(group)
+        } else if (is_part && self.writes.is_large_stale(group))
             || !self.writes.scheduler.window.admits(group, queue, slot_bytes, &self.peers, self.cx.now_ns)
         {
             Waits::ForGroup
@@ -263,8 +276,11 @@ impl Shard {
         queue.open_bytes -= bytes - 4;
         self.writes.proposals.dirty_bytes -= bytes - 4;
         let KindFields { client, sequence } = kind_fields.unwrap_or(KindFields::PLAIN);
-        let compress = || self.writes.proposals.compressor.compress(&entries, &mut queue.backoff);
-        let compressed = (pass.compresses && !is_command(client)).then(compress).flatten();
+        let compressed = if pass.compresses && !is_command(client) {
+            self.writes.proposals.compressor.compress(&entries, &mut queue.backoff)
+        } else {
+            None
+        };
         let mut location = match compressed {
             Some((buffer, bytes)) => {
                 self.writes.recycle(entries);
@@ -286,7 +302,7 @@ impl Shard {
         let local_runs = runs.iter().filter(|run| matches!(run.reply, ProposalReply::Local(_)));
         pass.local_entries += local_runs.map(|run| u64::from(run.count)).sum::<u64>();
         let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
-        self.writes.add_in_flight(group, runs, (count, bytes), rank, times);
+        self.writes.add_in_flight(group, runs, count, bytes, rank, times);
         self.propose_slot(idx, header, location);
     }
 
@@ -318,7 +334,9 @@ impl Shard {
             self.writes.proposals.dirty_bytes -= weight;
         }
         let times = SlotTimes { opened, closed: self.cx.now_ns, ..SlotTimes::default() };
-        self.writes.add_in_flight(group, runs, (u32::from(part.is_last()), bytes), rank, times);
+        // The entry takes effect with its last part, so only that part counts it and has its proposer.
+        let entries = if part.is_last() { 1 } else { 0 };
+        self.writes.add_in_flight(group, runs, entries, bytes, rank, times);
         self.propose_slot(idx, header, location);
     }
 }

@@ -1,7 +1,7 @@
-//! Tells submitters what became of their requests.
+//! Reports the outcomes of requests to their submitters.
 
 use super::super::serving::{cached_responses, obstacle_of};
-use super::super::{SubmitterOrigin, send_forwarding, send_forwarding_with};
+use super::super::{RequestVerdicts, SubmitterOrigin, send_forwarding, send_forwarding_with};
 use crate::api::answers::RequestResponses;
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
@@ -43,11 +43,18 @@ pub(super) enum Occasion {
     Repeated,
 }
 
+/// A request, and the position of its entries.
+#[derive(Clone, Copy)]
+pub(super) struct RequestPosition {
+    pub(super) key: RequestKey,
+    pub(super) committed: Committed,
+}
+
 /// Requests whose submitter gets a reply once the state machine has applied them.
 pub(crate) struct RequestReply {
     pub(super) sender: Sender,
     pub(super) occasion: Occasion,
-    pub(super) requests: Vec<(RequestKey, Committed)>,
+    pub(super) requests: Vec<RequestPosition>,
 }
 
 impl RequestReply {
@@ -58,7 +65,11 @@ impl RequestReply {
 }
 
 /// A request that has taken effect, with its responses unless they are lost.
-type Applied = (RequestKey, Committed, Option<RequestResponses>);
+struct Applied {
+    key: RequestKey,
+    committed: Committed,
+    responses: Option<RequestResponses>,
+}
 
 impl Writes {
     /// Called when another leader's requests take effect. Returns the reply if this node's submitter waits for any.
@@ -68,7 +79,7 @@ impl Writes {
         batch: Committed,
         requests: impl Iterator<Item = BatchedRequest>,
     ) -> Option<Box<RequestReply>> {
-        let own = self.forwarding.submitters.of(group.ids.id).filter(|submitter| submitter.uid == group.ids.uid);
+        let own = self.forwarding.submitters.of_group(group.ids.id).filter(|submitter| submitter.uid == group.ids.uid);
         let submitters = Vec::from_iter(own.filter_map(|submitter| submitter.requests()));
         if submitters.is_empty() {
             return None;
@@ -78,12 +89,15 @@ impl Writes {
             let committed = Committed { count: request.entries, ..batch.entry(request.offset) };
             mark(Mark::SubmissionWatched);
             group.delivery.responses.expect(committed.first_index, committed.count);
-            watched.push((request.key, committed));
+            watched.push(RequestPosition { key: request.key, committed });
+        }
+        if watched.is_empty() {
+            return None;
         }
         let origin = SubmitterOrigin::Here;
         let uid = Some(group.ids.uid);
         let sender = Sender { origin, group: group.ids.id, uid, attempt: 0, epoch: 0, lone_key: None };
-        (!watched.is_empty()).then(|| Box::new(RequestReply { sender, occasion: Occasion::Watched, requests: watched }))
+        Some(Box::new(RequestReply { sender, occasion: Occasion::Watched, requests: watched }))
     }
 
     /// Reports the outcome of some requests to their submitter.
@@ -97,18 +111,19 @@ impl Writes {
     ) {
         let RequestReply { sender, occasion, mut requests } = reply;
         if let Occasion::Proposed(idx) = occasion {
-            for (key, _) in requests.iter() {
-                self.forwarding.deduplication.on_outcome(idx, *key);
+            // The proposal has its outcome, so the next requests of these clients may be admitted.
+            for request in &requests {
+                self.forwarding.deduplication.on_outcome(idx, request.key);
             }
             let proposal = match outcome {
                 Ok(proposal) => proposal,
                 Err(error) => {
                     let verdict = verdict_on(error, sender, groups, peers);
-                    let verdicts = requests.iter().map(|(key, _)| (key.client(), verdict.clone())).collect();
+                    let verdicts = requests.iter().map(|request| (request.key.client(), verdict.clone())).collect();
                     return self.send_request_verdicts(sender, verdicts, peers);
                 }
             };
-            for (_, committed) in &mut requests {
+            for RequestPosition { committed, .. } in &mut requests {
                 committed.slot = proposal.slot;
                 committed.first_index += proposal.first_index;
             }
@@ -118,10 +133,14 @@ impl Writes {
             (local, Occasion::Repeated) => cached_responses(local, committed, cx),
             (local, Occasion::Proposed(_) | Occasion::Watched) => {
                 let responses = local.delivery.responses.take_all(committed);
-                (!local.has_skipped(committed)).then_some(responses)
+                if local.has_skipped(committed) { None } else { Some(responses) }
             }
         };
-        let applied = requests.into_iter().map(|(key, committed)| (key, committed, responses(committed)));
+        let applied = requests.into_iter().map(|RequestPosition { key, committed }| Applied {
+            key,
+            committed,
+            responses: responses(committed),
+        });
         match sender.origin {
             SubmitterOrigin::Here => self.complete_requests(sender, applied.collect(), cx.now_ns),
             SubmitterOrigin::Peer(connection) => self.send_applied(sender, connection, applied, peers),
@@ -130,8 +149,8 @@ impl Writes {
 
     fn complete_requests(&mut self, sender: Sender, mut applied: Vec<Applied>, now_ns: u64) {
         let mut completed = self.forwarding.completed;
-        self.forwarding.notify_requests((sender.group, sender.uid), |submitter| {
-            for (key, committed, responses) in &mut applied {
+        self.forwarding.notify_requests(sender.group, sender.uid, |submitter| {
+            for Applied { key, committed, responses } in &mut applied {
                 if !submitter.awaits(*key) {
                     continue;
                 }
@@ -153,11 +172,13 @@ impl Writes {
     ) {
         let Some(lone_key) = sender.lone_key else { return self.queue_applied(sender, connection, applied) };
         let kind_fields = lone_key.kind_fields();
-        for (_, committed, responses) in applied {
-            if let Some((peer, uid)) = sender.origin.peer(peers).zip(sender.uid) {
+        for Applied { committed, responses, .. } in applied {
+            if let Some(peer) = sender.origin.peer(peers)
+                && let Some(uid) = sender.uid
+            {
                 let message = ForwardMessage::Applied { kind_fields, position: CommitPosition::of(committed) };
                 let responses = pack_answers(&responses.unwrap_or_default());
-                send_forwarding_with(peer, (sender.group, uid), &message, &responses, peers);
+                send_forwarding_with(peer, sender.group, uid, &message, &responses, peers);
             }
         }
     }
@@ -170,7 +191,7 @@ impl Writes {
         };
         let mut requests = Vec::new();
         let mut packed = Entries::new();
-        for (key, committed, responses) in applied {
+        for Applied { key, committed, responses } in applied {
             let responses = responses.filter(|all| packed_bytes(all) <= LARGE_ENTRY_BYTES_MAX).unwrap_or_default();
             let fits = packed.body_bytes() + packed_bytes(&responses) <= ENTRY_BYTES_MAX
                 && packed.len() + responses.len() <= BATCH_ENTRIES_MAX;
@@ -201,7 +222,7 @@ impl Writes {
         match origin.peer(peers) {
             // The submitter may be in its step, in which no event reaches it.
             None if origin == SubmitterOrigin::Here => {
-                self.forwarding.request_verdicts.push((group, attempt, verdicts))
+                self.forwarding.request_verdicts.push(RequestVerdicts { group, attempt, verdicts })
             }
             None => {}
             Some(peer) if sender.lone_key.is_some() => {

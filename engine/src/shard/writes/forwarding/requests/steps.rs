@@ -8,7 +8,7 @@ use super::super::submitter::Route;
 use super::super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin};
 use super::RequestAttempt;
 use super::deduplication::admit_lone;
-use super::replies::{Occasion, RequestReply, Sender, verdict_on};
+use super::replies::{Occasion, RequestPosition, RequestReply, Sender, verdict_on};
 use super::submitter::{RequestSubmitter, Sending};
 use super::upkeep::serve_page;
 use crate::api::batch::Entries;
@@ -16,7 +16,7 @@ use crate::api::limits::BATCH_BYTES_MAX;
 use crate::api::outcome::{Committed, Epoch, GroupId, Overload, Rejection};
 use crate::codec::wire::Malformed;
 use crate::codec::wire::condition::Release;
-use crate::codec::wire::forwarding::{AppliedRequest, ForwardedRequest, GroupName, Obstacle, Verdict, unpack_answers};
+use crate::codec::wire::forwarding::{AppliedRequest, ForwardedRequest, Obstacle, Verdict, unpack_answers};
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::group::Group;
@@ -35,8 +35,10 @@ enum Decision {
     Share(Entries),
     /// Proposes these entries in a slot of their own, under this key.
     Alone(RequestKey, Entries),
+    /// Reports the position at which an earlier attempt has taken effect.
     Repeated(Committed),
-    Answer(Verdict),
+    /// Proposes nothing, and sends this verdict.
+    Decline(Verdict),
 }
 
 /// New requests that enter a batch together.
@@ -44,7 +46,7 @@ enum Decision {
 struct NewRequests {
     entries: Entries,
     block: OpenBlock,
-    positions: Vec<(RequestKey, Committed)>,
+    positions: Vec<RequestPosition>,
 }
 
 impl NewRequests {
@@ -55,7 +57,8 @@ impl NewRequests {
 
     fn push(&mut self, key: RequestKey, entries: &Entries) {
         let count = entries.len() as u32;
-        self.positions.push((key, Committed { slot: 0, first_index: self.entries.len() as u64, count }));
+        let committed = Committed { slot: 0, first_index: self.entries.len() as u64, count };
+        self.positions.push(RequestPosition { key, committed });
         self.block.push(key, count);
         self.entries.append(entries);
     }
@@ -72,7 +75,7 @@ struct Deciding {
 }
 
 impl Deciding {
-    fn run(&self, occasion: Occasion, requests: Vec<(RequestKey, Committed)>, count: usize) -> ProposalRun {
+    fn run(&self, occasion: Occasion, requests: Vec<RequestPosition>, count: usize) -> ProposalRun {
         let reply = ProposalReply::Requests(Box::new(RequestReply { sender: self.sender, occasion, requests }));
         ProposalRun { reply, tag: 0, count: count as u32, submitted_ns: self.submitted_ns, handle: None }
     }
@@ -80,8 +83,12 @@ impl Deciding {
 
 impl Shard {
     /// Completes the committed requests that this node has applied. `local` is its replica, unless that is a witness.
-    pub(in crate::shard::writes) fn settle_requests(&self, local: Option<&Group>, submitter: &mut RequestSubmitter) {
-        submitter.settle(
+    pub(in crate::shard::writes) fn complete_applied_requests(
+        &self,
+        local: Option<&Group>,
+        submitter: &mut RequestSubmitter,
+    ) {
+        submitter.complete_applied(
             |committed| local.is_none_or(|local| has_applied(local, committed, &self.applier)),
             |committed| cached_responses(local?, committed, &self.cx),
         );
@@ -90,7 +97,8 @@ impl Shard {
     /// Sends the requests that are due to their leader.
     pub(in crate::shard::writes) fn send_requests(
         &mut self,
-        (group, uid): (GroupId, u128),
+        group: GroupId,
+        uid: u128,
         route: Route,
         submitter: &mut RequestSubmitter,
     ) {
@@ -107,9 +115,9 @@ impl Shard {
             match route.peer {
                 Some(to) => {
                     let (message, entries) = attempt.into_message(leader_shares);
-                    self.send_attempt(to, (group, uid), &message, &entries);
+                    self.send_attempt(to, group, uid, &message, &entries);
                 }
-                None => self.on_requests(SubmitterOrigin::Here, (group, Some(uid)), attempt, None),
+                None => self.on_requests(SubmitterOrigin::Here, group, Some(uid), attempt, None),
             }
         }
     }
@@ -123,16 +131,14 @@ impl Shard {
     pub(in crate::shard::writes) fn on_requests(
         &mut self,
         origin: SubmitterOrigin,
-        (group, uid): GroupName,
+        group: GroupId,
+        uid: Option<u128>,
         attempt: RequestAttempt,
         lone_key: Option<RequestKey>,
     ) {
         let sender = Sender { origin, group, uid, attempt: attempt.number, epoch: attempt.epoch, lone_key };
-        self.writes.scheduler.on_proposals(if origin == SubmitterOrigin::Here {
-            1
-        } else {
-            attempt.requests.len() as u32
-        });
+        let calls = if origin == SubmitterOrigin::Here { 1 } else { attempt.requests.len() as u32 };
+        self.writes.scheduler.on_proposals(calls);
         match self.writes.large.budget.admit(&attempt.entries) {
             Ok(permit) => {
                 let submitted_ns = self.cx.now_ns;
@@ -146,11 +152,11 @@ impl Shard {
                     },
                 );
             }
-            Err(_) => self.answer_all(sender, &attempt, &busy(Overload::Large)),
+            Err(_) => self.decline_all(sender, &attempt, &busy(Overload::Large)),
         }
     }
 
-    fn answer_all(&mut self, sender: Sender, attempt: &RequestAttempt, verdict: &Verdict) {
+    fn decline_all(&mut self, sender: Sender, attempt: &RequestAttempt, verdict: &Verdict) {
         let verdicts = attempt.requests.iter().map(|request| (request.key.client(), verdict.clone())).collect();
         self.writes.send_request_verdicts(sender, verdicts, &mut self.peers);
     }
@@ -165,10 +171,12 @@ impl Shard {
     ) {
         let deciding = match self.begin_deciding(sender, submitted_ns) {
             Ok(deciding) => deciding,
-            Err(verdict) => return self.answer_all(sender, &attempt, &verdict),
+            Err(verdict) => return self.decline_all(sender, &attempt, &verdict),
         };
         let idx = deciding.idx;
-        let (mut new, mut repeated, mut verdicts) = (NewRequests::default(), Vec::new(), Vec::new());
+        let mut new = NewRequests::default();
+        let mut repeated = Vec::new();
+        let mut verdicts = Vec::new();
         for (request, entries) in attempt.into_requests() {
             match self.decide(&deciding, request, entries) {
                 Decision::Share(entries) => {
@@ -180,19 +188,20 @@ impl Shard {
                 }
                 Decision::Alone(stored, entries) => {
                     self.writes.forwarding.deduplication.on_proposed(idx, request.key);
-                    let position = Committed { slot: 0, first_index: 0, count: entries.len() as u32 };
-                    let run = deciding.run(Occasion::Proposed(idx), vec![(request.key, position)], entries.len());
+                    let committed = Committed { slot: 0, first_index: 0, count: entries.len() as u32 };
+                    let positions = vec![RequestPosition { key: request.key, committed }];
+                    let run = deciding.run(Occasion::Proposed(idx), positions, entries.len());
                     let proposed = self.propose_rewritten(idx, entries, Some(stored.kind_fields()), run, permit.take());
                     self.report_rejection(proposed);
                 }
-                Decision::Repeated(committed) => repeated.push((request.key, committed)),
-                Decision::Answer(verdict) => verdicts.push((request.key.client(), verdict)),
+                Decision::Repeated(committed) => repeated.push(RequestPosition { key: request.key, committed }),
+                Decision::Decline(verdict) => verdicts.push((request.key.client(), verdict)),
             }
         }
         if !new.entries.is_empty() {
             self.propose_shared(&deciding, new);
         }
-        if let Some(&(_, first)) = repeated.first() {
+        if let Some(&RequestPosition { committed: first, .. }) = repeated.first() {
             mark(Mark::RequestRepeated);
             let run = deciding.run(Occasion::Repeated, repeated, 0);
             self.writes.queue_outcome(idx, run, Ok(first), &self.groups[idx], &self.applier);
@@ -203,11 +212,12 @@ impl Shard {
     /// Fails with the verdict on all requests if this node cannot tell which of them are new.
     fn begin_deciding(&mut self, sender: Sender, submitted_ns: u64) -> Result<Deciding, Verdict> {
         // The next group with the id may be led at the same epoch.
-        let is_led = |of: &Group| {
-            sender.uid.is_none_or(|uid| uid == of.ids.uid) && of.epoch().map(Epoch::number) == Some(sender.epoch)
+        let is_led = |local: &Group| {
+            sender.uid.is_none_or(|uid| uid == local.ids.uid) && local.epoch().map(Epoch::number) == Some(sender.epoch)
         };
         let idx = self.groups.find(sender.group).filter(|idx| is_led(&self.groups[*idx])).ok_or(Verdict::NotLeader)?;
         let group = &self.groups[idx];
+        // With an incomplete table, a retry would look new, and take effect twice.
         if !group.knows_all_requests() {
             self.writes.forwarding.upkeep.schedule(group);
             return Err(busy(Overload::Wait));
@@ -233,13 +243,14 @@ impl Shard {
             RequestStatus::Repeated(slot, first_index) => {
                 return Decision::Repeated(Committed { slot: slot.0, first_index, count: request.entries });
             }
-            RequestStatus::Reused => return Decision::Answer(Verdict::IdReused),
-            RequestStatus::Outdated => return Decision::Answer(Verdict::IdOutdated),
+            RequestStatus::Reused => return Decision::Decline(Verdict::IdReused),
+            RequestStatus::Outdated => return Decision::Decline(Verdict::IdOutdated),
             RequestStatus::Follows(_) => false,
             RequestStatus::First => true,
         };
+        // The table has only applied requests. The client's queued or proposed request may be this very one.
         if writes.forwarding.deduplication.is_undecided(idx, key) {
-            return Decision::Answer(busy(Overload::Wait));
+            return Decision::Decline(busy(Overload::Wait));
         }
         let rewritten = match deciding.rejection {
             Some(rejection) => Err(rejection),
@@ -251,7 +262,7 @@ impl Shard {
         let stored = if deciding.shares_slots { key } else { key.with_crc(&entries) };
         let entries = match rewritten {
             Ok(rewritten) => rewritten.unwrap_or(entries),
-            Err(rejection) => return Decision::Answer(verdict_on(rejection.into(), deciding.sender, groups, peers)),
+            Err(rejection) => return Decision::Decline(verdict_on(rejection.into(), deciding.sender, groups, peers)),
         };
         let admitted = if !deciding.shares_slots || writes.large.split_limits.splits(&entries) {
             admit_lone(idx, key, cx, groups, peers, storage).map(|()| Decision::Alone(stored, entries))
@@ -264,7 +275,7 @@ impl Shard {
         } else {
             Ok(Decision::Share(entries))
         };
-        admitted.unwrap_or_else(|obstacle| Decision::Answer(Verdict::Rejected(obstacle)))
+        admitted.unwrap_or_else(|obstacle| Decision::Decline(Verdict::Rejected(obstacle)))
     }
 
     fn propose_shared(&mut self, deciding: &Deciding, NewRequests { entries, block, positions }: NewRequests) {
@@ -279,12 +290,13 @@ impl Shard {
     /// Handles the leader's report of requests that have taken effect.
     pub(in crate::shard::writes) fn on_requests_applied(
         &mut self,
-        name: GroupName,
+        group: GroupId,
+        uid: Option<u128>,
         requests: &[AppliedRequest],
         packed: &Entries,
     ) {
         let now_ns = self.cx.now_ns;
-        self.writes.forwarding.notify_requests(name, |submitter| {
+        self.writes.forwarding.notify_requests(group, uid, |submitter| {
             let mut responses = unpack_answers(packed).into_iter();
             for request in requests {
                 let own = responses.by_ref().take(request.responses as usize).collect();

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::super::RESPONSE_TIMEOUT_NS;
 use super::super::submission::Submission;
-use super::super::submitter::Route;
+use super::super::submitter::{Route, TrustedEpoch};
 use super::RequestAttempt;
 use crate::api::answers::RequestResponses;
 use crate::api::batch::Entries;
@@ -20,7 +20,7 @@ use crate::api::limits::{BATCH_ENTRIES_MAX, WINDOW_BYTES};
 use crate::api::outcome::{Committed, Overload};
 use crate::api::submit::SubmitError;
 use crate::client::flow::{MERGED_BYTES_MAX, RETRY_NS, is_too_late};
-use crate::codec::wire::forwarding::{CommitPosition, ForwardedRequest, Obstacle, Verdict};
+use crate::codec::wire::forwarding::{CommitPosition, ForwardedRequest, Verdict};
 use crate::marks::{Mark, mark};
 use crate::state::requests::RequestKey;
 
@@ -131,7 +131,7 @@ struct Progress {
 }
 
 impl Progress {
-    fn note(&mut self, committed: &Call, now_ns: u64) {
+    fn on_committed(&mut self, committed: &Call, now_ns: u64) {
         if let Some(attempt) = committed.attempt() {
             *self = Self { attempt, due_ns: now_ns + RESPONSE_TIMEOUT_NS };
         }
@@ -160,8 +160,8 @@ pub(crate) struct RequestSubmitter {
     in_flight: InFlight,
     /// The route of the last attempt.
     route: Option<Route>,
-    /// The highest leader epoch of any attempt.
-    highest_epoch: u64,
+    /// Decides which rejections are final.
+    trusted_epoch: TrustedEpoch,
     progress: Progress,
     /// Why no attempt is possible.
     no_route: Option<SubmitError>,
@@ -188,11 +188,12 @@ impl RequestSubmitter {
     fn enqueue(&mut self, submission: Submission, later: VecDeque<Submission>) {
         let request = submission.request().expect("the submission has an id");
         match self.calls.entry(request.key.client()) {
+            // The group remembers only a client's last request. A later call that overtook this one would outdate it.
             Entry::Occupied(mut earlier) => earlier.get_mut().later.push_back(submission),
-            Entry::Vacant(place) => {
+            Entry::Vacant(vacant) => {
                 self.last_number += 1;
-                self.queued.push_back(*place.key());
-                place.insert(Box::new(Call {
+                self.queued.push_back(*vacant.key());
+                vacant.insert(Box::new(Call {
                     submission,
                     request,
                     number: self.last_number,
@@ -238,8 +239,7 @@ impl RequestSubmitter {
 
     pub(crate) fn on_migrated(&mut self) {
         self.route = None;
-        // At this epoch, a rejection says nothing about the attempts of the old shard.
-        self.highest_epoch += 1;
+        self.trusted_epoch.on_migrated();
         self.progress = Progress::default();
         self.requeue_all();
     }
@@ -286,10 +286,11 @@ impl RequestSubmitter {
                 break;
             }
             self.queued.pop_front();
-            let [waited, left] = [now_ns.saturating_sub(*queued_ns), deadline_ns.saturating_sub(now_ns)];
+            let waited_ns = now_ns.saturating_sub(*queued_ns);
+            let left_ns = deadline_ns.saturating_sub(now_ns);
             if call.open_attempts > 0 {
                 mark(Mark::SubmissionRepeated);
-            } else if is_too_late(Duration::from_nanos(waited), Duration::from_nanos(left)) {
+            } else if is_too_late(Duration::from_nanos(waited_ns), Duration::from_nanos(left_ns)) {
                 let obstacle = call.obstacle;
                 self.fail(client, self.timeout_error(obstacle));
                 continue;
@@ -305,7 +306,7 @@ impl RequestSubmitter {
         if attempt.requests.is_empty() {
             return None;
         }
-        self.highest_epoch = self.highest_epoch.max(sending.route.epoch);
+        self.trusted_epoch.on_attempt(sending.route.epoch);
         Some(attempt)
     }
 
@@ -319,14 +320,16 @@ impl RequestSubmitter {
     /// Handles a verdict on one request. Ignores those on all but its latest attempt.
     pub(crate) fn on_verdict(&mut self, attempt: u64, client: u64, verdict: &Verdict, now_ns: u64) {
         let Some(call) = self.calls.get_mut(&client).filter(|call| call.attempt() == Some(attempt)) else { return };
-        let is_latest_epoch = self.route.is_some_and(|route| route.epoch == self.highest_epoch);
+        let is_trusted = self.trusted_epoch.trusts(self.route);
         let obstacle = match verdict {
             Verdict::IdReused => return self.fail(client, SubmitError::IdReused),
             Verdict::IdOutdated => return self.fail(client, SubmitError::IdOutdated),
-            Verdict::Rejected(obstacle) if is_latest_epoch || obstacle.closes_log() => {
+            // No attempt can take effect any more.
+            Verdict::Rejected(obstacle) if is_trusted || obstacle.closes_log() => {
                 call.open_attempts = 0;
                 Some(obstacle)
             }
+            // This attempt has no effect, but another one may.
             Verdict::Rejected(obstacle) | Verdict::Busy(obstacle) => {
                 call.open_attempts -= 1;
                 Some(obstacle)
@@ -335,20 +338,22 @@ impl RequestSubmitter {
                 call.open_attempts -= 1;
                 None
             }
+            // This attempt may have taken effect, so it stays open.
             Verdict::Retry | Verdict::Committed(_) => None,
         };
-        let (error, pause_ns) = obstacle.map(Obstacle::error_and_delay).unzip();
-        let pause_ns = pause_ns.flatten();
-        // Waiting for room among the ids would fill the queue that retries and known clients need.
-        let is_final = pause_ns.is_none() || obstacle.is_some_and(Obstacle::is_full_index);
-        if let Some(error) = error
-            && is_final
-            && call.open_attempts == 0
-        {
-            return self.fail(client, error);
+        let mut pause_ns = RETRY_NS;
+        if let Some(obstacle) = obstacle {
+            let (error, delay_ns) = obstacle.error_and_delay();
+            // Waiting for room among the ids would fill the queue that retries and known clients need.
+            let is_final = delay_ns.is_none() || obstacle.is_full_index();
+            // A rejection promises that the request has no effect, so no attempt may be open.
+            if is_final && call.open_attempts == 0 {
+                return self.fail(client, error);
+            }
+            call.obstacle = Some(error);
+            pause_ns = pause_ns.max(delay_ns.unwrap_or(0));
         }
-        call.obstacle = error.or(call.obstacle);
-        let due_ns = now_ns + pause_ns.unwrap_or(0).max(RETRY_NS);
+        let due_ns = now_ns + pause_ns;
         self.search_ns = self.search_ns.min(due_ns);
         self.in_flight.set_stage(call, Stage::Paused { due_ns });
     }
@@ -359,7 +364,8 @@ impl RequestSubmitter {
         call.is_some_and(|call| call.request.key.is_stored_as(stored, &call.submission.entries))
     }
 
-    /// Completes a call with the responses of this node's replica. The call must [wait](Self::awaits). Returns when the call was sent.
+    /// Completes a call with the responses of this node's replica. The call must [wait](Self::awaits).
+    /// Returns the time at which the call was sent.
     pub(crate) fn on_applied_here(
         &mut self,
         stored: RequestKey,
@@ -368,12 +374,12 @@ impl RequestSubmitter {
         now_ns: u64,
     ) -> u64 {
         let mut call = self.remove(stored.client());
-        self.progress.note(&call, now_ns);
+        self.progress.on_committed(&call, now_ns);
         call.submission.succeed(committed, responses);
         call.sent_ns
     }
 
-    /// Records that a request has taken effect. The call ends once it is [settled](Self::settle).
+    /// Records that a request has taken effect. The call ends in [`Self::complete_applied`].
     pub(crate) fn on_committed(
         &mut self,
         stored: RequestKey,
@@ -385,7 +391,7 @@ impl RequestSubmitter {
             return;
         }
         let call = self.calls.get_mut(&stored.client()).expect("the call waits");
-        self.progress.note(call, now_ns);
+        self.progress.on_committed(call, now_ns);
         if !matches!(call.stage, Stage::Committed(_, Some(_))) {
             let responses = responses.filter(|responses| responses.len() == call.request.entries as usize);
             self.in_flight.set_stage(call, Stage::Committed(position, responses));
@@ -394,7 +400,7 @@ impl RequestSubmitter {
     }
 
     /// Completes the committed calls that `is_applied` here. Without the leader's responses, they get the `cached` ones.
-    pub(crate) fn settle(
+    pub(crate) fn complete_applied(
         &mut self,
         is_applied: impl Fn(Committed) -> bool,
         cached: impl Fn(Committed) -> Option<RequestResponses>,
@@ -483,6 +489,7 @@ mod tests {
     use super::*;
     use crate::api::outcome::{Executed, Rejection};
     use crate::api::submit::RequestId;
+    use crate::codec::wire::forwarding::Obstacle;
 
     type Outcome = Result<Executed, SubmitError>;
 

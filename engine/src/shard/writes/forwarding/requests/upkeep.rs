@@ -25,41 +25,43 @@ use crate::state::requests::pages::{self, Page};
 const SWEEP_MAX: usize = 2048;
 /// The next peer is asked after this time without a page.
 const FETCH_TIMEOUT_NS: u64 = 200_000_000;
-/// A leader that still lacks requests after this many questions reports it.
+/// A leader that still lacks requests after this many queries reports it.
 const REPORT_AFTER: usize = 25;
 
 #[derive(Default)]
 struct Fetch {
     due_ns: u64,
-    /// The questions without a response so far, which select the peer.
+    /// The queries without a response so far, which select the peer.
     unanswered: usize,
 }
 
 /// The groups whose tables may need work.
 #[derive(Default)]
-pub(crate) struct Upkeep(BTreeMap<GroupIdx, Fetch>);
+pub(crate) struct Upkeep {
+    groups: BTreeMap<GroupIdx, Fetch>,
+}
 
 impl Upkeep {
     /// Called when a group's span or table may have changed other than by a new request.
     pub(crate) fn schedule(&mut self, group: &Group) {
         if group.apply.has_shared_requests() {
-            self.0.entry(group.idx).or_default();
+            self.groups.entry(group.idx).or_default();
         }
     }
 
     pub(crate) fn forget(&mut self, idx: GroupIdx) {
-        self.0.remove(&idx);
+        self.groups.remove(&idx);
     }
 
     pub(crate) fn tick(&mut self, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
         let mut sweeps_left = SWEEP_MAX;
-        self.0.retain(|idx, fetch| {
+        self.groups.retain(|idx, fetch| {
             let group = &mut groups[*idx];
             sweeps_left -= group.requests.sweep(group.apply.request_span().start, sweeps_left);
             let Some(missing) = group.missing_requests() else { return sweeps_left == 0 };
             if cx.now_ns >= fetch.due_ns {
                 fetch.unanswered += 1;
-                fetch.ask(&groups[*idx], missing, cx, groups, peers);
+                fetch.request_page(&groups[*idx], missing, cx, groups, peers);
             }
             true
         });
@@ -83,14 +85,16 @@ impl Upkeep {
         mark(Mark::RequestPageFetched);
         storage.save_requests(group, page.indexes.end);
         group.requests.insert_page(page);
-        if let Some((fetch, missing)) = self.0.get_mut(&idx).zip(group.missing_requests()) {
-            fetch.ask(&groups[idx], missing, cx, groups, peers);
+        if let Some(fetch) = self.groups.get_mut(&idx)
+            && let Some(missing) = group.missing_requests()
+        {
+            fetch.request_page(&groups[idx], missing, cx, groups, peers);
         }
     }
 }
 
 impl Fetch {
-    fn ask(&mut self, group: &Group, indexes: Range<u64>, cx: &Context, groups: &Groups, peers: &mut Peers) {
+    fn request_page(&mut self, group: &Group, indexes: Range<u64>, cx: &Context, groups: &Groups, peers: &mut Peers) {
         self.due_ns = cx.now_ns + cx.timeouts.scaled(FETCH_TIMEOUT_NS);
         if self.unanswered == REPORT_AFTER && group.replica.leads() {
             tracing::error!(
@@ -108,7 +112,7 @@ impl Fetch {
         if !sources.is_empty() {
             let peer = sources[self.unanswered % sources.len()];
             let message = ForwardMessage::WantPage { indexes };
-            send_forwarding_with(peer, (group.ids.id, group.ids.uid), &message, &Entries::new(), peers);
+            send_forwarding_with(peer, group.ids.id, group.ids.uid, &message, &Entries::new(), peers);
         }
     }
 }
@@ -118,5 +122,5 @@ pub(super) fn serve_page(group: &Group, peer: PeerIdx, indexes: Range<u64>, peer
     let Some(page) = group.requests.page(indexes, pages::REQUESTS_MAX) else { return };
     let body = Entries::one(&page.encode_requests()).expect("a page is small");
     let message = ForwardMessage::Page { indexes: page.indexes };
-    send_forwarding_with(peer, (group.ids.id, group.ids.uid), &message, &body, peers);
+    send_forwarding_with(peer, group.ids.id, group.ids.uid, &message, &body, peers);
 }
