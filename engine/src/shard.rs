@@ -413,11 +413,11 @@ impl Shard {
         }
         let mut due_ns = self.leadership.next_deadline_ns(self.maintenance_due_ns);
         for peer in self.peers.iter() {
-            if !peer.lost {
-                due_ns = due_ns.min(peer.heartbeat_ns + peer.timeouts(&self.cx).scaled(PEER_LOST_NS));
+            if !peer.liveness.lost {
+                due_ns = due_ns.min(peer.liveness.heartbeat_ns + peer.timeouts(&self.cx).scaled(PEER_LOST_NS));
             }
             if peer.connection.is_some() {
-                due_ns = due_ns.min(peer.heartbeat_due_ns);
+                due_ns = due_ns.min(peer.liveness.heartbeat_due_ns);
             }
         }
         let maintenance_ns = if self.is_replicating() { self.maintenance_due_ns } else { u64::MAX };
@@ -533,7 +533,7 @@ impl Shard {
     /// Handles a complete wire frame from a peer.
     pub(crate) fn on_peer_frame(&mut self, connection: u64, kind: u8, body: &[u8]) {
         let Some(peer) = self.peers.peer_by_connection(connection) else { return };
-        self.peers[peer].received_ns = self.cx.now_ns;
+        self.peers[peer].liveness.received_ns = self.cx.now_ns;
         let handled = match kind {
             RECORDS => self.on_records(peer, body),
             ACKS => self.on_acks(peer, body),
@@ -629,7 +629,7 @@ impl Shard {
         }
         let member = self.peers.member_id_of(&self.groups[idx], peer);
         match incoming {
-            _ if self.on_repair_record(idx, peer, &incoming, (&header, record_body)) => {}
+            _ if self.on_repair_record(idx, peer, &incoming, &header, record_body) => {}
             Incoming::Damaged(_) | Incoming::Doubtful => {}
             Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {
                 self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);

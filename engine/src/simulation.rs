@@ -735,7 +735,7 @@ impl SimShard {
 
     /// Whether the shard would dial a node.
     pub fn needs(&self, node: NodeId) -> bool {
-        self.shard.probe().peers.peers_on(node).any(|peer| peer.needed)
+        self.shard.probe().peers.peers_on(node).any(|peer| peer.need.by_this_shard)
     }
 
     /// Whether any record that a group's replica has written since startup is durable.

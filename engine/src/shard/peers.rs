@@ -141,9 +141,9 @@ impl Peers {
     pub(crate) fn mark_peer_up(&mut self, peer: PeerIdx, cx: &Context) {
         let peer = &mut self[peer];
         let node = peer.node;
-        let was_down = peer.lost || !peer.has_connected;
-        peer.lost = false;
-        if was_down && self.peers_on(node).all(|peer| !peer.lost) {
+        let was_down = peer.liveness.lost || !peer.liveness.has_connected;
+        peer.liveness.lost = false;
+        if was_down && self.peers_on(node).all(|peer| !peer.liveness.lost) {
             cx.emit_event(Event::PeerConnected { shard: self.shard, node });
         }
     }
@@ -211,8 +211,8 @@ impl Peers {
     /// Records whether this shard needs a connection to a node, and notifies that node and the driver of a change.
     pub(crate) fn set_needed(&mut self, node_idx: usize, needed: bool) {
         for peer in self.nodes.peers(node_idx).to_vec() {
-            if self[peer].needed != needed {
-                self[peer].needed = needed;
+            if self[peer].need.by_this_shard != needed {
+                self[peer].need.by_this_shard = needed;
                 self.needed_changes.push((self[peer].node, needed));
                 self.send_placement(peer, &PlacementMessage::Needs(needed));
             }
@@ -221,7 +221,7 @@ impl Peers {
 
     /// Whether a node is not known to be down. A node that this shard needs no connection to counts as up.
     pub(crate) fn is_up(&self, node: NodeId, cx: &Context) -> bool {
-        node == cx.node || self.peers_on(node).any(|peer| peer.is_up() || !peer.needed)
+        node == cx.node || self.peers_on(node).any(|peer| peer.is_up() || !peer.need.by_this_shard)
     }
 
     pub(crate) fn send_records(&mut self, peer: PeerIdx, records: Vec<u8>) {

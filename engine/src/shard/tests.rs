@@ -336,7 +336,7 @@ fn a_heartbeat_goes_over_the_connection_once_a_second_although_datagrams_are_eno
         by_datagram += 1;
         let response = Datagram { kind: HEARTBEAT_ACK, sequence, token: 9, body: request.body };
         assert!(shard.on_datagram(&response.encode()) && !shard.on_datagram(&response.encode()));
-        assert_eq!(shard.peers[FIRST_PEER].acked_ns, shard.cx.now_ns);
+        assert_eq!(shard.peers[FIRST_PEER].liveness.acked_ns, shard.cx.now_ns);
     }
     // The first heartbeat uses both TCP and UDP, since UDP is not yet known to work.
     assert_eq!((by_datagram, by_connection), (30, vec![HEARTBEAT; 3]));
@@ -352,10 +352,10 @@ fn a_datagram_counts_only_while_its_connection_lasts() {
     assert!(shard.on_datagram(&datagram(1)));
     assert_eq!(shard.peers.udp.outgoing.len(), 1, "it is answered by datagram");
     shard.disconnected(2);
-    let heartbeat_ns = shard.peers[FIRST_PEER].heartbeat_ns;
+    let heartbeat_ns = shard.peers[FIRST_PEER].liveness.heartbeat_ns;
     shard.cx.now_ns += 1_000_000;
     assert!(!shard.on_datagram(&datagram(2)));
-    assert_eq!((shard.peers[FIRST_PEER].heartbeat_ns, shard.peers.udp.outgoing.len()), (heartbeat_ns, 1));
+    assert_eq!((shard.peers[FIRST_PEER].liveness.heartbeat_ns, shard.peers.udp.outgoing.len()), (heartbeat_ns, 1));
 }
 
 #[test]
@@ -383,7 +383,7 @@ fn a_peer_whose_connection_is_silent_is_lost_although_its_datagrams_come() {
         assert!(shard.on_datagram(&Datagram { kind: HEARTBEAT, sequence, token: 9, body: &body }.encode()));
         shard.tick();
         let closed = shard.cx.notices.iter().any(|notice| matches!(notice, Notice::Close(2)));
-        assert_eq!((closed, shard.peers[FIRST_PEER].lost), (shard.cx.now_ns > began + PEER_SILENT_NS, closed));
+        assert_eq!((closed, shard.peers[FIRST_PEER].liveness.lost), (shard.cx.now_ns > began + PEER_SILENT_NS, closed));
         if closed {
             return;
         }

@@ -115,7 +115,7 @@ impl Shard {
         if leads {
             // The proposals are decided only after the delivery. `origin` tells whether the chosen value is this
             // leader's own batch.
-            writes.resolve_slot(group, (slot, origin), effect, cx, applier);
+            writes.resolve_slot(group, slot, origin, effect, cx, applier);
         }
     }
 
@@ -371,7 +371,7 @@ fn watcher_reply(
             let Body::Batch(payload) = &group.replica.log().get(slot)?.value.body else { return None };
             payload.with_body(|body| writes.watch_requests(group, committed, block::requests_in(body)?))
         }
-        _ => return writes.watch_batch(group, (batch, origin), committed).map(ProposalReply::Watched),
+        _ => return writes.watch_batch(group, batch, origin, committed).map(ProposalReply::Watched),
     };
     reply.map(ProposalReply::Requests)
 }

@@ -29,7 +29,7 @@ impl Catalog {
 
     /// Sends a peer all known initial members, if it has asked for them on this connection.
     pub(crate) fn send_initial_members(&self, peer: PeerIdx, cx: &Context, peers: &mut Peers) {
-        if !peers[peer].lacks_initial_members || peers.own_release() < Release::INITIAL_MEMBERS {
+        if !peers[peer].greeting.lacks_initial_members || peers.own_release() < Release::INITIAL_MEMBERS {
             return;
         }
         for first_shard in 0..cx.shard_map.first_shards {

@@ -93,11 +93,11 @@ const GROUPS_PER_SEGMENT_MIB: u64 = 1024;
 impl Catalog {
     /// Sends the initial placement messages on a new connection.
     pub(crate) fn greet(&self, peer: PeerIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        peers[peer].profile = None;
-        peers[peer].profile_requested_ns = cx.now_ns;
-        peers[peer].has_roster = None;
+        peers[peer].greeting.profile = None;
+        peers[peer].greeting.profile_requested_ns = cx.now_ns;
+        peers[peer].greeting.has_roster = None;
         peers.identity_mut(peer).incarnations.clear();
-        peers[peer].lacks_initial_members = false;
+        peers[peer].greeting.lacks_initial_members = false;
         let lacks_initial_members = self.lacks_initial_members(cx, groups, peers);
         peers[peer].push_control(|out| append_greeting(out, lacks_initial_members));
         let moved = groups.iter().filter(|group| group.incarnation > 0);
@@ -109,9 +109,9 @@ impl Catalog {
         if self.placing.in_use {
             peers.send_placement(peer, &PlacementMessage::Stays(Vec::new()));
         }
-        peers[peer].needed_by_peer = true;
-        peers[peer].needed_ns = cx.now_ns;
-        if !peers[peer].needed {
+        peers[peer].need.by_peer = true;
+        peers[peer].need.last_ns = cx.now_ns;
+        if !peers[peer].need.by_this_shard {
             peers.send_placement(peer, &PlacementMessage::Needs(false));
         }
     }
@@ -155,7 +155,7 @@ fn profile(cx: &Context) -> Profile {
 
 /// Responds to a peer's first placement message with this node's placement profile.
 pub(crate) fn on_greeting(peer: PeerIdx, greeting: &RecordHeader, cx: &Context, peers: &mut Peers) {
-    peers[peer].has_roster = Some(announces_roster(greeting));
-    peers[peer].lacks_initial_members = lacks_initial_members(greeting);
+    peers[peer].greeting.has_roster = Some(announces_roster(greeting));
+    peers[peer].greeting.lacks_initial_members = lacks_initial_members(greeting);
     peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)));
 }

@@ -39,7 +39,7 @@ impl MissingEntries {
     /// Whether another of the `replicas` may still send the entries in time. After a restart, a peer that has not
     /// connected yet may be about to.
     pub(super) fn may_arrive(&self, replicas: &[PeerIdx], peers: &Peers, now_ns: u64) -> bool {
-        let may_respond = |peer: PeerIdx| peers[peer].connection.is_some() || !peers[peer].has_connected;
+        let may_respond = |peer: PeerIdx| peers[peer].connection.is_some() || !peers[peer].liveness.has_connected;
         now_ns < self.since_ns + ENTRY_FETCH_TIMEOUT_NS
             && replicas.iter().any(|peer| may_respond(*peer) && !self.trimmed_by.contains(peer))
     }

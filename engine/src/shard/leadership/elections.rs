@@ -289,8 +289,8 @@ impl Leadership {
             return 0;
         }
         let response_delay_ns = |peer: &Peer| {
-            let overdue = cx.now_ns.saturating_sub(peer.acked_ns + HEARTBEAT_NS);
-            overdue.max(peer.round_trip_ns.unwrap_or(0))
+            let overdue = cx.now_ns.saturating_sub(peer.liveness.acked_ns + HEARTBEAT_NS);
+            overdue.max(peer.liveness.round_trip_ns.unwrap_or(0))
         };
         let delay_ns = peers.iter().filter(|peer| peer.is_up()).map(response_delay_ns).max().unwrap_or(0);
         // Phase 1 needs one WAL write at the candidate and one at the voter.

@@ -248,7 +248,8 @@ impl Shard {
     pub(crate) fn check_quorums(&mut self) {
         let is_wal_stuck = self.storage.wal_stuck(&self.cx);
         let is_silent = |peer: &Peer| {
-            peer.needed && self.cx.now_ns >= peer.acked_ns + peer.timeouts(&self.cx).scaled(QUORUM_LOST_NS)
+            peer.need.by_this_shard
+                && self.cx.now_ns >= peer.liveness.acked_ns + peer.timeouts(&self.cx).scaled(QUORUM_LOST_NS)
         };
         let silent: Vec<PeerIdx> = self.peers.indexes().filter(|peer| is_silent(&self.peers[*peer])).collect();
         // Do not rescan all groups on every maintenance tick while the same peers stay down.
@@ -455,14 +456,14 @@ impl Shard {
     /// Sends the heartbeats that are due.
     pub(crate) fn send_heartbeats(&mut self) {
         for peer in self.peers.indexes() {
-            if self.cx.now_ns >= self.peers[peer].heartbeat_due_ns {
+            if self.cx.now_ns >= self.peers[peer].liveness.heartbeat_due_ns {
                 self.send_heartbeat(peer);
             }
         }
     }
 
     fn send_heartbeat(&mut self, peer: PeerIdx) {
-        self.peers[peer].heartbeat_due_ns = self.cx.now_ns + HEARTBEAT_NS;
+        self.peers[peer].liveness.heartbeat_due_ns = self.cx.now_ns + HEARTBEAT_NS;
         if self.storage.wal_stuck(&self.cx) {
             mark(Mark::LogStuck);
             return;
@@ -480,7 +481,7 @@ impl Shard {
         path: HeartbeatPath,
     ) -> Result<(), wire::Malformed> {
         let heartbeat = Heartbeat::decode(body)?;
-        self.peers[peer].heartbeat_ns = self.cx.now_ns;
+        self.peers[peer].liveness.heartbeat_ns = self.cx.now_ns;
         self.peers.mark_peer_up(peer, &self.cx);
         self.leadership.update_peer_health(peer, &heartbeat, &self.cx, &mut self.peers);
         if path == HeartbeatPath::Connection && heartbeat.support == ACCEPTS_DATAGRAMS {
@@ -492,7 +493,7 @@ impl Shard {
             self.peers.push_heartbeat_ack(peer, &ack.encode(), path);
         }
         // Piggyback a heartbeat that is due soon on the acknowledgement.
-        if self.cx.started && self.cx.now_ns + HEARTBEAT_NS / 2 >= self.peers[peer].heartbeat_due_ns {
+        if self.cx.started && self.cx.now_ns + HEARTBEAT_NS / 2 >= self.peers[peer].liveness.heartbeat_due_ns {
             self.send_heartbeat(peer);
         }
         Ok(())

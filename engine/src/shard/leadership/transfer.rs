@@ -371,5 +371,5 @@ fn is_peer_healthy(peer: PeerIdx, cx: &Context, peers: &Peers) -> bool {
         && has_good_disk
         && !peer.disk_full
         && cx.now_ns > peer.fitness.healthy_since_ns().saturating_add(HEALTHY_NS)
-        && cx.now_ns < peer.acked_ns + peer.timeouts(cx).scaled(PEER_LOST_NS)
+        && cx.now_ns < peer.liveness.acked_ns + peer.timeouts(cx).scaled(PEER_LOST_NS)
 }

@@ -143,7 +143,7 @@ impl Peers {
         for shard in self.own_shard().counterparts(shards) {
             let issued_grant = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
             let mut peer = Peer::new(node, node_idx, shard, issued_grant);
-            peer.needed = needed;
+            peer.need.by_this_shard = needed;
             let idx = self.nodes.retired[node_idx].pop().unwrap_or(PeerIdx::new(self.all.len()));
             assert!(
                 self.all.get(idx.position()).is_none_or(|retired| retired.shard.is_none()),

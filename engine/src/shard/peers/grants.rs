@@ -82,9 +82,9 @@ impl Peers {
     /// Handles a heartbeat response.
     pub(crate) fn on_heartbeat_response(&mut self, peer: PeerIdx, grant_id: u64, sent_ns: u64, cx: &Context) {
         let peer = &mut self[peer];
-        peer.acked_ns = cx.now_ns;
-        peer.round_trip_ns = cx.now_ns.checked_sub(sent_ns);
-        if let Some(took_ns) = peer.round_trip_ns {
+        peer.liveness.acked_ns = cx.now_ns;
+        peer.liveness.round_trip_ns = cx.now_ns.checked_sub(sent_ns);
+        if let Some(took_ns) = peer.liveness.round_trip_ns {
             peer.link.on_heartbeat_response(took_ns);
         }
         peer.received_grant.on_response(grant_id, sent_ns, cx.now_ns);

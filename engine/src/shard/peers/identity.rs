@@ -122,7 +122,7 @@ impl Peers {
     /// How many of a configuration's voters have responded recently, including this node.
     pub(crate) fn reachable(&self, group: &Group, configuration: &Configuration, cx: &Context) -> usize {
         let has_responded = |node: u64, replica: ReplicaId| {
-            let is_recent = |peer: &Peer| cx.now_ns < peer.acked_ns + peer.timeouts(cx).scaled(QUORUM_LOST_NS);
+            let is_recent = |peer: &Peer| cx.now_ns < peer.liveness.acked_ns + peer.timeouts(cx).scaled(QUORUM_LOST_NS);
             node == cx.node
                 || self.peers_on(node).any(|peer| self.replica_on(group, peer) == replica && is_recent(peer))
         };

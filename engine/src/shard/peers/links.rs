@@ -11,7 +11,7 @@ use crate::state::peer_idx::PeerIdx;
 impl Peers {
     /// The nodes that this shard needs and cannot reach.
     pub(crate) fn unreachable(&self, cx: &Context) -> NodeFilter {
-        self.iter().filter(|peer| peer.needed && !peer.responds(cx)).map(|peer| peer.node).collect()
+        self.iter().filter(|peer| peer.need.by_this_shard && !peer.responds(cx)).map(|peer| peer.node).collect()
     }
 
     /// Whether a peer reaches fewer of a group's voters than this shard does.

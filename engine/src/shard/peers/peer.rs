@@ -4,6 +4,9 @@
 //! - Nothing is queued for a peer without a connection.
 //! - Bulk records are sent in order; control records and acknowledgements may overtake them.
 
+mod greeting;
+mod liveness;
+mod need;
 mod process;
 mod send_queues;
 
@@ -23,9 +26,11 @@ use crate::api::limits::{PEER_OUTBOX_BYTES_MAX, SHARD_WINDOW_BYTES};
 use crate::api::outcome::Overload;
 use crate::api::shard_map::{ReplicaIds, ShardOf};
 use crate::codec::wire::Ack;
-use crate::codec::wire::placement::Profile;
 use crate::shard::context::Context;
 use crate::shard::context::timeouts::{QUORUM_LOST_NS, Timeouts};
+use greeting::Greeting;
+use liveness::Liveness;
+use need::ConnectionNeed;
 use process::PeerProcess;
 use send_queues::SendQueues;
 
@@ -110,41 +115,16 @@ pub(crate) struct Peer {
     pub(crate) shard: Option<ShardOf>,
     pub(super) process: PeerProcess,
     pub(super) identity: Identity,
-    /// Whether the peer runs placed groups apart from their catalogs; `None` until its greeting.
-    pub(crate) has_roster: Option<bool>,
-    /// The peer's greeting has asked for the cluster's initial members.
-    pub(crate) lacks_initial_members: bool,
-    /// The placement profile from the peer's last connection, if its release supports placement.
-    pub(crate) profile: Option<Profile>,
-    /// When the peer's placement profile was requested.
-    pub(crate) profile_requested_ns: u64,
-    /// Whether this shard needs the connection, and whether the peer does.
-    pub(crate) needed: bool,
-    pub(crate) needed_by_peer: bool,
-    /// When either side last needed the connection.
-    pub(crate) needed_ns: u64,
-    /// Whether the peer has connected since startup.
-    pub(crate) has_connected: bool,
+    pub(crate) greeting: Greeting,
+    pub(crate) need: ConnectionNeed,
     /// The peer reports a full disk.
     pub(crate) disk_full: bool,
     pub(crate) connection: Option<u64>,
     pub(crate) outbox: PeerOutbox,
     /// The UDP heartbeat channel, if both ends support one.
     pub(crate) udp: Option<UdpChannel>,
-    /// When anything last arrived over the connection.
-    pub(crate) received_ns: u64,
-    /// When a heartbeat last arrived. Only heartbeats prove that the peer's clock, timers and WAL work, so that it can
-    /// lead.
-    pub(crate) heartbeat_ns: u64,
-    /// When to send the next heartbeat, which renews the peer's lease grant.
-    pub(crate) heartbeat_due_ns: u64,
-    /// When the peer last acknowledged a heartbeat.
-    pub(crate) acked_ns: u64,
-    /// The round-trip time of the last acknowledged heartbeat.
-    pub(crate) round_trip_ns: Option<u64>,
+    pub(crate) liveness: Liveness,
     pub(crate) link: Link,
-    /// The failure detector considers the peer down.
-    pub(crate) lost: bool,
     /// Backpressure: the outbox overflowed, and replication to the peer pauses until it drains.
     pub(crate) outbox_full: bool,
     /// Even a control message did not fit into the outbox: the connection must be closed.
@@ -196,25 +176,14 @@ impl Peer {
             shard: Some(shard),
             process: PeerProcess::default(),
             identity: Identity { replica_ids: ReplicaIds::all(0), incarnations: FxHashMap::default() },
-            has_roster: None,
-            lacks_initial_members: false,
-            profile: None,
-            profile_requested_ns: 0,
-            needed: true,
-            needed_by_peer: true,
-            needed_ns: 0,
-            has_connected: false,
+            greeting: Greeting::default(),
+            need: ConnectionNeed::default(),
             disk_full: false,
             connection: None,
             outbox: PeerOutbox::with_limits(CONTROL_BYTES_MAX, PEER_OUTBOX_BYTES_MAX),
             udp: None,
-            received_ns: 0,
-            heartbeat_ns: 0,
-            heartbeat_due_ns: 0,
-            acked_ns: 0,
-            round_trip_ns: None,
+            liveness: Liveness::default(),
             link: Link::default(),
-            lost: true,
             outbox_full: false,
             send_stalled: false,
             close_reason: None,
@@ -226,12 +195,12 @@ impl Peer {
     }
 
     pub(crate) fn is_up(&self) -> bool {
-        self.connection.is_some() && !self.lost
+        self.connection.is_some() && !self.liveness.lost
     }
 
     /// Whether heartbeats pass in both directions. A peer with a stalled WAL does not acknowledge them.
     pub(crate) fn responds(&self, cx: &Context) -> bool {
-        self.is_up() && cx.now_ns < self.acked_ns + self.timeouts(cx).scaled(QUORUM_LOST_NS)
+        self.is_up() && cx.now_ns < self.liveness.acked_ns + self.timeouts(cx).scaled(QUORUM_LOST_NS)
     }
 
     /// The failure detector's timeouts for this peer. A distant peer does not delay the failover from a near one.

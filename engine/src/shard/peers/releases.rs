@@ -44,7 +44,7 @@ impl Peers {
 
     /// Whether all peers that this shard works with have reached a release. Any may get a replica later.
     fn all_have_reached(&self, release: Release) -> bool {
-        let is_in_use = |peer: &Peer| peer.shard.is_some() && (peer.needed || peer.connection.is_some());
+        let is_in_use = |peer: &Peer| peer.shard.is_some() && (peer.need.by_this_shard || peer.connection.is_some());
         let mut peers = self.indexes().filter(|peer| is_in_use(&self[*peer]));
         self.own_release >= release && peers.all(|peer| self.has_reached(peer, release) == Some(true))
     }
@@ -73,7 +73,7 @@ impl Peers {
 
     /// The connected peers whose release needs each placed group on the shard of its catalog.
     pub(crate) fn without_roster(&self) -> impl Iterator<Item = &Peer> {
-        self.iter().filter(|peer| peer.connection.is_some() && peer.has_roster == Some(false))
+        self.iter().filter(|peer| peer.connection.is_some() && peer.greeting.has_roster == Some(false))
     }
 
     /// The release that all nodes are known to have reached.
@@ -86,7 +86,7 @@ impl Peers {
     pub(crate) fn record_release(&mut self, peer: PeerIdx, condition: Condition) {
         self.releases.insert(self[peer].node, condition.release());
         if condition.cluster_release > Release::Early {
-            for other in self.all.iter().filter(|other| !other.has_connected) {
+            for other in self.all.iter().filter(|other| !other.liveness.has_connected) {
                 self.releases.entry(other.node).or_insert(condition.cluster_release);
             }
         }

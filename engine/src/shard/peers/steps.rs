@@ -43,7 +43,7 @@ impl Shard {
                 return None;
             }
             // The node was resharded, so its peers' state belongs to an earlier process.
-            let needed = self.peers.peers_on(node).any(|peer| peer.needed);
+            let needed = self.peers.peers_on(node).any(|peer| peer.need.by_this_shard);
             self.retire_peers(node_idx);
             self.peers.add_counterparts(node, node_idx, shard.shards, needed, &mut self.cx);
         }
@@ -60,12 +60,12 @@ impl Shard {
                 self.disconnected(connection);
                 self.cx.notices.push(Notice::Close(connection));
             }
-            if !self.peers[peer].lost {
+            if !self.peers[peer].liveness.lost {
                 self.mark_peer_down(peer);
             }
             self.peers.revoke_lease_grants(peer);
             self.peers[peer].shard = None;
-            self.peers[peer].needed = false;
+            self.peers[peer].need.by_this_shard = false;
             self.peers.revision += 1;
         }
         self.peers.nodes.retired[node_idx].append(&mut self.peers.nodes.peers[node_idx]);
@@ -210,7 +210,7 @@ impl Shard {
             self.peers.revoke_lease_grants(peer);
         }
         self.peers.mark_peer_up(peer, &self.cx);
-        self.storage.check_own_log(node, seen, !self.peers[peer].has_connected, &mut self.cx);
+        self.storage.check_own_log(node, seen, !self.peers[peer].liveness.has_connected, &mut self.cx);
         self.storage.check_resharded_log(node, lost, &mut self.cx);
         self.peers.identity_mut(peer).replica_ids = replica_ids;
         let state = &mut self.peers[peer];
@@ -220,14 +220,14 @@ impl Shard {
         state.disconnect();
         state.connection = Some(connection);
         state.process.on_handshake(boot, log);
-        state.has_connected = true;
+        state.liveness.has_connected = true;
         let now_ns = self.cx.now_ns;
-        state.received_ns = now_ns;
-        state.heartbeat_ns = now_ns;
-        state.acked_ns = now_ns;
+        state.liveness.received_ns = now_ns;
+        state.liveness.heartbeat_ns = now_ns;
+        state.liveness.acked_ns = now_ns;
         state.fitness.on_connected(now_ns);
         // Send a heartbeat at once: this shard's leaders need the peer's lease grant.
-        state.heartbeat_due_ns = now_ns;
+        state.liveness.heartbeat_due_ns = now_ns;
         self.catalog.greet(peer, &self.cx, &self.groups, &mut self.peers);
         self.catalog.send_replica_ids(peer, &mut self.peers);
         self.peers.send_registrations(peer);
@@ -266,19 +266,19 @@ impl Shard {
         let timeouts = self.peers[peer].timeouts(&self.cx);
         let broken_ns = timeouts.scaled(PEER_BROKEN_NS);
         let lost_ns = timeouts.scaled(PEER_LOST_NS);
-        let heartbeat_ns = &mut self.peers[peer].heartbeat_ns;
+        let heartbeat_ns = &mut self.peers[peer].liveness.heartbeat_ns;
         *heartbeat_ns = (*heartbeat_ns).min((self.cx.now_ns + broken_ns).saturating_sub(lost_ns));
         self.peers.pause_peer(peer, &mut self.groups);
     }
 
     /// Marks a peer as down.
     fn mark_peer_down(&mut self, peer: PeerIdx) {
-        assert!(!self.peers[peer].lost, "a peer is marked down once per outage");
+        assert!(!self.peers[peer].liveness.lost, "a peer is marked down once per outage");
         mark(Mark::PeerLost);
-        let node_was_up = self.peers.peers_on(self.peers[peer].node).all(|peer| !peer.lost);
-        self.peers[peer].lost = true;
+        let node_was_up = self.peers.peers_on(self.peers[peer].node).all(|peer| !peer.liveness.lost);
+        self.peers[peer].liveness.lost = true;
         self.peers[peer].fitness.set_healthy_since(self.cx.now_ns);
-        if node_was_up && self.peers[peer].has_connected && self.peers[peer].needed {
+        if node_was_up && self.peers[peer].liveness.has_connected && self.peers[peer].need.by_this_shard {
             self.cx.emit_event(Event::PeerLost { shard: self.cx.shard, node: self.peers[peer].node });
         }
         self.on_leader_peer_lost(peer);
@@ -298,20 +298,20 @@ impl Shard {
     pub(crate) fn check_peer_timeouts(&mut self) {
         for peer in self.peers.indexes() {
             let lost_ns = self.peers[peer].timeouts(&self.cx).scaled(PEER_LOST_NS);
-            if !self.peers[peer].lost && self.cx.now_ns > self.peers[peer].heartbeat_ns + lost_ns {
+            if !self.peers[peer].liveness.lost && self.cx.now_ns > self.peers[peer].liveness.heartbeat_ns + lost_ns {
                 self.mark_peer_down(peer);
             }
             // In proportion to the round trip, one late heartbeat would keep a dead connection for 25 s.
             let silent_ns = self.cx.timeouts.over(0).scaled(PEER_SILENT_NS).max(2 * lost_ns);
             if let Some(connection) = self.peers[peer].connection
-                && self.cx.now_ns > self.peers[peer].received_ns + silent_ns
+                && self.cx.now_ns > self.peers[peer].liveness.received_ns + silent_ns
             {
                 mark(Mark::PeerSilent);
                 self.peers[peer].close_reason = Some("receive timeout: the peer is connected but is not sending");
-                self.peers[peer].received_ns = self.cx.now_ns;
+                self.peers[peer].liveness.received_ns = self.cx.now_ns;
                 self.cx.notices.push(Notice::Close(connection));
                 // UDP heartbeats may still arrive, but a peer without a working connection must not remain leader.
-                if !self.peers[peer].lost {
+                if !self.peers[peer].liveness.lost {
                     self.mark_peer_down(peer);
                 }
             }

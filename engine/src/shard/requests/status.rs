@@ -266,7 +266,7 @@ impl Shard {
                 .map(|peer| (peer.node, peer.link.saturated_bytes(self.cx.now_ns)))
                 .collect(),
             round_trips: connected
-                .filter_map(|peer| Some((peer.node, Duration::from_nanos(peer.round_trip_ns?))))
+                .filter_map(|peer| Some((peer.node, Duration::from_nanos(peer.liveness.round_trip_ns?))))
                 .collect(),
         };
         for (idx, group) in

@@ -217,8 +217,9 @@ impl Storage {
     pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         let voters = &group.replica.configuration().voters;
         let votes = |peer: &Peer| voters.iter().any(|voter| voter.replica == peers.replica_on(group, peer));
-        let may_lead =
-            |peer: &Peer| votes(peer) && !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
+        let may_lead = |peer: &Peer| {
+            votes(peer) && !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.liveness.lost
+        };
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
         // Only a leader learns that the voters no longer need such a log, so compaction waits for the election.
         let frees_log =

@@ -64,7 +64,7 @@ impl Storage {
             return false;
         }
         let Some(from) = self.wal_end.votes_from_ns else { return true };
-        if cx.now_ns >= from || peers.iter().all(|peer| peer.has_connected || peer.shard.is_none()) {
+        if cx.now_ns >= from || peers.iter().all(|peer| peer.liveness.has_connected || peer.shard.is_none()) {
             self.wal_end.votes_from_ns = None;
         }
         self.wal_end.votes_from_ns.is_none()

@@ -24,7 +24,8 @@ impl Writes {
     pub(crate) fn resolve_slot(
         &mut self,
         group: &mut Group,
-        (slot, origin): (Slot, Ballot),
+        slot: Slot,
+        origin: Ballot,
         effect: Effect,
         cx: &mut Context,
         applier: &mut Applier,

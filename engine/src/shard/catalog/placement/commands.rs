@@ -86,8 +86,9 @@ impl Catalog {
         peers: &Peers,
     ) {
         let counts = &self.placing.commands.usage[&idx].counts;
-        let others =
-            peers.counterparts(&groups[idx]).filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
+        let others = peers
+            .counterparts(&groups[idx])
+            .filter_map(|peer| Some((peer.node, peer.greeting.profile.as_ref()?.groups_max)));
         for (node, groups_max) in others.chain([(cx.node, profile(cx).groups_max)]) {
             if let Ok(position) = nodes.binary_search_by_key(&node, |layout| layout.node) {
                 let is_crowded = counts.replicas(node) as u64 >= groups_max;
@@ -232,7 +233,7 @@ pub(super) fn check_releases(
     };
     for peer in peers.counterparts(&groups[idx]) {
         let node = peer.node;
-        match &peer.profile {
+        match &peer.greeting.profile {
             Some(profile) if profile.groups_everywhere => return Err(needs_all(node)),
             None if catalog.placements().is_none() && peer.is_up() => {
                 return Err(format!("node {node} runs an older release: upgrade all nodes before you place groups"));

@@ -46,8 +46,9 @@ pub(crate) fn node_layouts(
         }
     };
     let own = describe(cx.node, Some(profile(cx)), true, storage.writer().out_of_space().is_some());
-    let others =
-        peers.counterparts(group).map(|peer| describe(peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
+    let others = peers
+        .counterparts(group)
+        .map(|peer| describe(peer.node, peer.greeting.profile.clone(), peer.is_up(), peer.disk_full));
     let mut nodes: Vec<NodeLayout> = others.chain([own]).collect();
     nodes.sort_unstable_by_key(|layout| layout.node);
     nodes

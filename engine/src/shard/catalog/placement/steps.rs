@@ -64,7 +64,7 @@ impl Shard {
 
     pub(crate) fn on_placement(&mut self, peer: PeerIdx, body: &[u8]) -> Result<(), Malformed> {
         match PlacementMessage::decode(body)? {
-            PlacementMessage::Profile(profile) => self.peers[peer].profile = Some(profile),
+            PlacementMessage::Profile(profile) => self.peers[peer].greeting.profile = Some(profile),
             PlacementMessage::Stays(_) if self.peers[peer].identity().incarnations.len() > INCARNATIONS_MAX => {
                 return Err(Malformed("too many replica incarnations"));
             }
@@ -79,7 +79,7 @@ impl Shard {
                     });
                 }
             }
-            PlacementMessage::Needs(needs) => self.peers[peer].needed_by_peer = needs,
+            PlacementMessage::Needs(needs) => self.peers[peer].need.by_peer = needs,
             PlacementMessage::Awaited { uid, readers } => self.on_awaited(peer, uid, readers),
             PlacementMessage::InitialMembers { first_shard, members } => {
                 if let Some(initial) = self.catalog.accept_initial_members(first_shard, members, &self.cx) {
@@ -137,10 +137,10 @@ impl Shard {
             self.peers.set_needed(node_idx, needed);
         }
         for peer in self.peers.iter_mut() {
-            if peer.needed || peer.needed_by_peer {
-                peer.needed_ns = self.cx.now_ns;
+            if peer.need.by_this_shard || peer.need.by_peer {
+                peer.need.last_ns = self.cx.now_ns;
             } else if let Some(connection) = peer.connection
-                && peer.needed_ns + LINGER_NS <= self.cx.now_ns
+                && peer.need.last_ns + LINGER_NS <= self.cx.now_ns
             {
                 self.cx.notices.push(Notice::Close(connection));
             }
@@ -158,7 +158,7 @@ impl Shard {
         // A peer that needs a connection to this node may be a newer voter.
         let dialers = self.peers.indexes().filter(|peer| {
             let peer = &self.peers[*peer];
-            peer.is_up() && peer.needed_by_peer && !peer.needed
+            peer.is_up() && peer.need.by_peer && !peer.need.by_this_shard
         });
         let is_voter_up = voters.clone().any(|peer| self.peers[peer].is_up());
         let sources = if is_voter_up {
@@ -311,7 +311,9 @@ impl Shard {
     ) -> Result<(GroupIdx, Command), PlacementError> {
         let idx = self.led_catalog_idx(request.key())?;
         let is_awaited = |peer: &Peer| {
-            peer.is_up() && peer.profile.is_none() && self.cx.now_ns < peer.profile_requested_ns + GREETING_NS
+            peer.is_up()
+                && peer.greeting.profile.is_none()
+                && self.cx.now_ns < peer.greeting.profile_requested_ns + GREETING_NS
         };
         if self.groups[idx].apply.catalog.placements().is_none()
             && self.peers.counterparts(&self.groups[idx]).any(is_awaited)

@@ -139,7 +139,7 @@ impl Leadership {
             let hash = (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             SuccessorRank {
                 is_disk_full: peer.disk_full,
-                is_quiet: now_ns > peer.acked_ns + 3 * HEARTBEAT_NS,
+                is_quiet: now_ns > peer.liveness.acked_ns + 3 * HEARTBEAT_NS,
                 reaches_fewer_voters: peers.reaches_fewer_voters(group, *peer_idx, cx),
                 has_slower_machine: delays.is_slower(group, peer.node, cx),
                 penalty_ns,

@@ -140,7 +140,8 @@ impl Shard {
         idx: GroupIdx,
         peer: PeerIdx,
         incoming: &Incoming,
-        (header, body): (&RecordHeader, &[u8]),
+        header: &RecordHeader,
+        body: &[u8],
     ) -> bool {
         if let Incoming::Message(Message::LearnRequest { from, bytes: REPAIR_REQUEST_BYTES }) = incoming {
             self.serve_repair(idx, peer, *from);

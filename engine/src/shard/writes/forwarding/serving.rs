@@ -204,7 +204,8 @@ impl Writes {
     pub(crate) fn watch_batch(
         &mut self,
         group: &Group,
-        (header, ballot): (BatchHeader, Ballot),
+        header: BatchHeader,
+        ballot: Ballot,
         committed: Committed,
     ) -> Option<Box<ForwardedAttempt>> {
         let kind_fields = group.convert_session_id(Some(header.kind_fields()))?;
