@@ -75,6 +75,7 @@
 //! [portable driver](config::IoDriver).
 
 mod api;
+mod bytes;
 mod checkpoint;
 pub mod client;
 mod clock;

@@ -12,6 +12,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "platform",
             "clock",
             "random",
+            "bytes",
             "marks",
             "metrics",
             "api",

@@ -19,6 +19,27 @@ pub(crate) enum Location {
     Packed { pack: u64, offset: u64, bytes: u64 },
 }
 
+/// Identifies a checkpoint in its store. Keys sort by group, then by slot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) struct CheckpointKey {
+    pub(super) uid: u128,
+    pub(super) slot: u64,
+}
+
+/// The name of the file that holds a checkpoint, and the checkpoint's byte range in that file.
+#[derive(Clone, Debug)]
+pub(super) struct FileRange {
+    pub(super) name: String,
+    pub(super) range: Range<u64>,
+}
+
+impl FileRange {
+    /// All of a file, whatever its size.
+    pub(super) fn whole(name: String) -> Self {
+        Self { name, range: 0..u64::MAX }
+    }
+}
+
 /// The size of a pack, and the size and count of its live members.
 #[derive(Clone, Copy, Debug, Default)]
 struct Pack {
@@ -33,7 +54,7 @@ struct Pack {
 /// All complete checkpoints, by group and slot.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
-    locations: BTreeMap<(u128, u64), Location>,
+    locations: BTreeMap<CheckpointKey, Location>,
     packs: BTreeMap<u64, Pack>,
     next_pack: u64,
 }
@@ -44,10 +65,12 @@ pub(crate) fn own_file_name(uid: u128, slot: u64) -> String {
 }
 
 /// Parses the group's uid and the slot from such a file name.
-fn parse_file_name(name: &str) -> Option<(u128, u64)> {
+fn parse_file_name(name: &str) -> Option<CheckpointKey> {
     let (uid, slot) = name.strip_suffix(".checkpoint")?.split_once('-')?;
-    let whole = uid.len() == 32 && slot.len() == 16;
-    whole.then_some((u128::from_str_radix(uid, 16).ok()?, u64::from_str_radix(slot, 16).ok()?))
+    if uid.len() != 32 || slot.len() != 16 {
+        return None;
+    }
+    Some(CheckpointKey { uid: u128::from_str_radix(uid, 16).ok()?, slot: u64::from_str_radix(slot, 16).ok()? })
 }
 
 impl Contents {
@@ -69,7 +92,7 @@ impl Contents {
                 Err(error) => return Err(io::Error::new(error.kind(), format!("{name} cannot be read: {error}"))),
             }
         }
-        for (uid, slot) in names.iter().filter_map(|name| parse_file_name(name)) {
+        for CheckpointKey { uid, slot } in names.iter().filter_map(|name| parse_file_name(name)) {
             found.add(uid, slot, Location::OwnFile);
         }
         Ok(found)
@@ -89,65 +112,79 @@ impl Contents {
 
     /// Adds a checkpoint, which replaces any other of the same group and slot.
     pub(crate) fn add(&mut self, uid: u128, slot: u64, location: Location) {
-        self.count(&location, true);
-        if let Some(before) = self.locations.insert((uid, slot), location) {
-            self.count(&before, false);
+        self.count_live(&location);
+        if let Some(before) = self.locations.insert(CheckpointKey { uid, slot }, location) {
+            self.count_dead(&before);
         }
     }
 
-    fn count(&mut self, location: &Location, is_added: bool) {
+    /// Adds a packed checkpoint to its pack's live members.
+    fn count_live(&mut self, location: &Location) {
         if let Location::Packed { pack, bytes, .. } = location {
             let pack = self.packs.get_mut(pack).expect("a pack is there before its members");
-            let change = |number: u64, by: u64| if is_added { number + by } else { number - by };
-            pack.live_bytes = change(pack.live_bytes, *bytes);
-            pack.live = change(pack.live, 1);
+            pack.live_bytes += *bytes;
+            pack.live += 1;
+        }
+    }
+
+    /// Subtracts a packed checkpoint from its pack's live members.
+    fn count_dead(&mut self, location: &Location) {
+        if let Location::Packed { pack, bytes, .. } = location {
+            let pack = self.packs.get_mut(pack).expect("a pack is there before its members");
+            pack.live_bytes -= *bytes;
+            pack.live -= 1;
         }
     }
 
     /// Locates a checkpoint. An unknown one is assumed to have its own file.
     pub(crate) fn location(&self, uid: u128, slot: u64) -> Location {
-        self.locations.get(&(uid, slot)).copied().unwrap_or(Location::OwnFile)
+        self.locations.get(&CheckpointKey { uid, slot }).copied().unwrap_or(Location::OwnFile)
     }
 
-    /// The name of the file that holds a checkpoint, and the checkpoint's byte range in it.
-    pub(super) fn file_range(&self, uid: u128, slot: u64) -> (String, Range<u64>) {
+    pub(super) fn file_range(&self, uid: u128, slot: u64) -> FileRange {
         match self.location(uid, slot) {
-            Location::OwnFile => (own_file_name(uid, slot), 0..u64::MAX),
-            Location::Packed { pack, offset, bytes } => (pack_name(pack), offset..offset + bytes),
+            Location::OwnFile => FileRange::whole(own_file_name(uid, slot)),
+            Location::Packed { pack, offset, bytes } => {
+                FileRange { name: pack_name(pack), range: offset..offset + bytes }
+            }
         }
     }
 
     /// The slots of all checkpoints of a group, the newest first.
     pub(crate) fn slots(&self, uid: u128) -> Vec<u64> {
-        self.locations.range((uid, 0)..=(uid, u64::MAX)).rev().map(|((_, slot), _)| *slot).collect()
+        let keys = CheckpointKey { uid, slot: 0 }..=CheckpointKey { uid, slot: u64::MAX };
+        self.locations.range(keys).rev().map(|(key, _)| key.slot).collect()
     }
 
     /// Whether a checkpoint exists, and has its own file.
     pub(super) fn has_own_file(&self, uid: u128, slot: u64) -> bool {
-        self.locations.get(&(uid, slot)) == Some(&Location::OwnFile)
+        self.locations.get(&CheckpointKey { uid, slot }) == Some(&Location::OwnFile)
     }
 
-    /// The uid and slot of the checkpoint after `previous`, or of the first.
-    pub(super) fn after(&self, previous: Option<(u128, u64)>) -> Option<(u128, u64)> {
+    /// The checkpoint after `previous`, or the first.
+    pub(super) fn after(&self, previous: Option<CheckpointKey>) -> Option<CheckpointKey> {
         self.locations.range((previous.map_or(Unbounded, Excluded), Unbounded)).next().map(|(key, _)| *key)
     }
 
     /// The groups that have checkpoints.
     pub(crate) fn groups(&self) -> Vec<u128> {
-        let mut groups: Vec<u128> = self.locations.keys().map(|(uid, _)| *uid).collect();
+        let mut groups: Vec<u128> = self.locations.keys().map(|key| key.uid).collect();
         groups.dedup();
         groups
     }
 
     /// The uid and slot of each checkpoint that has its own file.
     pub(crate) fn in_own_files(&self) -> impl Iterator<Item = (u128, u64)> + '_ {
-        self.locations.iter().filter(|(_, location)| **location == Location::OwnFile).map(|(key, _)| *key)
+        self.locations
+            .iter()
+            .filter(|(_, location)| **location == Location::OwnFile)
+            .map(|(key, _)| (key.uid, key.slot))
     }
 
     /// The uid and slot of each live member of a pack.
     pub(crate) fn members(&self, number: u64) -> impl Iterator<Item = (u128, u64)> + '_ {
         let is_in = move |location: &Location| matches!(location, Location::Packed { pack, .. } if *pack == number);
-        self.locations.iter().filter(move |(_, location)| is_in(location)).map(|(key, _)| *key)
+        self.locations.iter().filter(move |(_, location)| is_in(location)).map(|(key, _)| (key.uid, key.slot))
     }
 
     pub(crate) fn packs(&self) -> impl Iterator<Item = u64> + '_ {
@@ -180,8 +217,8 @@ impl Contents {
     /// Deletes a checkpoint.
     pub(crate) fn remove(&mut self, files: &mut dyn Files, uid: u128, slot: u64) -> io::Result<()> {
         let location = self.location(uid, slot);
-        if self.locations.remove(&(uid, slot)).is_some() {
-            self.count(&location, false);
+        if self.locations.remove(&CheckpointKey { uid, slot }).is_some() {
+            self.count_dead(&location);
         }
         match location {
             Location::OwnFile => files.remove(&own_file_name(uid, slot)),
@@ -198,6 +235,10 @@ impl Contents {
     }
 
     pub(crate) fn remove_empty_packs(&mut self, files: &mut dyn Files) -> io::Result<()> {
-        self.packs().collect::<Vec<_>>().into_iter().try_for_each(|number| self.remove_pack_if_empty(files, number))
+        let numbers: Vec<u64> = self.packs().collect();
+        for number in numbers {
+            self.remove_pack_if_empty(files, number)?;
+        }
+        Ok(())
     }
 }

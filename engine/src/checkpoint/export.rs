@@ -4,6 +4,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
+use super::contents::FileRange;
 use super::files::Files;
 use super::format::FormatError;
 use super::store::Store;
@@ -39,29 +40,31 @@ impl Store {
     /// Verifies a checkpoint, and opens it for another store.
     pub(super) fn export(&mut self, uid: u128, slot: u64) -> Result<Exported, FormatError> {
         let info = self.confirm_loss(uid, slot, |store| store.check(uid, slot))?;
-        let (name, range) = self.location(uid, slot);
+        let FileRange { name, range } = self.location(uid, slot);
         Ok(Exported { info, files: self.files().again(), name, range })
     }
 
     /// Copies another store's checkpoint. The copy is verified, and durable on return.
     pub(super) fn import(&mut self, uid: u128, mut from: Exported) -> Result<CheckpointInfo, String> {
         let part = FetchId { uid, slot: from.info.slot().0, id: from.info.id };
-        let stopping = self.stopping();
-        let mut copy = |store: &mut Self| -> io::Result<()> {
-            let mut offset = store.begin(&part)?;
-            from.range.start += offset;
-            let mut piece = vec![0; PIECE_BYTES];
-            loop {
-                if stopping.load(Ordering::Relaxed) {
-                    return Err(io::Error::other("the node is stopping"));
-                }
-                match from.read(&mut piece)? {
-                    0 => return Ok(()),
-                    bytes => offset = store.append(&part, offset, &piece[..bytes])?,
-                }
-            }
-        };
-        copy(self).map_err(|error| error.to_string())?;
+        self.copy_part(&part, &mut from).map_err(|error| error.to_string())?;
         self.finish(&part)
+    }
+
+    /// Copies the bytes that an earlier attempt has not stored.
+    fn copy_part(&mut self, part: &FetchId, from: &mut Exported) -> io::Result<()> {
+        let stopping = self.stopping();
+        let mut offset = self.begin(part)?;
+        from.range.start += offset;
+        let mut piece = vec![0; PIECE_BYTES];
+        loop {
+            if stopping.load(Ordering::Relaxed) {
+                return Err(io::Error::other("the node is stopping"));
+            }
+            match from.read(&mut piece)? {
+                0 => return Ok(()),
+                bytes => offset = self.append(part, offset, &piece[..bytes])?,
+            }
+        }
     }
 }

@@ -130,6 +130,7 @@ impl SystemFiles {
         }
         drop(spare);
         let file = if is_reused {
+            // Otherwise a crash could bring the spare's old name back, with the new file's bytes.
             self.sync_names()?;
             OpenOptions::new().write(true).open(path)?
         } else {
@@ -174,7 +175,8 @@ impl Files for SystemFiles {
         let file = File::open(self.path.join(name))?;
         let left = file.metadata()?.len().saturating_sub(offset);
         let mut read = vec![0; bytes.min(usize::try_from(left).unwrap_or(bytes))];
-        if !(self.is_uncached && read_direct(&self.path.join(name), &mut read, offset)?) {
+        let was_read_directly = self.is_uncached && read_direct(&self.path.join(name), &mut read, offset)?;
+        if !was_read_directly {
             file.read_exact_at(&mut read, offset)?;
         }
         Ok(read)
@@ -182,7 +184,7 @@ impl Files for SystemFiles {
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
         match self.writing.iter().position(|writing| writing.name == name) {
-            Some(at) => self.writing.swap_remove(at).sync(),
+            Some(position) => self.writing.swap_remove(position).sync(),
             None => File::open(self.path.join(name))?.sync_all(),
         }
     }

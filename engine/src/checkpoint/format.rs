@@ -8,6 +8,8 @@ use std::io::{self, Read, Write};
 
 use crc32c::{crc32c, crc32c_append};
 use serde::{Deserialize, Serialize};
+use zerocopy::little_endian::{U32, U64, U128};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 use super::manifest::Manifest;
 use crate::api::backup::CheckpointFile;
@@ -33,6 +35,80 @@ pub(crate) const HEAD_BYTES_MAX: usize = HEADER_BYTES + STATE_BYTES_MAX + EXTENS
 /// The most input that [`Decoder::take_chunk`] reads.
 pub(crate) const NEXT_CHUNK_BYTES_MAX: usize = CHUNK_HEADER_BYTES + CHUNK_BYTES;
 
+/// The first bytes of a file. The apply state and the extension follow.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct HeaderLayout {
+    magic: [u8; 8],
+    version: U32,
+    /// Covers the whole head, with zeros in this field.
+    crc: U32,
+    cluster: U128,
+    uid: U128,
+    /// The last slot and the last index of the apply state.
+    slot: U64,
+    index: U64,
+    state_bytes: U32,
+    /// Counts only with [`EXTENDED_VERSION`].
+    extension_bytes: U32,
+    /// Written as zeros.
+    unused: [u8; 24],
+}
+
+const _: () = assert!(size_of::<HeaderLayout>() == HEADER_BYTES);
+
+impl HeaderLayout {
+    /// `rest` is the head after the header.
+    fn compute_crc(&self, rest: &[u8]) -> u32 {
+        let without_crc = Self { crc: U32::ZERO, ..*self };
+        crc32c_append(crc32c(without_crc.as_bytes()), rest)
+    }
+}
+
+/// The bytes before the data of a chunk.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct ChunkHeaderLayout {
+    /// The size of the data; 0 in the trailer.
+    len: U32,
+    /// See [`chunk_crc`].
+    crc: U32,
+}
+
+const _: () = assert!(size_of::<ChunkHeaderLayout>() == CHUNK_HEADER_BYTES);
+
+/// The bytes of the [`Totals`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct TotalsLayout {
+    chunks: U64,
+    bytes: U64,
+    /// Covers the data of all chunks.
+    crc: U32,
+    /// Must be zeros.
+    unused: [u8; 4],
+}
+
+const _: () = assert!(size_of::<TotalsLayout>() == 24);
+
+/// The last bytes of a file.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct TrailerLayout {
+    /// Its checksum covers `totals`.
+    header: ChunkHeaderLayout,
+    totals: TotalsLayout,
+}
+
+const _: () = assert!(size_of::<TrailerLayout>() == TRAILER_BYTES);
+
+/// The size and the id of a complete file: see [`CheckpointInfo`](super::CheckpointInfo).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SizeAndId {
+    pub(crate) bytes: u64,
+    pub(crate) id: u64,
+}
+
 /// Everything in a file before the first chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Head {
@@ -51,13 +127,33 @@ pub(crate) struct Extension {
     pub(crate) files: Option<Manifest>,
 }
 
-/// The size of the head that begins with `bytes`. `Ok(None)` if it has no extension; `Err` if the header is incomplete.
-pub(super) fn extended_head_bytes(bytes: &[u8]) -> Result<Option<usize>, ()> {
-    let header = bytes.get(..HEADER_BYTES).ok_or(())?;
-    let state = u32_at(header, 64) as usize;
-    let extension = u32_at(header, 68) as usize;
-    let is_extended = u32_at(header, 8) == EXTENDED_VERSION && state <= STATE_BYTES_MAX;
-    Ok((is_extended && extension <= EXTENSION_BYTES_MAX).then_some(HEADER_BYTES + state + extension))
+/// What the first bytes of a file say about the size of its head.
+pub(super) enum HeadSize {
+    /// The header is incomplete.
+    Unknown,
+    /// The head has no extension, or its sizes exceed the limits.
+    NotExtended,
+    /// The head has an extension, and this many bytes in all.
+    Extended(usize),
+}
+
+pub(super) fn head_size(bytes: &[u8]) -> HeadSize {
+    let Ok((header, _)) = HeaderLayout::ref_from_prefix(bytes) else { return HeadSize::Unknown };
+    let state_bytes = header.state_bytes.get() as usize;
+    let extension_bytes = header.extension_bytes.get() as usize;
+    let is_within_limits = state_bytes <= STATE_BYTES_MAX && extension_bytes <= EXTENSION_BYTES_MAX;
+    if header.version.get() == EXTENDED_VERSION && is_within_limits {
+        HeadSize::Extended(HEADER_BYTES + state_bytes + extension_bytes)
+    } else {
+        HeadSize::NotExtended
+    }
+}
+
+impl Extension {
+    /// Whether an encoder can have written this extension. An empty extension is never written.
+    fn is_valid(&self) -> bool {
+        *self != Self::default() && self.ahead <= NUMBER_MAX && self.files.as_ref().is_none_or(Manifest::is_valid)
+    }
 }
 
 /// Why a checkpoint cannot be used.
@@ -100,18 +196,6 @@ impl FormatError {
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
-}
-
-fn u128_at(bytes: &[u8], at: usize) -> u128 {
-    u128::from_le_bytes(bytes[at..at + 16].try_into().expect("sixteen bytes"))
-}
-
 impl Head {
     pub(crate) fn new(cluster: u128, uid: u128, state: ApplyState) -> Self {
         Self { cluster, uid, state, extension: Extension::default() }
@@ -121,7 +205,7 @@ impl Head {
     pub(crate) fn with_files(mut self, files: Option<Vec<CheckpointFile>>) -> Option<Self> {
         self.extension.files = files.map(|entries| Manifest { entries });
         let fits = varint::encode(&self.extension).len() <= EXTENSION_BYTES_MAX;
-        (fits && self.extension.files.as_ref().is_none_or(Manifest::is_valid)).then_some(self)
+        if fits && self.extension.files.as_ref().is_none_or(Manifest::is_valid) { Some(self) } else { None }
     }
 
     pub(crate) fn files(&self) -> Option<&[CheckpointFile]> {
@@ -143,58 +227,59 @@ impl Head {
         let state_bytes = (out.len() - HEADER_BYTES) as u32;
         let extension = if self.is_extended() { varint::encode(&self.extension) } else { Vec::new() };
         out.extend_from_slice(&extension);
-        out[..8].copy_from_slice(&MAGIC);
-        out[8..12].copy_from_slice(&if self.is_extended() { EXTENDED_VERSION } else { VERSION }.to_le_bytes());
-        out[68..72].copy_from_slice(&(extension.len() as u32).to_le_bytes());
-        out[16..32].copy_from_slice(&self.cluster.to_le_bytes());
-        out[32..48].copy_from_slice(&self.uid.to_le_bytes());
-        out[48..56].copy_from_slice(&self.state.slot.0.to_le_bytes());
-        out[56..64].copy_from_slice(&(self.state.next_index - 1).to_le_bytes());
-        out[64..68].copy_from_slice(&state_bytes.to_le_bytes());
-        let crc = crc32c(&out);
-        out[12..16].copy_from_slice(&crc.to_le_bytes());
+        let version = if self.is_extended() { EXTENDED_VERSION } else { VERSION };
+        let mut header = HeaderLayout {
+            magic: MAGIC,
+            version: version.into(),
+            crc: U32::ZERO,
+            cluster: self.cluster.into(),
+            uid: self.uid.into(),
+            slot: self.state.slot.0.into(),
+            index: (self.state.next_index - 1).into(),
+            state_bytes: state_bytes.into(),
+            extension_bytes: (extension.len() as u32).into(),
+            unused: [0; 24],
+        };
+        header.crc = header.compute_crc(&out[HEADER_BYTES..]).into();
+        out[..HEADER_BYTES].copy_from_slice(header.as_bytes());
         out
     }
 
+    /// Returns the head and its checksum.
     pub(super) fn decode(input: &mut dyn Read) -> Result<(Self, u32), FormatError> {
-        let mut bytes = vec![0; HEADER_BYTES];
-        fill(input, &mut bytes)?.then_some(()).ok_or(FormatError::Magic)?;
-        if bytes[..8] != MAGIC {
+        let mut header = HeaderLayout::new_zeroed();
+        if !fill(input, header.as_mut_bytes())? || header.magic != MAGIC {
             return Err(FormatError::Magic);
         }
-        let version = u32_at(&bytes, 8);
+        let version = header.version.get();
         if version != VERSION && version != EXTENDED_VERSION {
             return Err(FormatError::Version(version));
         }
-        let state_bytes = u32_at(&bytes, 64) as usize;
-        let extension_bytes = if version == VERSION { 0 } else { u32_at(&bytes, 68) as usize };
+        let state_bytes = header.state_bytes.get() as usize;
+        let extension_bytes = if version == VERSION { 0 } else { header.extension_bytes.get() as usize };
         if state_bytes > STATE_BYTES_MAX || !state_bytes.is_multiple_of(8) || extension_bytes > EXTENSION_BYTES_MAX {
             return Err(FormatError::Header);
         }
         // Grow the buffer only as bytes arrive, so that a corrupt length cannot cause a large allocation.
-        let rest = state_bytes + extension_bytes;
-        if (&mut *input).take(rest as u64).read_to_end(&mut bytes)? < rest {
+        let rest_bytes = state_bytes + extension_bytes;
+        let mut rest = Vec::new();
+        if (&mut *input).take(rest_bytes as u64).read_to_end(&mut rest)? < rest_bytes {
             return Err(FormatError::Header);
         }
-        let crc = u32_at(&bytes, 12);
-        bytes[12..16].fill(0);
-        if crc32c(&bytes) != crc {
+        let crc = header.crc.get();
+        if header.compute_crc(&rest) != crc {
             return Err(FormatError::Header);
         }
-        let (state, extension) = bytes[HEADER_BYTES..].split_at(state_bytes);
-        let is_valid = |of: &Extension| {
-            *of != Extension::default() && of.ahead <= NUMBER_MAX && of.files.as_ref().is_none_or(Manifest::is_valid)
-        };
+        let (state, extension) = rest.split_at(state_bytes);
         let extension = match version {
             VERSION => Extension::default(),
-            _ => varint::decode(extension).filter(is_valid).ok_or(FormatError::Header)?,
+            _ => varint::decode(extension).filter(Extension::is_valid).ok_or(FormatError::Header)?,
         };
-        let mut numbers = state.chunks_exact(8).map(|n| u64_at(n, 0));
-        let state = ApplyState::decode(&mut numbers).filter(|_| numbers.next().is_none()).ok_or(FormatError::Header)?;
-        if (state.slot.0, state.next_index - 1) != (u64_at(&bytes, 48), u64_at(&bytes, 56)) {
+        let state = ApplyState::decode_bytes(state).ok_or(FormatError::Header)?;
+        if state.slot.0 != header.slot.get() || state.next_index - 1 != header.index.get() {
             return Err(FormatError::Header);
         }
-        Ok((Self { cluster: u128_at(&bytes, 16), uid: u128_at(&bytes, 32), state, extension }, crc))
+        Ok((Self { cluster: header.cluster.get(), uid: header.uid.get(), state, extension }, crc))
     }
 }
 
@@ -207,6 +292,7 @@ fn fill(input: &mut dyn Read, bytes: &mut [u8]) -> io::Result<bool> {
     }
 }
 
+/// The checksum covers the chunk's number, so a chunk in another position does not verify.
 fn chunk_crc(number: u64, bytes: &[u8]) -> u32 {
     crc32c_append(crc32c(&number.to_le_bytes()), bytes)
 }
@@ -226,14 +312,11 @@ impl Totals {
         self.crc = crc32c_append(self.crc, bytes);
     }
 
-    fn encode(&self) -> [u8; TRAILER_BYTES] {
-        let mut out = [0; TRAILER_BYTES];
-        out[8..16].copy_from_slice(&self.chunks.to_le_bytes());
-        out[16..24].copy_from_slice(&self.bytes.to_le_bytes());
-        out[24..28].copy_from_slice(&self.crc.to_le_bytes());
-        let crc = chunk_crc(self.chunks, &out[8..]);
-        out[4..8].copy_from_slice(&crc.to_le_bytes());
-        out
+    fn trailer(&self) -> TrailerLayout {
+        let totals =
+            TotalsLayout { chunks: self.chunks.into(), bytes: self.bytes.into(), crc: self.crc.into(), unused: [0; 4] };
+        let header = ChunkHeaderLayout { len: U32::ZERO, crc: chunk_crc(self.chunks, totals.as_bytes()).into() };
+        TrailerLayout { header, totals }
     }
 
     /// The checkpoint's id.
@@ -271,8 +354,8 @@ impl Chunker {
             let len = data.len() as u32;
             let crc = chunk_crc(self.totals.chunks, data);
             self.totals.add(data);
-            self.chunk[..4].copy_from_slice(&len.to_le_bytes());
-            self.chunk[4..8].copy_from_slice(&crc.to_le_bytes());
+            let header = ChunkHeaderLayout { len: len.into(), crc: crc.into() };
+            self.chunk[..CHUNK_HEADER_BYTES].copy_from_slice(header.as_bytes());
             out(&self.chunk)?;
         }
         self.chunk.clear();
@@ -281,12 +364,13 @@ impl Chunker {
 
     fn finish(&mut self, out: Output<'_>) -> io::Result<()> {
         self.flush_chunk(out)?;
-        out(&self.totals.encode())
+        out(self.totals.trailer().as_bytes())
     }
 
     pub(crate) fn append_to(&mut self, out: &mut Vec<u8>, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            bytes = &bytes[self.write(bytes, &mut |chunk| out.write_all(chunk)).expect("a vector takes all bytes")..];
+            let taken = self.write(bytes, &mut |chunk| out.write_all(chunk)).expect("a vector takes all bytes");
+            bytes = &bytes[taken..];
         }
     }
 
@@ -308,17 +392,16 @@ impl<'a> Encoder<'a> {
     pub(crate) fn new(head: &Head, out: Output<'a>) -> io::Result<Self> {
         let head = head.encode();
         out(&head)?;
-        Ok(Self { out, header_crc: u32_at(&head, 12), head_bytes: head.len() as u64, chunker: Chunker::default() })
+        let (header, _) = HeaderLayout::ref_from_prefix(&head).expect("a head begins with a header");
+        Ok(Self { out, header_crc: header.crc.get(), head_bytes: head.len() as u64, chunker: Chunker::default() })
     }
 
     /// Writes the trailer. Returns the file size and the checkpoint's id.
-    pub(crate) fn finish(mut self) -> io::Result<(u64, u64)> {
+    pub(crate) fn finish(mut self) -> io::Result<SizeAndId> {
         self.chunker.finish(self.out)?;
-        let totals @ Totals { chunks, bytes, .. } = self.chunker.totals;
-        Ok((
-            self.head_bytes + chunks * CHUNK_HEADER_BYTES as u64 + bytes + TRAILER_BYTES as u64,
-            totals.id(self.header_crc),
-        ))
+        let totals = self.chunker.totals;
+        let bytes = self.head_bytes + totals.chunks * CHUNK_HEADER_BYTES as u64 + totals.bytes + TRAILER_BYTES as u64;
+        Ok(SizeAndId { bytes, id: totals.id(self.header_crc) })
     }
 }
 
@@ -377,7 +460,8 @@ impl<R: Read> Decoder<R> {
 
     /// The data of the next chunk, or `None` after the trailer.
     pub(crate) fn take_chunk(&mut self) -> Result<Option<&[u8]>, FormatError> {
-        Ok((!self.check_more(1)?).then_some(&self.chunk))
+        let has_ended = self.check_more(1)?;
+        if has_ended { Ok(None) } else { Ok(Some(&self.chunk)) }
     }
 
     /// Why a read has failed, whatever the reader has made of the error.
@@ -397,31 +481,15 @@ impl<R: Read> Decoder<R> {
     /// Reads the next chunk, or the trailer.
     fn next_chunk(&mut self) -> Result<(), FormatError> {
         let number = self.totals.chunks;
-        let mut header = [0; CHUNK_HEADER_BYTES];
-        if !fill(&mut self.input, &mut header)? {
+        let mut header = ChunkHeaderLayout::new_zeroed();
+        if !fill(&mut self.input, header.as_mut_bytes())? {
             return Err(FormatError::Truncated(number));
         }
-        let len = u32_at(&header, 0) as usize;
+        let len = header.len.get() as usize;
         self.taken = 0;
         if len == 0 {
             self.chunk.clear();
-            let mut rest = [0; TRAILER_BYTES - CHUNK_HEADER_BYTES];
-            if !fill(&mut self.input, &mut rest)? {
-                return Err(FormatError::Truncated(number));
-            }
-            let end = self.totals.encode();
-            if end[..CHUNK_HEADER_BYTES] != header || end[CHUNK_HEADER_BYTES..] != rest {
-                return Err(FormatError::End);
-            }
-            if fill(&mut self.input, &mut [0])? {
-                return Err(FormatError::TrailingBytes);
-            }
-            if self.head.extension.files.as_ref().is_some_and(|files| files.bytes() != self.totals.bytes) {
-                return Err(FormatError::End);
-            }
-            self.intact += TRAILER_BYTES as u64;
-            self.ended = true;
-            return Ok(());
+            return self.check_trailer(header);
         }
         if len > CHUNK_BYTES {
             return Err(FormatError::Chunk(number));
@@ -430,7 +498,7 @@ impl<R: Read> Decoder<R> {
         if !fill(&mut self.input, &mut self.chunk)? {
             return Err(FormatError::Truncated(number));
         }
-        if chunk_crc(number, &self.chunk) != u32_at(&header, 4) {
+        if chunk_crc(number, &self.chunk) != header.crc.get() {
             return Err(FormatError::Chunk(number));
         }
         self.totals.add(&self.chunk);
@@ -438,12 +506,32 @@ impl<R: Read> Decoder<R> {
         Ok(())
     }
 
+    /// Reads and verifies the trailer that begins with `header`, and checks that the file ends there.
+    fn check_trailer(&mut self, header: ChunkHeaderLayout) -> Result<(), FormatError> {
+        let mut trailer = TrailerLayout { header, totals: TotalsLayout::new_zeroed() };
+        if !fill(&mut self.input, trailer.totals.as_mut_bytes())? {
+            return Err(FormatError::Truncated(self.totals.chunks));
+        }
+        if trailer.as_bytes() != self.totals.trailer().as_bytes() {
+            return Err(FormatError::End);
+        }
+        if fill(&mut self.input, &mut [0])? {
+            return Err(FormatError::TrailingBytes);
+        }
+        if self.head.extension.files.as_ref().is_some_and(|files| files.bytes() != self.totals.bytes) {
+            return Err(FormatError::End);
+        }
+        self.intact += TRAILER_BYTES as u64;
+        self.ended = true;
+        Ok(())
+    }
+
     /// Reads and verifies the rest of the file. Returns the file size and the checkpoint's id.
-    pub(crate) fn check_rest(&mut self) -> Result<(u64, u64), FormatError> {
+    pub(crate) fn check_rest(&mut self) -> Result<SizeAndId, FormatError> {
         while !self.ended {
             self.next_chunk()?;
         }
-        Ok((self.intact, self.totals.id(self.header_crc)))
+        Ok(SizeAndId { bytes: self.intact, id: self.totals.id(self.header_crc) })
     }
 }
 
@@ -477,12 +565,12 @@ mod tests {
         };
         let mut encoder = Encoder::new(&head, &mut out).unwrap();
         encoder.write_all(data).unwrap();
-        let (len, id) = encoder.finish().unwrap();
+        let SizeAndId { bytes: len, id } = encoder.finish().unwrap();
         assert_eq!(len, bytes.len() as u64);
         (bytes, id)
     }
 
-    fn check(bytes: &[u8]) -> Result<(u64, u64), FormatError> {
+    fn check(bytes: &[u8]) -> Result<SizeAndId, FormatError> {
         Decoder::open(bytes, 3, 7)?.check_rest()
     }
 
@@ -491,7 +579,7 @@ mod tests {
         for len in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
             let data: Vec<u8> = (0..len).map(|at| (at / 7) as u8).collect();
             let (bytes, id) = file(7, &data);
-            assert_eq!(check(&bytes).unwrap(), (bytes.len() as u64, id));
+            assert_eq!(check(&bytes).unwrap(), SizeAndId { bytes: bytes.len() as u64, id });
             let mut read = Vec::new();
             Decoder::open(&bytes[..], 3, 7).unwrap().read_to_end(&mut read).unwrap();
             assert_eq!(read, data);
@@ -545,7 +633,7 @@ mod tests {
             } else {
                 file.splice(10.., bytes);
             }
-            prop_assert!(check(&file).is_err() || (intact && file.len() == check(&file).unwrap().0 as usize));
+            prop_assert!(check(&file).is_err() || (intact && file.len() == check(&file).unwrap().bytes as usize));
         }
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Manifest {
 }
 
 /// Prefixes an error with `path`.
-pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+pub(super) fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -30,12 +30,12 @@ impl Manifest {
         let mut prefixes = vec![String::new()];
         while let Some(prefix) = prefixes.pop() {
             let directory = root.join(&prefix);
-            for found in fs::read_dir(&directory).map_err(at(&directory))? {
-                let found = found.map_err(at(&directory))?;
-                let refused = |why| at(&found.path())(io::Error::other(why));
+            for found in fs::read_dir(&directory).map_err(with_path(&directory))? {
+                let found = found.map_err(with_path(&directory))?;
+                let refused = |why| with_path(&found.path())(io::Error::other(why));
                 let name = found.file_name().into_string().map_err(|_| refused("its name is not UTF-8"))?;
                 let path = prefix.clone() + &name;
-                let metadata = found.metadata().map_err(at(&found.path()))?;
+                let metadata = found.metadata().map_err(with_path(&found.path()))?;
                 if metadata.is_dir() {
                     prefixes.push(format!("{path}/"));
                 } else if !metadata.is_file() {
@@ -59,16 +59,18 @@ impl Manifest {
 
     pub(super) fn is_valid(&self) -> bool {
         let mut directories = HashSet::new();
-        let is_safe = |entry: &'_ Entry, directories: &HashSet<&str>| {
-            let (parent, name) =
-                entry.path.rsplit_once('/').map_or((None, &*entry.path), |(of, name)| (Some(of), name));
-            !matches!(name, "" | "." | "..") && !name.contains('\0') && parent.is_none_or(|of| directories.contains(of))
-        };
         for entry in &self.entries {
-            if !is_safe(entry, &directories) {
+            let name = match entry.path.rsplit_once('/') {
+                // A parent must be a listed directory, so each of its components has passed the check below.
+                Some((parent, _)) if !directories.contains(parent) => return false,
+                Some((_, name)) => name,
+                None => entry.path.as_str(),
+            };
+            if matches!(name, "" | "." | "..") || name.contains('\0') {
                 return false;
-            } else if entry.bytes.is_none() {
-                directories.insert(&entry.path);
+            }
+            if entry.bytes.is_none() {
+                directories.insert(entry.path.as_str());
             }
         }
         self.entries.is_sorted_by(|one, other| one.path < other.path) && self.bytes() <= NUMBER_MAX / 2

@@ -6,6 +6,8 @@
 use std::io;
 
 use crc32c::crc32c;
+use zerocopy::little_endian::{U32, U64, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 const MAGIC: [u8; 8] = *b"SYNODPCK";
 pub(crate) const VERSION: u32 = 1;
@@ -13,6 +15,30 @@ pub(crate) const VERSION: u32 = 1;
 pub(crate) const HEADER_BYTES: usize = 64;
 /// The read size when scanning for members.
 const PIECE_BYTES: usize = 64 << 10;
+
+/// The bytes of a member's header.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct HeaderLayout {
+    magic: [u8; 8],
+    version: U32,
+    /// Covers the header, with zeros in this field.
+    crc: U32,
+    uid: U128,
+    slot: U64,
+    /// The size of the checkpoint, without padding.
+    bytes: U64,
+    /// Written as zeros.
+    unused: [u8; 16],
+}
+
+const _: () = assert!(size_of::<HeaderLayout>() == HEADER_BYTES);
+
+impl HeaderLayout {
+    fn compute_crc(&self) -> u32 {
+        crc32c(Self { crc: U32::ZERO, ..*self }.as_bytes())
+    }
+}
 
 /// A checkpoint in a pack.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,15 +62,17 @@ pub(crate) fn number_of(name: &str) -> Option<u64> {
 
 /// Appends a checkpoint's bytes to a pack.
 pub(crate) fn append(pack: &mut Vec<u8>, uid: u128, slot: u64, checkpoint: &[u8]) -> Member {
-    let mut header = [0; HEADER_BYTES];
-    header[..8].copy_from_slice(&MAGIC);
-    header[8..12].copy_from_slice(&VERSION.to_le_bytes());
-    header[16..32].copy_from_slice(&uid.to_le_bytes());
-    header[32..40].copy_from_slice(&slot.to_le_bytes());
-    header[40..48].copy_from_slice(&(checkpoint.len() as u64).to_le_bytes());
-    let crc = crc32c(&header);
-    header[12..16].copy_from_slice(&crc.to_le_bytes());
-    pack.extend_from_slice(&header);
+    let mut header = HeaderLayout {
+        magic: MAGIC,
+        version: VERSION.into(),
+        crc: U32::ZERO,
+        uid: uid.into(),
+        slot: slot.into(),
+        bytes: (checkpoint.len() as u64).into(),
+        unused: [0; 16],
+    };
+    header.crc = header.compute_crc().into();
+    pack.extend_from_slice(header.as_bytes());
     let member = Member { uid, slot, offset: pack.len() as u64, bytes: checkpoint.len() as u64 };
     pack.extend_from_slice(checkpoint);
     pack.resize(pack.len().next_multiple_of(HEADER_BYTES), 0);
@@ -53,37 +81,35 @@ pub(crate) fn append(pack: &mut Vec<u8>, uid: u128, slot: u64, checkpoint: &[u8]
 
 /// Decodes a member's header, which ends at `offset`.
 pub(super) fn member(header: &[u8], offset: u64) -> Option<Member> {
-    let mut header: [u8; HEADER_BYTES] = header.try_into().ok()?;
-    let number = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
-    let known = header[..8] == MAGIC && header[8..12] == VERSION.to_le_bytes();
-    let uid = u128::from_le_bytes(header[16..32].try_into().expect("sixteen bytes"));
-    let slot = number(32);
-    let bytes = number(40);
-    let crc = (number(8) >> 32) as u32;
-    header[12..16].fill(0);
-    (known && crc32c(&header) == crc).then_some(Member { uid, slot, offset, bytes })
+    let header = HeaderLayout::ref_from_bytes(header).ok()?;
+    let is_known = header.magic == MAGIC && header.version.get() == VERSION;
+    if !is_known || header.compute_crc() != header.crc.get() {
+        return None;
+    }
+    Some(Member { uid: header.uid.get(), slot: header.slot.get(), offset, bytes: header.bytes.get() })
 }
 
 /// Scans a pack of `len` bytes for members, through `read(offset, bytes)`. Skips corrupt headers.
 pub(crate) fn members(len: u64, mut read: impl FnMut(u64, usize) -> io::Result<Vec<u8>>) -> io::Result<Vec<Member>> {
     let mut found = Vec::new();
-    let mut at = 0;
+    let mut offset = 0;
     let mut piece = Vec::new();
-    let mut piece_at = 0;
-    while at + HEADER_BYTES as u64 <= len {
-        if at < piece_at || at + HEADER_BYTES as u64 > piece_at + piece.len() as u64 {
-            piece = read(at, PIECE_BYTES)?;
-            piece_at = at;
+    let mut piece_offset = 0;
+    while offset + HEADER_BYTES as u64 <= len {
+        let is_in_piece = piece_offset <= offset && offset + HEADER_BYTES as u64 <= piece_offset + piece.len() as u64;
+        if !is_in_piece {
+            piece = read(offset, PIECE_BYTES)?;
+            piece_offset = offset;
             if piece.len() < HEADER_BYTES {
                 break; // The file was truncated meanwhile.
             }
         }
-        let start = (at - piece_at) as usize;
-        at += HEADER_BYTES as u64;
-        if let Some(member) = member(&piece[start..start + HEADER_BYTES], at)
-            && member.bytes <= len - at
+        let start = (offset - piece_offset) as usize;
+        offset += HEADER_BYTES as u64;
+        if let Some(member) = member(&piece[start..start + HEADER_BYTES], offset)
+            && member.bytes <= len - offset
         {
-            at += member.bytes.next_multiple_of(HEADER_BYTES as u64);
+            offset += member.bytes.next_multiple_of(HEADER_BYTES as u64);
             found.push(member);
         }
     }

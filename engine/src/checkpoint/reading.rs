@@ -2,12 +2,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::ops::{DerefMut, Range};
+use std::ops::DerefMut;
 use std::path::Path;
 
+use super::contents::FileRange;
 use super::files::Files;
 use super::format::{Decoder, FormatError};
-use super::manifest::{Manifest, at};
+use super::manifest::{Manifest, with_path};
 use super::sets::{Sets, member_name};
 use crate::api::checkpoint_files::ReceivedFiles;
 use crate::api::machine::StateMachine;
@@ -28,7 +29,8 @@ pub(crate) type CheckpointReader<'a> = FileReader<&'a mut dyn Files>;
 const PIECE_BYTES: usize = 256 << 10;
 
 impl<F> FileReader<F> {
-    pub(super) fn new(files: F, (name, range): (String, Range<u64>)) -> Self {
+    pub(super) fn new(files: F, location: FileRange) -> Self {
+        let FileRange { name, range } = location;
         Self { files, name, offset: range.start, end: range.end, piece: Vec::new(), taken: 0 }
     }
 }
@@ -62,25 +64,29 @@ pub(crate) enum RestoreError {
 /// a failed read, and gets the files of a set unread.
 pub(super) fn verify_and_restore(
     files: &mut Sets,
-    location: (String, Range<u64>),
-    (cluster, uid, slot): (u128, u128, u64),
+    location: FileRange,
+    cluster: u128,
+    uid: u128,
+    slot: u64,
     machine: &mut dyn StateMachine,
 ) -> Result<u64, RestoreError> {
     Decoder::open(CheckpointReader::new(files, location.clone()), cluster, uid)
         .and_then(|mut decoder| decoder.check_rest())
         .map_err(|error| RestoreError::Checkpoint { slot, error, has_begun: false })?;
-    restore(files, location, (cluster, uid, slot), machine)
+    restore(files, location, cluster, uid, slot, machine)
 }
 
 /// Restores a state machine from a checkpoint, and returns the state machine's index.
 pub(super) fn restore(
     files: &mut Sets,
-    location: (String, Range<u64>),
-    (cluster, uid, slot): (u128, u128, u64),
+    location: FileRange,
+    cluster: u128,
+    uid: u128,
+    slot: u64,
     machine: &mut dyn StateMachine,
 ) -> Result<u64, RestoreError> {
-    let name = location.0.clone();
-    let mut members = files.has_members(&name).then(|| files.plain());
+    let name = location.name.clone();
+    let mut members = if files.has_members(&name) { Some(files.plain()) } else { None };
     let mut decoder = Decoder::open(CheckpointReader::new(files, location), cluster, uid)
         .map_err(|error| RestoreError::Checkpoint { slot, error, has_begun: false })?;
     let index = decoder.head.machine_index();
@@ -110,13 +116,19 @@ fn install(
 ) -> io::Result<()> {
     let below = manifest.entries.iter().filter(|entry| entry.bytes.is_none()).map(|entry| root.join(&entry.path));
     let directories = Vec::from_iter([root.to_owned()].into_iter().chain(below));
-    directories.iter().try_for_each(|directory| fs::create_dir(directory).map_err(at(directory)))?;
+    for directory in &directories {
+        fs::create_dir(directory).map_err(with_path(directory))?;
+    }
     for (member, (path, bytes)) in manifest.files().enumerate() {
         let path = root.join(path);
-        create(member, bytes, &path).map_err(at(&path))?;
+        create(member, bytes, &path).map_err(with_path(&path))?;
     }
+    // Syncing a directory makes the names in it durable. The parent has the name of the root.
     let parent = root.join("..");
-    directories.iter().chain([&parent]).try_for_each(|of| File::open(of).and_then(|of| of.sync_all()).map_err(at(of)))
+    for directory in directories.iter().chain([&parent]) {
+        File::open(directory).and_then(|file| file.sync_all()).map_err(with_path(directory))?;
+    }
+    Ok(())
 }
 
 fn link_or_copy(files: &mut dyn Files, name: String, bytes: u64, path: &Path) -> io::Result<()> {
@@ -124,7 +136,7 @@ fn link_or_copy(files: &mut dyn Files, name: String, bytes: u64, path: &Path) ->
     if files.len(&name)? == bytes && files.link_out(&name, path)? {
         return Ok(());
     }
-    copy(&mut CheckpointReader::new(files, (name, 0..bytes)), bytes, path)
+    copy(&mut CheckpointReader::new(files, FileRange { name, range: 0..bytes }), bytes, path)
 }
 
 fn copy(input: &mut dyn Read, bytes: u64, path: &Path) -> io::Result<()> {

@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::Path;
 
+use super::contents::FileRange;
 use super::files::Files;
-use super::format::{EXTENSION_BYTES_MAX, FormatError, Head, extended_head_bytes};
+use super::format::{EXTENSION_BYTES_MAX, FormatError, Head, HeadSize, head_size};
 use super::layout::Layout;
 use super::reading::CheckpointReader;
 
@@ -28,7 +29,10 @@ pub(crate) fn owner_of(name: &str) -> Option<(&str, usize)> {
 }
 
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 #[derive(Clone, Default)]
@@ -41,8 +45,14 @@ struct Set {
     bytes: Option<u64>,
 }
 
-/// The directory, a set's layout, and its cached length.
-type OpenSet<'a> = (&'a mut dyn Files, &'a Layout, &'a mut Option<u64>);
+/// A set whose layout is known.
+struct OpenSet<'a> {
+    /// The underlying directory.
+    files: &'a mut dyn Files,
+    layout: &'a Layout,
+    /// See [`Set::bytes`].
+    cached_bytes: &'a mut Option<u64>,
+}
 
 pub(super) struct Sets {
     files: Box<dyn Files>,
@@ -88,27 +98,35 @@ impl Sets {
     /// Deletes members whose skeleton is not in `names`, as a crash may leave them.
     pub(super) fn remove_orphans(&mut self, names: &[String]) -> io::Result<()> {
         let orphans = Vec::from_iter(self.sets.keys().filter(|owner| !names.contains(owner)).cloned());
-        orphans.iter().try_for_each(|owner| self.remove_members(owner))
+        for owner in &orphans {
+            self.remove_members(owner)?;
+        }
+        Ok(())
     }
 
     fn remove_members(&mut self, name: &str) -> io::Result<()> {
         let members = self.sets.get(name).map_or(0, |set| set.members);
-        (0..members).rev().try_for_each(|member| unless_missing(self.files.remove(&member_name(name, member))))?;
+        for member in (0..members).rev() {
+            unless_missing(self.files.remove(&member_name(name, member)))?;
+        }
         self.sets.remove(name);
         Ok(())
     }
 
-    /// The layout of a set. `None` for an ordinary file, or if the head is corrupt, which the reader then detects.
-    fn layout(&mut self, name: &str) -> io::Result<Option<OpenSet<'_>>> {
+    /// Reads the layout of a set, unless it is cached. `None` for an ordinary file, or if the head is corrupt, which
+    /// the reader then detects.
+    fn open_set(&mut self, name: &str) -> io::Result<Option<OpenSet<'_>>> {
         let Some(set) = self.sets.get_mut(name) else { return Ok(None) };
         if set.layout.is_none() {
-            set.layout = match Head::decode(&mut CheckpointReader::new(&mut *self.files, (name.into(), 0..u64::MAX))) {
+            let mut skeleton = CheckpointReader::new(&mut *self.files, FileRange::whole(name.into()));
+            set.layout = match Head::decode(&mut skeleton) {
                 Ok((head, _)) => head.extension.files.as_ref().map(|files| Layout::new(head.encode().len(), files)),
                 Err(FormatError::Io(error)) => return Err(error),
                 Err(_) => None,
             };
         }
-        Ok(set.layout.as_ref().map(|layout| (&mut *self.files as &mut dyn Files, layout, &mut set.bytes)))
+        let Some(layout) = &set.layout else { return Ok(None) };
+        Ok(Some(OpenSet { files: &mut *self.files, layout, cached_bytes: &mut set.bytes }))
     }
 
     /// Consumes the start of `bytes` while a fetched file's head is incomplete, and returns the rest.
@@ -116,10 +134,11 @@ impl Sets {
         let Some(head) = self.heads.get_mut(name) else { return Ok(bytes) };
         let before = head.len();
         head.extend_from_slice(bytes);
-        let head_bytes = match extended_head_bytes(head) {
-            Ok(Some(head_bytes)) if head_bytes <= head.len() => head_bytes,
-            Ok(Some(_)) | Err(()) => return Ok(bytes),
-            Ok(None) => 0,
+        let head_bytes = match head_size(head) {
+            HeadSize::Extended(head_bytes) if head_bytes <= head.len() => head_bytes,
+            HeadSize::Extended(_) | HeadSize::Unknown => return Ok(bytes),
+            // Decoding no bytes fails below, so the file stays an ordinary one.
+            HeadSize::NotExtended => 0,
         };
         let head = self.heads.remove(name).expect("it was just there");
         let Some(files) = Head::decode(&mut &head[..head_bytes]).ok().and_then(|(head, _)| head.extension.files) else {
@@ -129,7 +148,9 @@ impl Sets {
         let layout = Layout::new(head_bytes, &files);
         let members = layout.members().max(1);
         self.sets.insert(name.into(), Set { members, layout: Some(layout), bytes: Some(head_bytes as u64) });
-        (0..members).try_for_each(|member| self.files.create(&member_name(name, member)))?;
+        for member in 0..members {
+            self.files.create(&member_name(name, member))?;
+        }
         self.files.append(name, own)?;
         Ok(rest)
     }
@@ -142,15 +163,21 @@ fn file_of(name: &str, member: Option<usize>) -> String {
 
 /// The length of a set's stored prefix, up to the first gap.
 fn stored_bytes(files: &mut dyn Files, name: &str, layout: &Layout) -> io::Result<u64> {
-    let skeleton = files.len(name)?;
-    let mut member = (usize::MAX, 0);
+    let skeleton_bytes = files.len(name)?;
+    // The members come in order, so the length of each is looked up once.
+    let mut current_member = None;
+    let mut member_bytes = 0;
     let mut offset = 0;
     loop {
         let run = layout.run(offset);
-        if let Some(number) = run.member.filter(|number| *number != member.0) {
-            member = (number, files.len(&member_name(name, number))?);
+        if let Some(member) = run.member
+            && current_member != Some(member)
+        {
+            member_bytes = files.len(&member_name(name, member))?;
+            current_member = Some(member);
         }
-        let stored = if run.member.is_some() { member.1 } else { skeleton }.saturating_sub(run.offset);
+        let file_bytes = if run.member.is_some() { member_bytes } else { skeleton_bytes };
+        let stored = file_bytes.saturating_sub(run.offset);
         if stored < run.bytes {
             return Ok(offset + stored);
         }
@@ -171,9 +198,11 @@ impl Files for Sets {
     }
 
     fn len(&mut self, name: &str) -> io::Result<u64> {
-        match self.layout(name)? {
-            Some((_, _, Some(bytes))) => Ok(*bytes),
-            Some((files, layout, bytes)) => Ok(*bytes.insert(stored_bytes(files, name, layout)?)),
+        match self.open_set(name)? {
+            Some(OpenSet { cached_bytes: Some(bytes), .. }) => Ok(*bytes),
+            Some(OpenSet { files, layout, cached_bytes }) => {
+                Ok(*cached_bytes.insert(stored_bytes(files, name, layout)?))
+            }
             None => self.files.len(name),
         }
     }
@@ -187,16 +216,18 @@ impl Files for Sets {
     }
 
     fn truncate(&mut self, name: &str, bytes: u64) -> io::Result<()> {
-        let Some((files, layout, stored)) = self.layout(name)?.filter(|_| bytes > 0) else {
-            if bytes == 0 {
-                self.remove_members(name)?;
-                self.heads.insert(name.into(), Vec::new());
-            }
-            return self.files.truncate(name, bytes);
-        };
-        *stored = None;
+        let set = self.open_set(name)?;
+        if bytes == 0 {
+            self.remove_members(name)?;
+            self.heads.insert(name.into(), Vec::new());
+            return self.files.truncate(name, 0);
+        }
+        let Some(OpenSet { files, layout, cached_bytes }) = set else { return self.files.truncate(name, bytes) };
+        *cached_bytes = None;
         let (skeleton, members) = layout.sizes(bytes);
-        members.enumerate().try_for_each(|(member, bytes)| files.truncate(&member_name(name, member), bytes))?;
+        for (member, member_bytes) in members.enumerate() {
+            files.truncate(&member_name(name, member), member_bytes)?;
+        }
         files.truncate(name, skeleton)
     }
 
@@ -206,8 +237,11 @@ impl Files for Sets {
             return self.files.append(name, bytes);
         }
         let mut offset = self.len(name)?;
-        let Some((files, layout, stored)) = self.layout(name)? else { return self.files.append(name, bytes) };
-        *stored = None;
+        let Some(OpenSet { files, layout, cached_bytes }) = self.open_set(name)? else {
+            return self.files.append(name, bytes);
+        };
+        // If a write below fails, the length is unknown.
+        *cached_bytes = None;
         // The skeleton gets only a few bytes per chunk, so batch them into one write.
         let mut skeleton = Vec::new();
         while !bytes.is_empty() {
@@ -221,12 +255,14 @@ impl Files for Sets {
             offset += piece.len() as u64;
         }
         files.append(name, &skeleton)?;
-        *stored = Some(offset);
+        *cached_bytes = Some(offset);
         Ok(())
     }
 
     fn read(&mut self, name: &str, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
-        let Some((files, layout, _)) = self.layout(name)? else { return self.files.read(name, offset, bytes) };
+        let Some(OpenSet { files, layout, .. }) = self.open_set(name)? else {
+            return self.files.read(name, offset, bytes);
+        };
         let mut read = Vec::new();
         while read.len() < bytes {
             let run = layout.run(offset.saturating_add(read.len() as u64));
@@ -242,7 +278,9 @@ impl Files for Sets {
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
         let members = self.sets.get(name).map_or(0, |set| set.members);
-        (0..members).try_for_each(|member| self.files.sync(&member_name(name, member)))?;
+        for member in 0..members {
+            self.files.sync(&member_name(name, member))?;
+        }
         self.files.sync(name)
     }
 
@@ -251,8 +289,9 @@ impl Files for Sets {
         if let Some(set) = self.sets.get(from).cloned() {
             let members = set.members;
             self.sets.insert(to.into(), set);
-            (0..members)
-                .try_for_each(|member| self.files.rename(&member_name(from, member), &member_name(to, member)))?;
+            for member in 0..members {
+                self.files.rename(&member_name(from, member), &member_name(to, member))?;
+            }
             self.sets.remove(from);
         }
         self.files.rename(from, to)

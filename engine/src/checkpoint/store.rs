@@ -15,15 +15,15 @@ use std::sync::atomic::AtomicBool;
 use synod_core::Slot;
 use synod_wal::recover::is_lost;
 
-use super::contents::{Contents, Location, own_file_name};
+use super::contents::{CheckpointKey, Contents, FileRange, Location, own_file_name};
 use super::files::{Files, TEMPORARY};
-use super::format::{Decoder, FormatError};
+use super::format::{Decoder, FormatError, SizeAndId};
 use super::packs::{self, Member, pack_name};
 use super::reading::{self, CheckpointReader, RestoreError};
 use super::scrub::{STEP_BYTES, ScrubCursor, ScrubStep};
 use super::sets::Sets;
 use super::streams::StreamOp;
-use super::writing::{Unnamed, Writer, Written};
+use super::writing::{Unnamed, Writer, Written, WrittenCheckpoint};
 use super::{CheckpointInfo, FetchId, StoreDone, StoreOp};
 use crate::api::machine::StateMachine;
 
@@ -32,8 +32,8 @@ pub(crate) struct Store {
     files: Sets,
     contents: Contents,
     writer: Writer,
-    /// The sizes of verified checkpoints that a peer is still reading, by uid and slot.
-    checked: HashMap<(u128, u64), u64>,
+    /// The sizes of verified checkpoints that a peer is still reading.
+    checked: HashMap<CheckpointKey, u64>,
     scrub: ScrubCursor,
     startup_damage: StartupDamage,
 }
@@ -64,9 +64,22 @@ struct NewPack {
     members: Vec<Member>,
 }
 
+/// A checkpoint in memory that waits for its pack.
+struct SmallCheckpoint {
+    uid: u128,
+    slot: u64,
+    bytes: Vec<u8>,
+}
+
+/// A checkpoint that has its final name or waits for its pack, and is not durable yet.
+struct Staged {
+    info: CheckpointInfo,
+    has_own_file: bool,
+}
+
 /// Reads and verifies a checkpoint to its end.
 fn verify<R: Read>(mut decoder: Decoder<R>) -> Result<CheckpointInfo, FormatError> {
-    let (bytes, id) = decoder.check_rest()?;
+    let SizeAndId { bytes, id } = decoder.check_rest()?;
     Ok(CheckpointInfo { is_extended: decoder.head.is_extended(), state: decoder.head.state, bytes, id })
 }
 
@@ -84,15 +97,16 @@ impl Store {
         // A killed process may have renamed a checkpoint without syncing the directory. Sync it before the log is
         // trimmed up to that checkpoint and older ones are deleted.
         files.sync_names()?;
-        Self::of(files, cluster)
+        Self::scan(files, cluster)
     }
 
     /// Opens a store without changing its directory.
     pub(crate) fn read_only(files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
-        Self::of(Sets::new(files), cluster)
+        Self::scan(Sets::new(files), cluster)
     }
 
-    fn of(mut files: Sets, cluster: u128) -> io::Result<Self> {
+    /// Indexes the checkpoints in the directory.
+    fn scan(mut files: Sets, cluster: u128) -> io::Result<Self> {
         let contents = Contents::find(&mut files)?;
         let packs = contents.damaged_packs().into_iter().map(pack_name).collect();
         let scrub = ScrubCursor::default();
@@ -138,8 +152,7 @@ impl Store {
         &self.files
     }
 
-    /// The name of the file that holds a checkpoint, and the checkpoint's byte range in it.
-    pub(super) fn location(&self, uid: u128, slot: u64) -> (String, Range<u64>) {
+    pub(super) fn location(&self, uid: u128, slot: u64) -> FileRange {
         self.contents.file_range(uid, slot)
     }
 
@@ -203,7 +216,7 @@ impl Store {
                         continue;
                     }
                     Err(error) => {
-                        let (name, _) = self.location(uid, slot);
+                        let name = self.location(uid, slot).name;
                         if !error.is_damage() {
                             return Err(io::Error::other(format!("{name} cannot be read: {error}")));
                         }
@@ -229,13 +242,14 @@ impl Store {
         let mut intact = 0;
         let mut unusable = Vec::from_iter(packs.into_iter().map(|name| (name, FormatError::Header)));
         for uid in uids {
-            let before = intact;
+            let intact_before = intact;
             for slot in self.slots(uid) {
+                let needs_intact_one = intact == intact_before;
                 // A deleted member stays in its pack, and is never read again.
-                if intact == before || self.contents.has_own_file(uid, slot) {
+                if needs_intact_one || self.contents.has_own_file(uid, slot) {
                     match self.check(uid, slot) {
                         Ok(_) => intact += 1,
-                        Err(error) => unusable.push((self.location(uid, slot).0, error)),
+                        Err(error) => unusable.push((self.location(uid, slot).name, error)),
                     }
                 }
             }
@@ -246,7 +260,7 @@ impl Store {
     /// Restores a state machine from a checkpoint that was just verified, and returns its index.
     pub(crate) fn restore(&mut self, uid: u128, slot: u64, machine: &mut dyn StateMachine) -> Result<u64, String> {
         let location = self.location(uid, slot);
-        reading::restore(&mut self.files, location, (self.writer.cluster, uid, slot), machine)
+        reading::restore(&mut self.files, location, self.writer.cluster, uid, slot, machine)
             .map_err(|error| error.to_string())
     }
 
@@ -266,7 +280,7 @@ impl Store {
                 let location = self.location(uid, slot);
                 let cluster = self.writer.cluster;
                 ControlFlow::Break(Box::new(move || {
-                    let result = reading::verify_and_restore(&mut files, location, (cluster, uid, slot), &mut *machine);
+                    let result = reading::verify_and_restore(&mut files, location, cluster, uid, slot, &mut *machine);
                     StoreOp::Forward(StoreDone::Restored { group, machine, result })
                 }))
             }
@@ -333,8 +347,7 @@ impl Store {
             StoreOp::Restore { group, uid, slot, mut machine } => {
                 let location = self.location(uid, slot);
                 let cluster = self.writer.cluster;
-                let result =
-                    reading::verify_and_restore(&mut self.files, location, (cluster, uid, slot), &mut *machine);
+                let result = reading::verify_and_restore(&mut self.files, location, cluster, uid, slot, &mut *machine);
                 if matches!(result, Err(RestoreError::Checkpoint { .. })) {
                     self.mark_pack_damaged(uid, slot);
                 }
@@ -353,33 +366,41 @@ impl Store {
     }
 
     fn scrub(&mut self) -> ScrubStep {
-        let Some((uid, slot)) = self.scrub.advance(&self.contents) else { return ScrubStep::PassEnded };
+        let Some(CheckpointKey { uid, slot }) = self.scrub.advance(&self.contents) else { return ScrubStep::PassEnded };
         // A second attempt starts over, and must get as far as the first.
         let mut bytes = STEP_BYTES;
         let verified = self.confirm_loss(uid, slot, |Self { scrub, files, contents, writer, .. }| {
             scrub.verify(files, contents, writer.cluster, std::mem::replace(&mut bytes, u64::MAX))
         });
-        verified.map_or_else(|error| ScrubStep::Failed { uid, slot, error }, |bytes| ScrubStep::Verified { bytes })
+        match verified {
+            Ok(bytes) => ScrubStep::Verified { bytes },
+            Err(error) => ScrubStep::Failed { uid, slot, error },
+        }
     }
 
     fn rewrite_damaged_packs(&mut self) {
-        let rewritten = self.contents.damaged_packs().into_iter().try_for_each(|damaged| {
-            if self.contents.members(damaged).next().is_some() {
-                let NewPack { number, bytes, members } = self.write_pack(&[], Some(damaged))?;
-                self.files.sync_names()?;
-                self.contents.add_pack(number, bytes, &members);
+        for damaged in self.contents.damaged_packs() {
+            if let Err(error) = self.rewrite_pack(damaged) {
+                tracing::warn!(%error, "failed to rewrite a damaged checkpoint pack");
+                return;
             }
-            self.contents.set_damaged(damaged, false);
-            self.contents.remove_empty_packs(&mut self.files)
-        });
-        if let Err(error) = rewritten {
-            tracing::warn!(%error, "failed to rewrite a damaged checkpoint pack");
         }
+    }
+
+    fn rewrite_pack(&mut self, damaged: u64) -> io::Result<()> {
+        if self.contents.members(damaged).next().is_some() {
+            let NewPack { number, bytes, members } = self.write_pack(&[], Some(damaged))?;
+            // The new pack must be durable before the old one is deleted.
+            self.files.sync_names()?;
+            self.contents.add_pack(number, bytes, &members);
+        }
+        self.contents.set_damaged(damaged, false);
+        self.contents.remove_empty_packs(&mut self.files)
     }
 
     /// Forgets the verification of a checkpoint whose file is deleted or replaced.
     fn forget(&mut self, uid: u128, slot: u64) {
-        self.checked.remove(&(uid, slot));
+        self.checked.remove(&CheckpointKey { uid, slot });
         self.scrub.forget(uid, slot);
     }
 
@@ -396,21 +417,23 @@ impl Store {
     /// does not spread. A retry does not verify it again, unless the peer had read to the end: then the peer rejected
     /// the file.
     pub(super) fn read(&mut self, uid: u128, slot: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, FormatError> {
-        if offset == 0 && !self.checked.contains_key(&(uid, slot)) {
+        let key = CheckpointKey { uid, slot };
+        if offset == 0 && !self.checked.contains_key(&key) {
             let info = self.check(uid, slot)?;
-            self.checked.insert((uid, slot), info.bytes);
+            self.checked.insert(key, info.bytes);
         }
-        let (name, Range { start, end }) = self.location(uid, slot);
-        let at = start.saturating_add(offset).min(end);
-        let left = usize::try_from(end - at).unwrap_or(usize::MAX);
-        let read = self.files.read(&name, at, bytes.min(left))?;
-        let end = self.checked.get(&(uid, slot)).copied();
-        if end.is_some_and(|end| offset.saturating_add(read.len() as u64) >= end) {
-            self.checked.remove(&(uid, slot));
-        } else if end.is_some() && read.len() < bytes {
-            // The file was truncated after it was verified.
-            self.checked.remove(&(uid, slot));
-            return Err(FormatError::Io(io::ErrorKind::UnexpectedEof.into()));
+        let FileRange { name, range } = self.location(uid, slot);
+        let start = range.start.saturating_add(offset).min(range.end);
+        let left = usize::try_from(range.end - start).unwrap_or(usize::MAX);
+        let read = self.files.read(&name, start, bytes.min(left))?;
+        if let Some(&verified_bytes) = self.checked.get(&key) {
+            if offset.saturating_add(read.len() as u64) >= verified_bytes {
+                self.checked.remove(&key);
+            } else if read.len() < bytes {
+                // The file was truncated after it was verified.
+                self.checked.remove(&key);
+                return Err(FormatError::Io(io::ErrorKind::UnexpectedEof.into()));
+            }
         }
         Ok(read)
     }
@@ -421,42 +444,26 @@ impl Store {
             return;
         }
         let mut small = Vec::new();
-        let mut written = Vec::new();
+        let mut staged = Vec::new();
         for Written { group, uid, result } in writes {
-            for (info, _) in result.iter() {
-                self.forget(uid, info.slot().0);
-            }
-            let result = result.and_then(|(info, unnamed)| match unnamed {
-                Unnamed::OwnFile { temporary, members } => {
-                    if members > 0 {
-                        self.files.add_set(&temporary, members);
-                    }
-                    self.rename(&temporary, &own_file_name(uid, info.slot().0))?;
-                    Ok((info, true))
-                }
-                // A start would prefer the damaged file of this slot to a member of a pack.
-                Unnamed::Small(bytes) if self.contents.has_own_file(uid, info.slot().0) => {
-                    self.write_file(&own_file_name(uid, info.slot().0), &bytes)?;
-                    Ok((info, true))
-                }
-                Unnamed::Small(bytes) => {
-                    small.push((uid, info.slot().0, bytes));
-                    Ok((info, false))
-                }
-            });
-            written.push((group, uid, result));
+            let result = result.and_then(|checkpoint| self.stage(uid, checkpoint, &mut small));
+            staged.push((group, uid, result));
         }
         let pack =
             if small.is_empty() { Ok(None) } else { self.write_pack(&small, self.contents.sparse_pack()).map(Some) };
-        let named = self.files.sync_names().map_err(|error| error.to_string());
-        let pack = pack.map_err(|error| error.to_string()).and_then(|pack| named.clone().map(|()| pack));
-        for (group, uid, result) in written {
-            let result = result.map_err(|error| error.to_string()).and_then(|(info, own_file)| {
-                if own_file {
-                    named.clone()?;
+        // One sync of the directory makes all new names durable. No write is reported as successful without it.
+        let names_synced = self.files.sync_names().map_err(|error| error.to_string());
+        let pack = match pack {
+            Ok(pack) => names_synced.clone().map(|()| pack),
+            Err(error) => Err(error.to_string()),
+        };
+        for (group, uid, result) in staged {
+            let result = result.map_err(|error| error.to_string()).and_then(|Staged { info, has_own_file }| {
+                if has_own_file {
+                    names_synced.clone()?;
                     self.contents.add(uid, info.slot().0, Location::OwnFile);
-                } else {
-                    pack.as_ref().map_err(Clone::clone)?;
+                } else if let Err(error) = &pack {
+                    return Err(error.clone());
                 }
                 Ok(info)
             });
@@ -471,22 +478,59 @@ impl Store {
         }
     }
 
+    /// Gives a written checkpoint its final name, or adds it to `small` for the next pack. Does not sync the directory.
+    fn stage(
+        &mut self,
+        uid: u128,
+        checkpoint: WrittenCheckpoint,
+        small: &mut Vec<SmallCheckpoint>,
+    ) -> io::Result<Staged> {
+        let WrittenCheckpoint { info, unnamed } = checkpoint;
+        let slot = info.slot().0;
+        self.forget(uid, slot);
+        match unnamed {
+            Unnamed::OwnFile { temporary, members } => {
+                if members > 0 {
+                    self.files.add_set(&temporary, members);
+                }
+                self.rename(&temporary, &own_file_name(uid, slot))?;
+                Ok(Staged { info, has_own_file: true })
+            }
+            // A start would prefer the damaged file of this slot to a member of a pack.
+            Unnamed::Small(bytes) if self.contents.has_own_file(uid, slot) => {
+                self.write_file(&own_file_name(uid, slot), &bytes)?;
+                Ok(Staged { info, has_own_file: true })
+            }
+            Unnamed::Small(bytes) => {
+                small.push(SmallCheckpoint { uid, slot, bytes });
+                Ok(Staged { info, has_own_file: false })
+            }
+        }
+    }
+
     /// Renames a temporary file, or deletes it on failure. Does not sync the directory.
     fn rename(&mut self, temporary: &str, name: &str) -> io::Result<()> {
-        self.files.rename(temporary, name).inspect_err(|_| drop(self.files.remove(temporary)))
+        let renamed = self.files.rename(temporary, name);
+        if renamed.is_err() {
+            let _ = self.files.remove(temporary);
+        }
+        renamed
     }
 
     /// Writes a pack of checkpoints, and compacts the live members of the pack `old` into it.
-    fn write_pack(&mut self, small: &[(u128, u64, Vec<u8>)], old: Option<u64>) -> io::Result<NewPack> {
+    fn write_pack(&mut self, small: &[SmallCheckpoint], old: Option<u64>) -> io::Result<NewPack> {
         let mut pack = Vec::new();
         let mut members = Vec::new();
-        for (uid, slot, bytes) in small {
+        for SmallCheckpoint { uid, slot, bytes } in small {
             members.push(packs::append(&mut pack, *uid, *slot, bytes));
         }
         if let Some(old) = old {
-            let is_replaced = |key: &(u128, u64)| small.iter().any(|(uid, slot, _)| (*uid, *slot) == *key);
-            for (uid, slot) in self.contents.members(old).filter(|key| !is_replaced(key)).collect::<Vec<_>>() {
-                let (name, Range { start, end }) = self.location(uid, slot);
+            for (uid, slot) in self.contents.members(old).collect::<Vec<_>>() {
+                let is_replaced = small.iter().any(|new| new.uid == uid && new.slot == slot);
+                if is_replaced {
+                    continue;
+                }
+                let FileRange { name, range: Range { start, end } } = self.location(uid, slot);
                 match self.files.read(&name, start, (end - start) as usize) {
                     Ok(bytes) => members.push(packs::append(&mut pack, uid, slot, &bytes)),
                     Err(error) => {
@@ -512,7 +556,10 @@ impl Store {
             files.append(&temporary, bytes)?;
             files.sync(&temporary)
         };
-        write(&mut self.files).inspect_err(|_| drop(self.files.remove(&temporary)))?;
+        if let Err(error) = write(&mut self.files) {
+            let _ = self.files.remove(&temporary);
+            return Err(error);
+        }
         self.rename(&temporary, name)
     }
 
@@ -562,7 +609,7 @@ impl Store {
     }
 
     fn part_decoder(&mut self, part: &FetchId) -> Result<Decoder<CheckpointReader<'_>>, FormatError> {
-        let reading = CheckpointReader::new(&mut self.files, (part_name(part), 0..u64::MAX));
+        let reading = CheckpointReader::new(&mut self.files, FileRange::whole(part_name(part)));
         Decoder::open(reading, self.writer.cluster, part.uid)
     }
 
@@ -598,6 +645,7 @@ impl Store {
         let name = part_name(part);
         let slot = info.slot().0;
         self.forget(part.uid, slot);
+        // The bytes become durable before the name, so a crash leaves no incomplete file under a final name.
         self.files.sync(&name)?;
         self.files.rename(&name, &own_file_name(part.uid, slot))?;
         self.files.sync_names()?;

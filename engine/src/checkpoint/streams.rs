@@ -43,6 +43,7 @@ impl Store {
                 if offset == 0 {
                     self.start_over(&part)?;
                 }
+                // A retry of the latest piece finds its bytes stored already.
                 if self.part_bytes(&part)? != end {
                     self.append(&part, offset, &bytes)?;
                 }

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::contents::own_file_name;
+use super::contents::{FileRange, own_file_name};
 use super::files::{Files, TEMPORARY};
-use super::format::{CHUNK_BYTES, EXTENSION_BYTES_MAX, Encoder, Head};
+use super::format::{CHUNK_BYTES, EXTENSION_BYTES_MAX, Encoder, Head, SizeAndId};
 use super::layout::Layout;
-use super::manifest::{Manifest, at};
+use super::manifest::{Manifest, with_path};
 use super::reading::CheckpointReader;
 use super::sets::member_name;
 use super::{CheckpointInfo, SMALL_BYTES};
@@ -41,7 +41,19 @@ pub(super) enum Unnamed {
 pub(crate) struct Written {
     pub(super) group: GroupIdx,
     pub(super) uid: u128,
-    pub(super) result: io::Result<(CheckpointInfo, Unnamed)>,
+    pub(super) result: io::Result<WrittenCheckpoint>,
+}
+
+pub(super) struct WrittenCheckpoint {
+    pub(super) info: CheckpointInfo,
+    pub(super) unnamed: Unnamed,
+}
+
+/// A checkpoint that is encoded, but not synced.
+struct Encoded {
+    file: SizeAndId,
+    /// The whole checkpoint if no file was created for it; otherwise empty.
+    small: Vec<u8>,
 }
 
 #[derive(Clone)]
@@ -71,15 +83,23 @@ impl Writer {
             Some(directory) => self.write_set(files, &mut head, directory, &temporary, &mut created),
             None => self.write_stream(files, &head, view, &temporary, &mut created),
         };
-        let result = result.and_then(|(sums, small)| {
-            created.iter().try_for_each(|name| files.sync(name))?;
-            let info = CheckpointInfo { is_extended: head.is_extended(), state: head.state, bytes: sums.0, id: sums.1 };
-            let own_file = |members| Unnamed::OwnFile { temporary, members };
-            Ok((info, created.len().checked_sub(1).map_or(Unnamed::Small(small), own_file)))
+        let result = result.and_then(|Encoded { file, small }| {
+            for name in &created {
+                files.sync(name)?;
+            }
+            let info =
+                CheckpointInfo { is_extended: head.is_extended(), state: head.state, bytes: file.bytes, id: file.id };
+            let unnamed = if created.is_empty() {
+                Unnamed::Small(small)
+            } else {
+                // All created files but `temporary` itself are members.
+                Unnamed::OwnFile { temporary, members: created.len() - 1 }
+            };
+            Ok(WrittenCheckpoint { info, unnamed })
         });
         if result.is_err() {
-            for name in created.iter() {
-                drop(files.remove(name));
+            for name in &created {
+                let _ = files.remove(name);
             }
         }
         Written { group, uid, result }
@@ -96,7 +116,7 @@ impl Writer {
         files.append(name, bytes)
     }
 
-    /// Returns the size and id, and the bytes if no file was `created`.
+    /// Encodes to memory, and moves to the file `temporary` once the checkpoint is too large for a pack.
     fn write_stream(
         &self,
         files: &mut dyn Files,
@@ -104,7 +124,7 @@ impl Writer {
         view: Box<dyn Checkpoint>,
         temporary: &str,
         created: &mut Vec<String>,
-    ) -> io::Result<((u64, u64), Vec<u8>)> {
+    ) -> io::Result<Encoded> {
         let mut small = Vec::new();
         let mut out = |bytes: &[u8]| {
             if !created.is_empty() {
@@ -121,7 +141,8 @@ impl Writer {
         };
         let mut encoder = Encoder::new(head, &mut out)?;
         view.write(&mut encoder)?;
-        Ok((encoder.finish()?, small))
+        let file = encoder.finish()?;
+        Ok(Encoded { file, small })
     }
 
     /// Links a directory's files as members, and reads them once to compute the skeleton's checksums.
@@ -132,11 +153,11 @@ impl Writer {
         directory: &Path,
         temporary: &str,
         created: &mut Vec<String>,
-    ) -> io::Result<((u64, u64), Vec<u8>)> {
+    ) -> io::Result<Encoded> {
         let manifest = Manifest::of(directory)?;
         head.extension.files = Some(manifest.clone());
         if varint::encode(&head.extension).len() > EXTENSION_BYTES_MAX {
-            return Err(at(directory)(io::Error::other("the list of file names exceeds 4 MiB")));
+            return Err(with_path(directory)(io::Error::other("the list of file names exceeds 4 MiB")));
         }
         for (member, (path, _)) in manifest.files().enumerate() {
             let name = member_name(temporary, member);
@@ -144,7 +165,7 @@ impl Writer {
             // A leftover of an earlier attempt may be a link to a state machine's file, which must not be overwritten.
             let _ = files.remove(&name);
             created.push(name.clone());
-            self.link_or_copy(files, &path, &name).map_err(at(&path))?;
+            self.link_or_copy(files, &path, &name).map_err(with_path(&path))?;
         }
         if created.is_empty() {
             created.push(member_name(temporary, 0));
@@ -157,7 +178,9 @@ impl Writer {
             while !bytes.is_empty() {
                 let run = layout.run(offset);
                 let (piece, rest) = bytes.split_at(run.bytes.min(bytes.len() as u64) as usize);
-                skeleton.extend_from_slice(if run.member.is_none() { piece } else { &[] });
+                if run.member.is_none() {
+                    skeleton.extend_from_slice(piece);
+                }
                 bytes = rest;
                 offset += piece.len() as u64;
             }
@@ -165,15 +188,18 @@ impl Writer {
         };
         let mut encoder = Encoder::new(head, &mut out)?;
         for (name, (path, bytes)) in created.iter().zip(manifest.files()) {
-            if io::copy(&mut CheckpointReader::new(files, (name.clone(), 0..bytes)), &mut encoder)? < bytes {
-                return Err(at(&directory.join(path))(io::Error::other("the file shrank while it was being read")));
+            let mut member = CheckpointReader::new(files, FileRange { name: name.clone(), range: 0..bytes });
+            if io::copy(&mut member, &mut encoder)? < bytes {
+                return Err(with_path(&directory.join(path))(io::Error::other(
+                    "the file shrank while it was being read",
+                )));
             }
         }
-        let sums = encoder.finish()?;
+        let file = encoder.finish()?;
         created.push(temporary.into());
         files.create(temporary)?;
         self.append(files, temporary, &skeleton)?;
-        Ok((sums, Vec::new()))
+        Ok(Encoded { file, small: Vec::new() })
     }
 
     fn link_or_copy(&self, files: &mut dyn Files, path: &Path, name: &str) -> io::Result<()> {

@@ -50,24 +50,33 @@ impl CheckpointMessage {
 
     /// Decodes a record of one of the [`KINDS`]. The caller has verified its checksums.
     pub(crate) fn decode(header: &RecordHeader, body: &[u8]) -> Result<Self, Malformed> {
-        let [slot, id, c, d, ..] = header.numbers;
+        let [slot, id, ..] = header.numbers;
         let part = FetchId { uid: header.uid, slot, id };
         match header.kind {
             OFFER => {
-                let (chunks, rest) = body.as_chunks::<8>();
-                let mut numbers = chunks.iter().map(|n| u64::from_le_bytes(*n));
-                let state = ApplyState::decode(&mut numbers).ok_or(Malformed("the state of a checkpoint"))?;
-                if !rest.is_empty() || numbers.next().is_some() || state.slot != Slot(slot) {
-                    return Err(Malformed("the state of a checkpoint"));
+                let [_, _, bytes, ..] = header.numbers;
+                match ApplyState::decode_bytes(body) {
+                    Some(state) if state.slot == Slot(slot) => {
+                        Ok(Self::Offer(CheckpointInfo { state, bytes, id, is_extended: false }))
+                    }
+                    _ => Err(Malformed("the state of a checkpoint")),
                 }
-                Ok(Self::Offer(CheckpointInfo { state, bytes: c, id, is_extended: false }))
             }
-            WANT => Ok(Self::Want { index: slot }),
-            PULL => match u32::try_from(d) {
-                Ok(bytes) if bytes <= PULL_BYTES_MAX => Ok(Self::Pull { part, offset: c, bytes }),
-                _ => Err(Malformed("the length of a checkpoint pull")),
-            },
-            CHUNK if body.len() <= PULL_BYTES_MAX as usize => Ok(Self::Chunk { part, offset: c, bytes: body.to_vec() }),
+            WANT => {
+                let [index, ..] = header.numbers;
+                Ok(Self::Want { index })
+            }
+            PULL => {
+                let [_, _, offset, length, ..] = header.numbers;
+                match u32::try_from(length) {
+                    Ok(bytes) if bytes <= PULL_BYTES_MAX => Ok(Self::Pull { part, offset, bytes }),
+                    _ => Err(Malformed("the length of a checkpoint pull")),
+                }
+            }
+            CHUNK if body.len() <= PULL_BYTES_MAX as usize => {
+                let [_, _, offset, ..] = header.numbers;
+                Ok(Self::Chunk { part, offset, bytes: body.to_vec() })
+            }
             _ => Err(Malformed("a checkpoint message")),
         }
     }

@@ -2,9 +2,12 @@
 
 use synod_core::{Ballot, Record, Slot};
 use synod_wal::record::{RecordHeader, body_crc};
+use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::api::keep::Retention;
 use crate::api::limits::SUMMARY_BYTES;
+use crate::bytes::Reader;
 use crate::codec::wire::{RECORD_VERSION, ValueFields, kind, plain_header, value_header};
 use crate::state::apply::ApplyState;
 use crate::state::payload::Payload;
@@ -69,25 +72,21 @@ impl Summary {
         if header.kind != kind::SUMMARY || header.version != RECORD_VERSION {
             return None;
         }
-        let (numbers, rest) = body.as_chunks::<8>();
-        if !rest.is_empty() {
-            return None;
-        }
-        let mut numbers = numbers.iter().map(|n| u64::from_le_bytes(*n));
-        let apply = ApplyState::decode(&mut numbers)?.with_keep(header.numbers[3]);
-        let count = numbers.next()?;
+        let [slot, promised, arrival, keep, chosen, stay, _] = header.numbers;
+        let mut reader = Reader::new(body);
+        let apply = ApplyState::decode(&mut reader.words())?.with_keep(keep);
+        let count = reader.u64()?;
         let mut accepted = Vec::new();
         for _ in 0..count {
-            let slot = numbers.next()?;
-            let ballot = numbers.next()?;
-            let origin = numbers.next()?;
+            let slot = reader.u64()?;
+            let ballot = reader.u64()?;
+            let origin = reader.u64()?;
             accepted.push((Slot(slot), Ballot::unpack(ballot), Ballot::unpack(origin)));
         }
-        let [_, promised, arrival, _, chosen, stay, _] = header.numbers;
-        let promised = Ballot::unpack(promised);
-        let chosen = Slot(chosen);
-        let summary = Self { promised, chosen, apply, arrival, stay, accepted };
-        (numbers.next().is_none() && summary.apply.slot.0 == header.numbers[0]).then_some(summary)
+        if !reader.is_empty() || apply.slot != Slot(slot) {
+            return None;
+        }
+        Some(Self { promised: Ballot::unpack(promised), chosen: Slot(chosen), apply, arrival, stay, accepted })
     }
 }
 
@@ -115,9 +114,13 @@ pub(crate) fn base_record(uid: u128, apply: &ApplyState, known: bool) -> (Record
 
 /// Decodes a [`base_record`] or a summary: its apply state, and whether that state is complete.
 pub(crate) fn base_of(header: &RecordHeader, body: &[u8]) -> Option<(ApplyState, bool)> {
-    let is_base = header.kind == kind::BASE;
     let summary = Summary::decode(&RecordHeader { kind: kind::SUMMARY, ..*header }, body)?;
-    (is_base || header.kind == kind::SUMMARY).then_some((summary.apply, !is_base || summary.arrival == 0))
+    match header.kind {
+        // A base record has the opposite of `known` in the place of `arrival`.
+        kind::BASE => Some((summary.apply, summary.arrival == 0)),
+        kind::SUMMARY => Some((summary.apply, true)),
+        _ => None,
+    }
 }
 
 /// The header of a chosen value that compaction copies to the WAL's tail; the body is unchanged. `first_index` is the
@@ -152,23 +155,32 @@ pub(crate) fn incarnation_header(uid: u128, stay: u64) -> RecordHeader {
 /// The maximum runs per [`readable_record`], which must leave room for other records in its WAL frame.
 pub(crate) const READABLE_RUNS_MAX: usize = 2000;
 
-const RUN_NUMBERS: usize = 3;
+/// The bytes of one run in a [`readable_record`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct RunLayout {
+    first_slot: U64,
+    slots: U64,
+    first_index: U64,
+}
+
+const _: () = assert!(size_of::<RunLayout>() == 24);
 
 /// Maps a migrated group's readable slots after `gone` to entry indexes, as runs in slot order.
 pub(crate) fn readable_record(uid: u128, gone: Slot, runs: &[(Slot, u64, u64)]) -> (RecordHeader, Vec<u8>) {
-    let numbers = runs.iter().flat_map(|(first, slots, index)| [first.0, *slots, *index]);
-    let body: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
+    let mut body = Vec::with_capacity(runs.len() * size_of::<RunLayout>());
+    for &(first_slot, slots, first_index) in runs {
+        let run = RunLayout { first_slot: first_slot.0.into(), slots: slots.into(), first_index: first_index.into() };
+        body.extend_from_slice(run.as_bytes());
+    }
     let plain = plain_header(kind::READABLE, uid, [gone.0, 0, 0, 0, 0, 0, 0]);
     (RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[&body]), ..plain }, body)
 }
 
 /// Decodes the runs of a [`readable_record`]: first slot, slot count, first index. `None` if the body is invalid.
 pub(crate) fn readable_runs(body: &[u8]) -> Option<impl Iterator<Item = (Slot, u64, u64)> + '_> {
-    let (runs, rest) = body.as_chunks::<{ 8 * RUN_NUMBERS }>();
-    let number = |run: &[u8; 8 * RUN_NUMBERS], at: usize| {
-        u64::from_le_bytes(run[8 * at..8 * at + 8].try_into().expect("eight bytes"))
-    };
-    rest.is_empty().then(|| runs.iter().map(move |run| (Slot(number(run, 0)), number(run, 1), number(run, 2))))
+    let runs = <[RunLayout]>::ref_from_bytes(body).ok()?;
+    Some(runs.iter().map(|run| (Slot(run.first_slot.get()), run.slots.get(), run.first_index.get())))
 }
 
 #[cfg(test)]

@@ -7,8 +7,11 @@
 use synod_core::steady::AcceptHeader;
 use synod_core::{Ballot, Body, Hint, Message, Slot, Value, Vote};
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, body_crc};
+use zerocopy::little_endian::{U32, U64, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::api::keep::Retention;
+use crate::bytes::Reader;
 use crate::codec::checkpoints::{self, CheckpointMessage};
 use crate::state::apply::ApplyState;
 use crate::state::compression;
@@ -129,16 +132,20 @@ pub(crate) fn value_header(kind: u8, uid: u128, fields: &ValueFields, value: &Va
             (CONFIGURATION, BatchHeader { bytes: len, crc, ..BatchHeader::default() })
         }
     };
-    header_with((kind, flags), uid, fields, value.origin, batch)
+    header_with(kind, flags, uid, fields, value.origin, batch)
 }
 
 /// Like [`value_header`], for an Accept in the [steady state](synod_core::steady).
 #[inline(always)]
 pub(crate) fn accept_header(uid: u128, accept: AcceptHeader, batch: BatchHeader) -> RecordHeader {
     let AcceptHeader { ballot, first, slot, chosen } = accept;
-    let (flags, entries) = batch.part.map_or((BATCH, batch.entries), |part| (PART, part.pack()));
+    let (flags, entries) = match batch.part {
+        Some(part) => (PART, part.pack()),
+        None => (BATCH, batch.entries),
+    };
     header_with(
-        (kind::ACCEPT, flags),
+        kind::ACCEPT,
+        flags,
         uid,
         &ValueFields { slot, ballot, first, chosen },
         ballot,
@@ -150,21 +157,20 @@ pub(crate) fn accept_header(uid: u128, accept: AcceptHeader, batch: BatchHeader)
 #[inline(always)]
 pub(crate) fn decode_accept(header: &RecordHeader, body: &[u8]) -> Option<AcceptHeader> {
     let [slot, ballot, origin, first, chosen, ..] = header.numbers;
-    let is_accept = (header.kind, header.flags, header.version, origin)
-        == (kind::ACCEPT, BATCH, RECORD_VERSION, ballot)
-        && header.entries > 0
-        && compression::count_entries(body).is_ok_and(|count| count == header.entries as usize);
-    is_accept.then(|| AcceptHeader {
-        ballot: Ballot::unpack(ballot),
-        first: Slot(first),
-        slot: Slot(slot),
-        chosen: Slot(chosen),
-    })
+    let is_batch_accept = header.kind == kind::ACCEPT && header.flags == BATCH && header.version == RECORD_VERSION;
+    if !is_batch_accept || origin != ballot || header.entries == 0 {
+        return None;
+    }
+    if !compression::count_entries(body).is_ok_and(|count| count == header.entries as usize) {
+        return None;
+    }
+    Some(AcceptHeader { ballot: Ballot::unpack(ballot), first: Slot(first), slot: Slot(slot), chosen: Slot(chosen) })
 }
 
 #[inline(always)]
 fn header_with(
-    (kind, flags): (u8, u8),
+    kind: u8,
+    flags: u8,
     uid: u128,
     fields: &ValueFields,
     origin: Ballot,
@@ -208,24 +214,35 @@ pub(crate) fn append_learned(
     append_value(out, &value_header(kind::LEARNED, uid, &fields, value), value);
 }
 
+/// The bytes of a stub: the length and the checksum of the batch that it stands for.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct StubLayout {
+    bytes: U32,
+    crc: U32,
+}
+
+const _: () = assert!(size_of::<StubLayout>() == 8);
+
 /// The record body of a stub, which a witness stores instead of a batch: the batch's length and checksum.
 pub(crate) fn stub_body(value: &Value<Payload>) -> Option<[u8; 8]> {
     let Body::Batch(payload) = &value.body else { return None };
     let BatchHeader { bytes, crc, .. } = payload.header();
-    value.is_stub().then(|| (u64::from(crc) << 32 | u64::from(bytes)).to_le_bytes())
+    if !value.is_stub() {
+        return None;
+    }
+    Some(zerocopy::transmute!(StubLayout { bytes: bytes.into(), crc: crc.into() }))
 }
 
-/// Decodes a stub's body into the batch's length and checksum.
-fn stubbed(body: &[u8]) -> Result<(u32, u32), Malformed> {
-    let number = u64::from_le_bytes(body.try_into().map_err(|_| Malformed("the length of a stub"))?);
-    Ok((number as u32, (number >> 32) as u32))
+fn decode_stub(body: &[u8]) -> Result<&StubLayout, Malformed> {
+    StubLayout::ref_from_bytes(body).map_err(|_| Malformed("the length of a stub"))
 }
 
 /// The checksum of the batch in a record that holds a value: the body's own, or the one in the stub.
 #[cfg(feature = "simulation")]
 pub(crate) fn batch_crc(header: &RecordHeader, body: &[u8]) -> u32 {
     match header.flags {
-        BATCH_STUB | PART_STUB => stubbed(body).map_or(0, |(_, crc)| crc),
+        BATCH_STUB | PART_STUB => decode_stub(body).map_or(0, |stub| stub.crc.get()),
         _ => header.body_crc,
     }
 }
@@ -251,12 +268,16 @@ pub(crate) fn value_with(
             Body::Batch(Payload::new(BatchHeader::of(header), location))
         }
         BATCH_STUB if header.entries > 0 => {
-            let (bytes, crc) = stubbed(body)?;
+            let stub = decode_stub(body)?;
+            let bytes = stub.bytes.get();
+            let crc = stub.crc.get();
             let batch = BatchHeader { entries: header.entries, bytes, crc, client, sequence, part: None };
             Body::Batch(Payload::new(batch, PayloadLocation::Stub))
         }
         PART_STUB => {
-            let (bytes, crc) = stubbed(body)?;
+            let stub = decode_stub(body)?;
+            let bytes = stub.bytes.get();
+            let crc = stub.crc.get();
             let part = PartOf::unpack(header.entries, bytes).ok_or(Malformed("the part of an entry"))?;
             let batch = BatchHeader { entries: 1, bytes, crc, client, sequence, part: Some(part) };
             Body::Batch(Payload::new(batch, PayloadLocation::Stub))
@@ -275,7 +296,7 @@ pub(crate) fn append_record(out: &mut Vec<u8>, header: &RecordHeader, body: &[&[
     let start = out.len();
     out.reserve(header.record_bytes());
     out.extend_from_slice(&header.encode());
-    for part in body.iter() {
+    for part in body {
         out.extend_from_slice(part);
     }
     assert!(out.len() - start == RECORD_HEADER_BYTES + header.body_len as usize);
@@ -403,13 +424,6 @@ pub(crate) fn append_damaged(out: &mut Vec<u8>, uid: u128, slot: Slot, body: &[u
     append_record(out, &RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[body]), ..plain }, &[body]);
 }
 
-fn decode_state(slot: u64, body: &[u8]) -> Option<ApplyState> {
-    let (chunks, rest) = body.as_chunks::<8>();
-    let mut numbers = chunks.iter().map(|n| u64::from_le_bytes(*n));
-    let state = ApplyState::decode(&mut numbers)?;
-    (rest.is_empty() && numbers.next().is_none() && state.slot == Slot(slot)).then_some(state)
-}
-
 /// Decodes a record whose checksums have been verified. `body` is its body's range in the receive buffer `buffer`,
 /// where an Accept's batch stays until it is stored.
 pub(crate) fn decode_record(
@@ -420,9 +434,11 @@ pub(crate) fn decode_record(
     if header.version != RECORD_VERSION {
         return Err(Malformed("the record's version"));
     }
-    let [a, ballot, c, d, e, f, g] = header.numbers;
+    // The second number is the ballot in every kind of record that has one. The other numbers depend on the kind.
+    let numbers = header.numbers;
+    let [_, ballot, ..] = numbers;
     let ballot = Ballot::unpack(ballot);
-    let attempt = |n: u64| u32::try_from(n).map_err(|_| Malformed("the attempt"));
+    let narrow = |number: u64| u32::try_from(number).map_err(|_| Malformed("the attempt"));
     let checked_value = |location: PayloadLocation| {
         let value = value_with(header, &buffer[body.clone()], location)?;
         if let Body::Batch(payload) = &value.body
@@ -438,57 +454,91 @@ pub(crate) fn decode_record(
     };
     let owned = || PayloadLocation::Owned(buffer[body.clone()].into());
     let message = match header.kind {
-        kind::ACCEPT => Message::Accept {
-            ballot,
-            first: Slot(d),
-            slot: Slot(a),
-            chosen: Slot(e),
-            value: checked_value(PayloadLocation::Received(body.clone()))?,
-        },
-        kind::LEARNED => Message::Learned {
-            slot: Slot(a),
-            through: Slot(d),
-            value: checked_value(PayloadLocation::Received(body.clone()))?,
-        },
-        kind::PRE_VOTE => Message::PreVote { ballot, version: a },
-        kind::PRE_VOTE_REPLY => Message::PreVoteReply { ballot, granted: d == 1, promised: Ballot::unpack(c) },
-        kind::EXPECTED => Message::Expected { ballot, next: Slot(a) },
-        kind::REJECT => Message::Reject { ballot, promised: Ballot::unpack(c) },
-        kind::COMMIT if g == 1 => return Ok(Incoming::Hint(Hint { ballot, first: Slot(d), chosen: Slot(e) })),
-        kind::COMMIT => Message::Commit { ballot, first: Slot(d), chosen: Slot(e), low: Slot(c), stalled: f == 1 },
-        kind::LEARN_REQUEST => {
-            let bytes = u32::try_from(c).map_err(|_| Malformed("the size limit of a catch-up request"))?;
-            Message::LearnRequest { from: Slot(a), bytes }
+        kind::ACCEPT => {
+            let [slot, _, _, first, chosen, ..] = numbers;
+            let value = checked_value(PayloadLocation::Received(body.clone()))?;
+            Message::Accept { ballot, first: Slot(first), slot: Slot(slot), chosen: Slot(chosen), value }
         }
-        kind::BEHIND => Message::Behind { chosen: Slot(e), ballot },
+        kind::LEARNED => {
+            let [slot, _, _, through, ..] = numbers;
+            let value = checked_value(PayloadLocation::Received(body.clone()))?;
+            Message::Learned { slot: Slot(slot), through: Slot(through), value }
+        }
+        kind::PRE_VOTE => {
+            let [version, ..] = numbers;
+            Message::PreVote { ballot, version }
+        }
+        kind::PRE_VOTE_REPLY => {
+            let [_, _, promised, granted, ..] = numbers;
+            Message::PreVoteReply { ballot, granted: granted == 1, promised: Ballot::unpack(promised) }
+        }
+        kind::EXPECTED => {
+            let [next, ..] = numbers;
+            Message::Expected { ballot, next: Slot(next) }
+        }
+        kind::REJECT => {
+            let [_, _, promised, ..] = numbers;
+            Message::Reject { ballot, promised: Ballot::unpack(promised) }
+        }
+        kind::COMMIT => {
+            let [_, _, low, first, chosen, stalled, is_hint] = numbers;
+            if is_hint == 1 {
+                return Ok(Incoming::Hint(Hint { ballot, first: Slot(first), chosen: Slot(chosen) }));
+            }
+            Message::Commit { ballot, first: Slot(first), chosen: Slot(chosen), low: Slot(low), stalled: stalled == 1 }
+        }
+        kind::LEARN_REQUEST => {
+            let [from, _, bytes, ..] = numbers;
+            let bytes = u32::try_from(bytes).map_err(|_| Malformed("the size limit of a catch-up request"))?;
+            Message::LearnRequest { from: Slot(from), bytes }
+        }
+        kind::BEHIND => {
+            let [_, _, _, _, chosen, ..] = numbers;
+            Message::Behind { chosen: Slot(chosen), ballot }
+        }
         kind::RESIGN => Message::Resign { ballot },
-        kind::CAMPAIGN => Message::Campaign { ballot, stays: d == 1 },
+        kind::CAMPAIGN => {
+            let [_, _, _, stays, ..] = numbers;
+            Message::Campaign { ballot, stays: stays == 1 }
+        }
         kind::STATE => {
-            let state = decode_state(a, &buffer[body.clone()]).ok_or(Malformed("the state of a group"))?;
-            return Ok(Incoming::State(state.with_keep(d)));
+            let [slot, _, _, keep, ..] = numbers;
+            return match ApplyState::decode_bytes(&buffer[body.clone()]) {
+                Some(state) if state.slot == Slot(slot) => Ok(Incoming::State(state.with_keep(keep))),
+                _ => Err(Malformed("the state of a group")),
+            };
         }
         kind::PREPARE => {
-            let vote = Vote::Prepare { ballot, attempt: attempt(f)?, version: a, order: Ballot::unpack(g) };
-            return Ok(Incoming::Vote(vote, d));
+            let [version, _, _, log_end, _, attempt, order] = numbers;
+            let vote = Vote::Prepare { ballot, attempt: narrow(attempt)?, version, order: Ballot::unpack(order) };
+            return Ok(Incoming::Vote(vote, log_end));
         }
         kind::PROMISED => {
-            let chosen = Slot(e);
-            let reports = attempt(g)?;
-            return Ok(Incoming::Vote(Vote::Promise { ballot, attempt: attempt(f)?, chosen, reports }, d));
+            let [_, _, _, log_end, chosen, attempt, reports] = numbers;
+            let reports = narrow(reports)?;
+            let vote = Vote::Promise { ballot, attempt: narrow(attempt)?, chosen: Slot(chosen), reports };
+            return Ok(Incoming::Vote(vote, log_end));
         }
         kind::REPORT => {
-            let slot = Slot(a);
-            let accepted = Ballot::unpack(d);
-            let attempt = attempt(e)?;
+            let [slot, _, _, accepted, attempt, ..] = numbers;
+            let attempt = narrow(attempt)?;
             let value = checked_value(owned())?;
-            return Ok(Incoming::Vote(Vote::Report { ballot, attempt, slot, accepted, value }, 0));
+            let vote = Vote::Report { ballot, attempt, slot: Slot(slot), accepted: Ballot::unpack(accepted), value };
+            return Ok(Incoming::Vote(vote, 0));
         }
-        kind::DAMAGED => return Ok(Incoming::Damaged(Slot(a))),
+        kind::DAMAGED => {
+            let [slot, ..] = numbers;
+            return Ok(Incoming::Damaged(Slot(slot)));
+        }
         kind::DOUBTFUL => return checked_value(owned()).map(|_| Incoming::Doubtful),
-        kind::NAMED => return Ok(Incoming::ReplicaId(u128::from(c) << 64 | u128::from(a))),
+        kind::NAMED => {
+            let [low, _, high, ..] = numbers;
+            return Ok(Incoming::ReplicaId(u128::from(high) << 64 | u128::from(low)));
+        }
         kind::APPLIED => {
-            let chain = u32::try_from(c).map_err(|_| Malformed("the chained checksum"))?;
-            return Ok(Incoming::Applied { slot: Slot(a), chain });
+            let [slot, _, chain, ..] = numbers;
+            let chain = u32::try_from(chain).map_err(|_| Malformed("the chained checksum"))?;
+            return Ok(Incoming::Applied { slot: Slot(slot), chain });
         }
         kind if checkpoints::KINDS.contains(&kind) => {
             return CheckpointMessage::decode(header, &buffer[body]).map(Incoming::Checkpoint);
@@ -512,38 +562,49 @@ pub(crate) struct Ack {
 /// The encoded size of an [`Ack`].
 pub(crate) const ACK_BYTES: usize = 48;
 
+/// The bytes of an [`Ack`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct AckLayout {
+    uid: U128,
+    ballot: U64,
+    up_to: U64,
+    stable: U64,
+    wal_us: U32,
+    /// Written as zeros, and ignored.
+    unused: [u8; 4],
+}
+
+const _: () = assert!(size_of::<AckLayout>() == ACK_BYTES);
+
 impl Ack {
     #[inline]
     pub(crate) fn append(&self, out: &mut Vec<u8>) {
-        let words = [
-            self.uid as u64,
-            (self.uid >> 64) as u64,
-            self.ballot.pack(),
-            self.up_to.0,
-            self.stable.0,
-            self.wal_us.into(),
-        ];
-        out.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
+        let layout = AckLayout {
+            uid: self.uid.into(),
+            ballot: self.ballot.pack().into(),
+            up_to: self.up_to.0.into(),
+            stable: self.stable.0.into(),
+            wal_us: self.wal_us.into(),
+            unused: [0; 4],
+        };
+        out.extend_from_slice(layout.as_bytes());
     }
 
     /// Decodes an [`ACKS`] frame: the durable end of the WAL that the votes depend on, and the acknowledgements.
     pub(crate) fn decode_all(body: &[u8]) -> Result<(u64, impl Iterator<Item = Self> + Clone + '_), Malformed> {
-        let (log_end, acks) = body.split_first_chunk::<8>().ok_or(Malformed("the end of the log"))?;
-        let (acks, rest) = acks.as_chunks::<ACK_BYTES>();
-        if !rest.is_empty() {
-            return Err(Malformed("the length of a list of acknowledgements"));
-        }
-        let acks = acks.iter().map(|ack| {
-            let number = |at: usize| u64::from_le_bytes(ack[at..at + 8].try_into().expect("eight bytes"));
-            Self {
-                uid: u128::from_le_bytes(ack[..16].try_into().expect("sixteen bytes")),
-                ballot: Ballot::unpack(number(16)),
-                up_to: Slot(number(24)),
-                stable: Slot(number(32)),
-                wal_us: number(40) as u32,
-            }
+        let mut reader = Reader::new(body);
+        let log_end = reader.u64().ok_or(Malformed("the end of the log"))?;
+        let acks = <[AckLayout]>::ref_from_bytes(reader.rest())
+            .map_err(|_| Malformed("the length of a list of acknowledgements"))?;
+        let acks = acks.iter().map(|ack| Self {
+            uid: ack.uid.get(),
+            ballot: Ballot::unpack(ack.ballot.get()),
+            up_to: Slot(ack.up_to.get()),
+            stable: Slot(ack.stable.get()),
+            wal_us: ack.wal_us.get(),
         });
-        Ok((u64::from_le_bytes(*log_end), acks))
+        Ok((log_end, acks))
     }
 }
 
@@ -560,24 +621,39 @@ pub(crate) struct Heartbeat {
     pub(crate) support: u64,
 }
 
+/// The bytes of a [`Heartbeat`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct HeartbeatLayout {
+    sent_ns: U64,
+    condition: U64,
+    /// 0 or 1.
+    full: U64,
+    support: U64,
+}
+
+const _: () = assert!(size_of::<HeartbeatLayout>() == 32);
+
 impl Heartbeat {
     pub(crate) fn encode(&self) -> [u8; 32] {
-        let mut out = [0; 32];
-        out[..8].copy_from_slice(&self.sent_ns.to_le_bytes());
-        out[8..16].copy_from_slice(&self.condition.map_or(0, Condition::pack).to_le_bytes());
-        out[16] = u8::from(self.full);
-        out[24..].copy_from_slice(&self.support.to_le_bytes());
-        out
+        let layout = HeartbeatLayout {
+            sent_ns: self.sent_ns.into(),
+            condition: self.condition.map_or(0, Condition::pack).into(),
+            full: u64::from(self.full).into(),
+            support: self.support.into(),
+        };
+        zerocopy::transmute!(layout)
     }
 
     pub(crate) fn decode(body: &[u8]) -> Result<Self, Malformed> {
-        let body: &[u8; 32] = body.try_into().map_err(|_| Malformed("the length of a heartbeat"))?;
-        let number = |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"));
-        if number(16) > 1 {
-            return Err(Malformed("the flags of a heartbeat"));
-        }
-        let condition = Condition::unpack(number(8));
-        Ok(Self { sent_ns: number(0), condition, full: number(16) == 1, support: number(24) })
+        let layout = HeartbeatLayout::ref_from_bytes(body).map_err(|_| Malformed("the length of a heartbeat"))?;
+        let full = match layout.full.get() {
+            0 => false,
+            1 => true,
+            _ => return Err(Malformed("the flags of a heartbeat")),
+        };
+        let condition = Condition::unpack(layout.condition.get());
+        Ok(Self { sent_ns: layout.sent_ns.get(), condition, full, support: layout.support.get() })
     }
 }
 

@@ -3,12 +3,13 @@
 //! A bundle only saves their framing: each submission has its own outcome, and a response with its own tag. One
 //! `Executed` response may stand for consecutive submissions, which have consecutive entries in one slot.
 
-use super::log_requests::{join_u128, put, split_u128, take};
+use super::log_requests::{put, put_entries, split_u128};
 use super::submissions::{BUNDLE, SubmitRequest};
 use crate::api::batch::{Batch, Entries};
 use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::submit::RequestId;
+use crate::bytes::Reader;
 
 pub(crate) const SUBMISSIONS_MAX: usize = 1024;
 const ID_BYTES: usize = 24;
@@ -54,24 +55,27 @@ impl Bundle {
             let [low, high] = split_u128(id.client);
             put(out, &[low, high, id.sequence.into()]);
         }
-        self.entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+        put_entries(out, &self.entries);
     }
 
     /// Decodes the bytes after the group.
-    pub(super) fn decode(group: GroupId, rest: &mut &[u8]) -> Option<Self> {
-        let uid = match take(rest)? {
+    pub(super) fn decode(group: GroupId, reader: &mut Reader<'_>) -> Option<Self> {
+        let uid = match reader.u64()? {
             0 => None,
-            1 => Some(join_u128(take(rest)?, take(rest)?)),
+            1 => Some(reader.u128()?),
             _ => return None,
         };
-        let deadline_ns = take(rest)?;
-        let count = usize::try_from(take(rest)?).ok().filter(|count| (1..=SUBMISSIONS_MAX).contains(count))?;
-        let mut ids = Vec::with_capacity(count.min(rest.len() / ID_BYTES));
+        let deadline_ns = reader.u64()?;
+        let count = usize::try_from(reader.u64()?).ok()?;
+        if !(1..=SUBMISSIONS_MAX).contains(&count) {
+            return None;
+        }
+        let mut ids = Vec::with_capacity(count.min(reader.len() / ID_BYTES));
         for _ in 0..count {
-            ids.push(RequestId { client: join_u128(take(rest)?, take(rest)?), sequence: take(rest)?.try_into().ok()? });
+            ids.push(RequestId { client: reader.u128()?, sequence: reader.u64()?.try_into().ok()? });
         }
         let mut entries = Entries::new();
-        entries.append_batch(Batch::decode(rest).ok()?, 0);
+        entries.append_batch(Batch::decode(reader.rest()).ok()?, 0);
         let is_valid = entries.len() == count && entries.bytes.len() <= ENTRY_BYTES_MAX;
         is_valid.then_some(Self { group, uid, deadline_ns, ids, entries })
     }

@@ -14,11 +14,16 @@ mod statistics;
 
 use std::time::Duration;
 
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::layouts::RequestHeader;
 use super::v1::SHARDS;
 use crate::api::backup::BackupStatus;
+use crate::api::batch::Entries;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::api::placement::{Layout, PlacementCommand};
+use crate::bytes::Reader;
 use crate::config::IoDriver;
 use crate::monitoring::ReplicaHealth;
 use crate::state::varint;
@@ -229,9 +234,10 @@ impl LogRequest {
             Self::Layout { .. } => (LAYOUT, None, ""),
             Self::DropGroup { wait_ms, .. } => (DROP_GROUP, Some((*wait_ms).into()), ""),
         };
-        let mut out = vec![operation, 0, 0, 0, 0, 0, 0, 0];
-        out.extend_from_slice(&self.group().to_le_bytes());
-        out.extend(number.into_iter().flat_map(u64::to_le_bytes));
+        let mut out = RequestHeader::new(operation, self.group()).as_bytes().to_vec();
+        if let Some(number) = number {
+            put(&mut out, &[number]);
+        }
         match self {
             Self::Place { order, wait_ms } => out.extend(varint::encode(&(order, wait_ms))),
             Self::Admin { request, .. } => out.extend(varint::encode(request)),
@@ -246,42 +252,47 @@ impl LogRequest {
 
     /// Decodes a request; `None` if it is malformed.
     pub fn decode(body: &[u8]) -> Option<Self> {
-        let (operation, mut rest) = body.split_first_chunk::<8>()?;
-        let group = take(&mut rest)?;
-        let request = match operation[0] {
-            KEEP => Self::Keep { group, keep: Retention::of_number(take(&mut rest)?)? },
-            LOGS => Self::Logs { group, after: take(&mut rest)? },
-            READERS => Self::Readers { group, after: take(&mut rest)? },
-            PLACE_READER => Self::PlaceReader { group, index: take(&mut rest)?, name: take_text(&mut rest)? },
+        let (header, arguments) = RequestHeader::ref_from_prefix(body).ok()?;
+        let group = header.group.get();
+        let mut reader = Reader::new(arguments);
+        let request = match header.operation {
+            KEEP => Self::Keep { group, keep: Retention::of_number(reader.u64()?)? },
+            LOGS => Self::Logs { group, after: reader.u64()? },
+            READERS => Self::Readers { group, after: reader.u64()? },
+            PLACE_READER => Self::PlaceReader { group, index: reader.u64()?, name: take_text(&mut reader)? },
             PLACE_READER_BY_UID => {
-                let index = take(&mut rest)?;
-                let uid = join_u128(take(&mut rest)?, take(&mut rest)?);
-                Self::PlaceReaderByUid { group, uid, index, name: take_text(&mut rest)? }
+                let index = reader.u64()?;
+                let uid = reader.u128()?;
+                Self::PlaceReaderByUid { group, uid, index, name: take_text(&mut reader)? }
             }
-            DROP_READER => Self::DropReader { group, name: take_text(&mut rest)? },
+            DROP_READER => Self::DropReader { group, name: take_text(&mut reader)? },
             HOLD => {
-                let lease_ms = take(&mut rest)?.try_into().ok()?;
-                Self::Hold { group, id: take(&mut rest)?, index: take(&mut rest)?, lease_ms }
+                let lease_ms = reader.u64()?.try_into().ok()?;
+                Self::Hold { group, id: reader.u64()?, index: reader.u64()?, lease_ms }
             }
-            CHECK_MIGRATION => Self::CheckMigration { group, shard: take(&mut rest)?.try_into().ok()? },
+            CHECK_MIGRATION => Self::CheckMigration { group, shard: reader.u64()?.try_into().ok()? },
             PEERS => Self::Peers,
             HEALTH => Self::Health,
             STATISTICS => Self::Statistics { group },
             PLACE => {
-                let (order, wait_ms): (PlacementCommand, u32) = varint::decode(std::mem::take(&mut rest))?;
-                (order.key() == group).then_some(Self::Place { order, wait_ms })?
+                let (order, wait_ms): (PlacementCommand, u32) = varint::decode(reader.rest())?;
+                if order.key() != group {
+                    return None;
+                }
+                Self::Place { order, wait_ms }
             }
-            ADMIN => Self::Admin { group, request: varint::decode(std::mem::take(&mut rest))? },
+            ADMIN => Self::Admin { group, request: varint::decode(reader.rest())? },
             LAYOUT => {
-                varint::decode(std::mem::take(&mut rest)).map(|(from, count)| Self::Layout { group, from, count })?
+                let (from, count) = varint::decode(reader.rest())?;
+                Self::Layout { group, from, count }
             }
             DROP_GROUP => {
-                let wait_ms = take(&mut rest)?.try_into().ok()?;
-                Self::DropGroup { group, uid: join_u128(take(&mut rest)?, take(&mut rest)?), wait_ms }
+                let wait_ms = reader.u64()?.try_into().ok()?;
+                Self::DropGroup { group, uid: reader.u128()?, wait_ms }
             }
             _ => return None,
         };
-        rest.is_empty().then_some(request)
+        reader.is_empty().then_some(request)
     }
 }
 
@@ -366,7 +377,7 @@ impl LogInfo {
         let [group, first_index, next_index, keep, low, high, bytes, why, seconds, later @ ..] = numbers;
         let [machine, reservation, flags, voters, available, writer_epoch, sealed, later @ ..] = later;
         let [lag, lacks_before, restore, sole_node, sole_before] = later;
-        let why = (why as usize).checked_sub(1).and_then(|at| Overload::ALL.get(at).copied());
+        let why = (why as usize).checked_sub(1).and_then(|position| Overload::ALL.get(position).copied());
         let keep = Retention::of_number(keep);
         let refuses = why.map(|why| (why, seconds));
         let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
@@ -563,7 +574,7 @@ impl LogReply {
                 }
             }
             Self::Health { health } => {
-                let [ready, reads] = [health.ready, health.ready_for_reads].map(|is| optional(is.map(u64::from)));
+                let [ready, reads] = [health.ready, health.ready_for_reads].map(|flag| optional(flag.map(u64::from)));
                 let not_after = health.certificate_not_after.unwrap_or(0);
                 let portable = u64::from(health.io == IoDriver::Portable);
                 let mut numbers = vec![not_after, ready, reads, optional(health.disk_free_bytes), portable];
@@ -577,7 +588,7 @@ impl LogReply {
                 put_text(&mut out, &health.lone_write);
                 put_text(&mut out, health.metrics.as_deref().unwrap_or_default());
                 put(&mut out, &[health.problems.len() as u64]);
-                for problem in health.problems.iter() {
+                for problem in &health.problems {
                     put_text(&mut out, problem);
                 }
             }
@@ -596,64 +607,74 @@ impl LogReply {
 
     /// Decodes a response; `None` if it is malformed or unknown to this release.
     pub fn decode(body: &[u8]) -> Option<Self> {
-        let mut rest = body.strip_prefix(&MAGIC)?;
-        let reply = match take(&mut rest)? {
+        let mut reader = Reader::new(body.strip_prefix(&MAGIC)?);
+        let reply = match reader.u64()? {
             DONE => Self::Done,
-            REPLY_ADMIN => Self::Admin(varint::decode(std::mem::take(&mut rest))?),
-            REPLY_STATISTICS => Self::Statistics(varint::decode(std::mem::take(&mut rest))?),
-            REPLY_LAYOUT => Self::Layout { layout: varint::decode(std::mem::take(&mut rest))? },
-            FAILED => Self::Failed { text: take_text(&mut rest)? },
-            REPLY_LOGS => Self::Logs { logs: take_all(&mut rest, |rest| Some(LogInfo::of_numbers(take_list(rest)?)))? },
+            REPLY_ADMIN => Self::Admin(varint::decode(reader.rest())?),
+            REPLY_STATISTICS => Self::Statistics(varint::decode(reader.rest())?),
+            REPLY_LAYOUT => Self::Layout { layout: varint::decode(reader.rest())? },
+            FAILED => Self::Failed { text: take_text(&mut reader)? },
+            REPLY_LOGS => {
+                Self::Logs { logs: take_all(&mut reader, |reader| Some(LogInfo::of_numbers(take_list(reader)?)))? }
+            }
             REPLY_READERS => Self::Readers {
-                readers: take_all(&mut rest, |rest| {
-                    let [group, index, next_index, low, high, generation] = take_list(rest)?;
+                readers: take_all(&mut reader, |reader| {
+                    let [group, index, next_index, low, high, generation] = take_list(reader)?;
                     Some(Cursor {
                         group,
                         uid: join_u128(low, high),
-                        name: take_counted(rest)?,
+                        name: take_counted(reader)?,
                         index,
                         next_index,
                         generation,
                     })
                 })?,
             },
-            REPLY_HEALTH => {
-                let numbers = take_all(&mut { rest }, take)?;
-                let fixed @ [not_after, ready, ready_for_reads, disk_free, portable, links] = take_list(&mut rest)?;
-                let links = numbers.get(fixed.len()..).unwrap_or_default().as_chunks().0.get(..links as usize)?;
-                let link = |&[node, us, limited]: &[u64; 3]| LinkHealth {
-                    node,
-                    round_trip: Duration::from_micros(us),
-                    is_socket_limited: limited > 0,
-                };
-                let health = NodeHealth {
-                    links: links.iter().map(link).collect(),
-                    clock_ms: numbers.get(fixed.len() + 3 * links.len()).copied(),
-                    certificate_not_after: (not_after > 0).then_some(not_after),
-                    ready: optional_flag(ready),
-                    ready_for_reads: optional_flag(ready_for_reads),
-                    disk_free_bytes: disk_free.checked_sub(1),
-                    io: if portable == 0 { IoDriver::Uring } else { IoDriver::Portable },
-                    version: take_counted(&mut rest)?,
-                    lone_write: take_counted(&mut rest)?,
-                    metrics: Some(take_counted(&mut rest)?).filter(|address| !address.is_empty()),
-                    problems: take_all(&mut rest, take_counted)?,
-                };
-                Self::Health { health }
-            }
+            REPLY_HEALTH => Self::Health { health: take_health(&mut reader)? },
             REPLY_PEERS => Self::Peers {
-                peers: take_all(&mut rest, |rest| {
-                    let [node, waited_for, away, seconds] = take_list(rest)?;
-                    let address = take_counted(rest)?;
-                    let why = take_counted(rest)?;
+                peers: take_all(&mut reader, |reader| {
+                    let [node, waited_for, away, seconds] = take_list(reader)?;
+                    let address = take_counted(reader)?;
+                    let why = take_counted(reader)?;
                     let away = (away > 0).then_some((seconds, why));
                     Some(PeerInfo { node, address, waited_for: waited_for > 0, away })
                 })?,
             },
             _ => return None,
         };
-        rest.is_empty().then_some(reply)
+        reader.is_empty().then_some(reply)
     }
+}
+
+fn take_health(reader: &mut Reader<'_>) -> Option<NodeHealth> {
+    // The list has six fixed values, three values per link, and then the clock. The fixed values are read a second
+    // time, so that missing ones are 0.
+    let numbers = take_all(&mut reader.clone(), |reader| reader.u64())?;
+    let fixed @ [not_after, ready, ready_for_reads, disk_free, portable, link_count] = take_list(reader)?;
+    let (triples, _) = numbers.get(fixed.len()..).unwrap_or_default().as_chunks::<3>();
+    let links = triples.get(..link_count as usize)?;
+    let link = |&[node, round_trip_us, limited]: &[u64; 3]| LinkHealth {
+        node,
+        round_trip: Duration::from_micros(round_trip_us),
+        is_socket_limited: limited > 0,
+    };
+    let version = take_counted(reader)?;
+    let lone_write = take_counted(reader)?;
+    let metrics = take_counted(reader)?;
+    let problems = take_all(reader, take_counted)?;
+    Some(NodeHealth {
+        links: links.iter().map(link).collect(),
+        clock_ms: numbers.get(fixed.len() + 3 * links.len()).copied(),
+        certificate_not_after: (not_after > 0).then_some(not_after),
+        ready: optional_flag(ready),
+        ready_for_reads: optional_flag(ready_for_reads),
+        disk_free_bytes: disk_free.checked_sub(1),
+        io: if portable == 0 { IoDriver::Uring } else { IoDriver::Portable },
+        version,
+        lone_write,
+        metrics: if metrics.is_empty() { None } else { Some(metrics) },
+        problems,
+    })
 }
 
 /// Encodes an optional value as value + 1, since a field that an earlier release omits is read as 0.
@@ -670,12 +691,12 @@ pub(crate) fn split_u128(uid: u128) -> [u64; 2] {
     [uid as u64, (uid >> 64) as u64]
 }
 
-pub(crate) fn join_u128(low: u64, high: u64) -> u128 {
+fn join_u128(low: u64, high: u64) -> u128 {
     u128::from(high) << 64 | u128::from(low)
 }
 
 pub(crate) fn put(out: &mut Vec<u8>, numbers: &[u64]) {
-    for number in numbers.iter() {
+    for number in numbers {
         out.extend_from_slice(&number.to_le_bytes());
     }
 }
@@ -690,34 +711,40 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-pub(crate) fn take(rest: &mut &[u8]) -> Option<u64> {
-    rest.split_off(..8).map(|number| u64::from_le_bytes(number.try_into().expect("eight bytes")))
+/// Appends entries, encoded as a batch.
+#[inline]
+pub(super) fn put_entries(out: &mut Vec<u8>, entries: &Entries) {
+    entries.with_parts(|parts| {
+        for part in parts {
+            out.extend_from_slice(part);
+        }
+    });
 }
 
 /// Reads the first `N` values of a list, padded with 0.
-fn take_list<const N: usize>(rest: &mut &[u8]) -> Option<[u64; N]> {
-    let bytes = usize::try_from(take(rest)?).ok()?.checked_mul(8)?;
-    let mut list = rest.split_off(..bytes)?;
-    Some(std::array::from_fn(|_| take(&mut list).unwrap_or(0)))
+fn take_list<const N: usize>(reader: &mut Reader<'_>) -> Option<[u64; N]> {
+    let bytes = usize::try_from(reader.u64()?).ok()?.checked_mul(8)?;
+    let mut list = Reader::new(reader.bytes(bytes)?);
+    Some(std::array::from_fn(|_| list.u64().unwrap_or(0)))
 }
 
 /// Reads the remaining bytes as text.
-fn take_text(rest: &mut &[u8]) -> Option<String> {
-    String::from_utf8(std::mem::take(rest).to_vec()).ok()
+fn take_text(reader: &mut Reader<'_>) -> Option<String> {
+    String::from_utf8(reader.rest().to_vec()).ok()
 }
 
 /// Reads text written by [`put_text`].
-fn take_counted(rest: &mut &[u8]) -> Option<String> {
-    let bytes = usize::try_from(take(rest)?).ok()?;
-    take_text(&mut rest.split_off(..bytes)?)
+fn take_counted(reader: &mut Reader<'_>) -> Option<String> {
+    let bytes = usize::try_from(reader.u64()?).ok()?;
+    take_text(&mut Reader::new(reader.bytes(bytes)?))
 }
 
 /// Reads a counted list. Does not preallocate, because the count is untrusted.
-fn take_all<T>(rest: &mut &[u8], mut take_one: impl FnMut(&mut &[u8]) -> Option<T>) -> Option<Vec<T>> {
-    let count = take(rest)?;
+fn take_all<T>(reader: &mut Reader<'_>, mut take_one: impl FnMut(&mut Reader<'_>) -> Option<T>) -> Option<Vec<T>> {
+    let count = reader.u64()?;
     let mut all = Vec::new();
     for _ in 0..count {
-        all.push(take_one(rest)?);
+        all.push(take_one(reader)?);
     }
     Some(all)
 }

@@ -24,9 +24,13 @@ pub(crate) enum ClientRequest {
 
 impl ClientRequest {
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        let later =
-            || LogRequest::decode(body).map(Self::Log).or_else(|| SubmitRequest::decode(body).map(Self::Submit));
-        Request::decode(body).ok().map(Self::V1).or_else(later)
+        if let Ok(request) = Request::decode(body) {
+            return Some(Self::V1(request));
+        }
+        if let Some(request) = LogRequest::decode(body) {
+            return Some(Self::Log(request));
+        }
+        SubmitRequest::decode(body).map(Self::Submit)
     }
 
     /// Whether the response may have log entries.

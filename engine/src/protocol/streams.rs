@@ -20,11 +20,10 @@ pub(crate) struct StreamRead {
 impl StreamRead {
     pub(crate) fn of(request: &Request) -> Option<Self> {
         let Request::Read { group, from_index, bytes_max, wait_ms: 0 } = *request else { return None };
-        (bytes_max & !STREAM_ID_MASK == STREAM_MARK).then_some(Self {
-            group,
-            stream: bytes_max & STREAM_ID_MASK,
-            from_index,
-        })
+        if bytes_max & !STREAM_ID_MASK != STREAM_MARK {
+            return None;
+        }
+        Some(Self { group, stream: bytes_max & STREAM_ID_MASK, from_index })
     }
 
     pub(crate) fn request(self) -> Request {

@@ -2,12 +2,13 @@
 //! [`log_requests`](super::log_requests). Releases up to `3b0b169` do not support them.
 
 use super::bundles::Bundle;
-use super::log_requests::{MAGIC, join_u128, put, split_u128, take};
+use super::log_requests::{MAGIC, put, put_entries, split_u128};
 use super::v1::{RejectionV1, ReplyV1};
 use crate::api::batch::{Batch, Entries};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
 use crate::api::submit::RequestId;
+use crate::bytes::Reader;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::state::varint;
 
@@ -153,41 +154,48 @@ impl SubmitRequest {
     }
 
     /// Whether the request that begins with these bytes is a [`SubmitRequest::Submit`].
-    pub(crate) fn is_submit(mut start: &[u8]) -> bool {
-        matches!(take(&mut start), Some(SUBMIT | SUBMIT_TO))
+    pub(crate) fn is_submit(start: &[u8]) -> bool {
+        matches!(Reader::new(start).u64(), Some(SUBMIT | SUBMIT_TO))
     }
 
-    pub(crate) fn decode(mut body: &[u8]) -> Option<Self> {
-        let rest = &mut body;
-        match (take(rest)?, take(rest)?) {
-            (TERMS, group) if rest.is_empty() => Some(Self::Terms { group }),
-            (UID, group) if rest.is_empty() => Some(Self::Uid { group }),
-            (BUNDLE, group) => Some(Self::Bundle(Bundle::decode(group, rest)?.into())),
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
+        let reader = &mut Reader::new(body);
+        match (reader.u64()?, reader.u64()?) {
+            (TERMS, group) if reader.is_empty() => Some(Self::Terms { group }),
+            (UID, group) if reader.is_empty() => Some(Self::Uid { group }),
+            (BUNDLE, group) => Some(Self::Bundle(Bundle::decode(group, reader)?.into())),
             (LOG_CALL, group) => {
-                let length = usize::try_from(take(rest)?).ok()?;
-                let (call, mut entries): (LogCall, _) = (varint::decode(rest.split_off(..length)?)?, Entries::new());
-                if !rest.is_empty() {
-                    entries.append_batch(Batch::decode(rest).ok()?, 0);
+                let length = usize::try_from(reader.u64()?).ok()?;
+                let call: LogCall = varint::decode(reader.bytes(length)?)?;
+                let mut entries = Entries::new();
+                if !reader.is_empty() {
+                    entries.append_batch(Batch::decode(reader.rest()).ok()?, 0);
                 }
-                let is_valid = call.is_valid_with(&entries)
-                    && !matches!(call.operation, Operation::Read { .. } | Operation::GroupCommand);
-                is_valid.then_some(Self::Log { group, call, entries })
+                let is_only_for_nodes = matches!(call.operation, Operation::Read { .. } | Operation::GroupCommand);
+                if !call.is_valid_with(&entries) || is_only_for_nodes {
+                    return None;
+                }
+                Some(Self::Log { group, call, entries })
             }
             (FRAGMENT, 0) => {
-                let total = usize::try_from(take(rest)?).ok()?;
-                let offset = usize::try_from(take(rest)?).ok()?;
+                let total = usize::try_from(reader.u64()?).ok()?;
+                let offset = usize::try_from(reader.u64()?).ok()?;
+                let bytes = reader.rest();
                 // A request of one fragment could nest without limit.
-                let is_valid =
-                    (1..total).contains(&rest.len()) && offset <= total - rest.len() && total <= MESSAGE_BYTES_MAX;
-                is_valid.then(|| Self::Fragment { total: total as u32, offset, bytes: rest.to_vec() })
+                let is_proper_part = (1..total).contains(&bytes.len());
+                if !is_proper_part || offset > total - bytes.len() || total > MESSAGE_BYTES_MAX {
+                    return None;
+                }
+                Some(Self::Fragment { total: total as u32, offset, bytes: bytes.to_vec() })
             }
             (kind @ (SUBMIT | SUBMIT_TO), group) => {
-                let uid = if kind == SUBMIT_TO { Some(join_u128(take(rest)?, take(rest)?)) } else { None };
-                let id =
-                    RequestId { client: join_u128(take(rest)?, take(rest)?), sequence: take(rest)?.try_into().ok()? };
-                let deadline_ns = take(rest)?;
+                let uid = if kind == SUBMIT_TO { Some(reader.u128()?) } else { None };
+                let id = RequestId { client: reader.u128()?, sequence: reader.u64()?.try_into().ok()? };
+                let deadline_ns = reader.u64()?;
                 let mut entries = Entries::new();
-                Batch::decode(rest).ok()?.iter().try_for_each(|entry| entries.push(entry)).ok()?;
+                for entry in Batch::decode(reader.rest()).ok()?.iter() {
+                    entries.push(entry).ok()?;
+                }
                 fits(&entries).then_some(Self::Submit { group, uid, id, deadline_ns, entries })
             }
             _ => None,
@@ -211,7 +219,7 @@ pub(crate) fn put_submit(
     }
     let [low, high] = split_u128(id.client);
     put(out, &[low, high, id.sequence.into(), deadline_ns]);
-    entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+    put_entries(out, entries);
 }
 
 pub(crate) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries) -> Vec<u8> {
@@ -220,7 +228,7 @@ pub(crate) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries)
     put(&mut out, &[LOG_CALL, group, head.len() as u64]);
     out.extend_from_slice(&head);
     if !entries.is_empty() {
-        entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+        put_entries(&mut out, entries);
     }
     out
 }
@@ -235,7 +243,8 @@ pub(crate) fn fragments(body: &[u8]) -> impl ExactSizeIterator<Item = Vec<u8>> {
 
 /// Whether these entries can be submitted together.
 pub(crate) fn fits(entries: &Entries) -> bool {
-    !entries.is_empty() && entries.bytes.len() <= ENTRY_BYTES_MAX || entries.is_large()
+    let fits_one_slot = !entries.is_empty() && entries.bytes.len() <= ENTRY_BYTES_MAX;
+    fits_one_slot || entries.is_large()
 }
 
 impl Answer {
@@ -270,7 +279,9 @@ impl SubmitResponse {
         }
         let mut by_size = Vec::from_iter(answers.iter_mut());
         by_size.sort_by_key(|answer| answer.bytes().len());
-        while let Some(largest) = by_size.pop().filter(|_| total > bytes_max) {
+        while total > bytes_max
+            && let Some(largest) = by_size.pop()
+        {
             total -= largest.bytes().len();
             *largest = Answer::Omitted;
         }
@@ -281,11 +292,13 @@ impl SubmitResponse {
         match self {
             Self::Terms(Terms { clock_ns, repeat_ns, knows_uids }) => {
                 put(&mut out, &[REPLY_TERMS, *clock_ns, *repeat_ns]);
-                put(&mut out, knows_uids.then_some(1).as_slice());
+                if *knows_uids {
+                    put(&mut out, &[1]);
+                }
             }
             Self::Uid(uid) => {
                 put(&mut out, &[REPLY_UID]);
-                for uid in uid.iter() {
+                if let Some(uid) = uid {
                     put(&mut out, &split_u128(*uid));
                 }
             }
@@ -302,7 +315,9 @@ impl SubmitResponse {
                 }
             }
             Self::AnswersLost(None) => put(&mut out, &[ANSWERS_LOST]),
-            Self::AnswersLost(Some(at)) => put(&mut out, &[ANSWERS_LOST, at.slot, at.first_index, at.count.into()]),
+            Self::AnswersLost(Some(Committed { slot, first_index, count })) => {
+                put(&mut out, &[ANSWERS_LOST, *slot, *first_index, (*count).into()]);
+            }
             Self::NeedsUpgrade(node) => put(&mut out, &[NEEDS_UPGRADE, *node]),
             Self::IdReused => put(&mut out, &[ID_REUSED]),
             Self::IdOutdated => put(&mut out, &[ID_OUTDATED]),
@@ -319,47 +334,57 @@ impl SubmitResponse {
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        let rest = &mut body.strip_prefix(&MAGIC)?;
-        let response = match take(rest)? {
-            REPLY_TERMS => Self::Terms(Terms {
-                clock_ns: take(rest)?,
-                repeat_ns: take(rest)?,
-                knows_uids: !rest.is_empty() && take(rest).filter(|flag| *flag == 1)? == 1,
-            }),
-            REPLY_UID if rest.is_empty() => Self::Uid(None),
-            REPLY_UID => Self::Uid(Some(join_u128(take(rest)?, take(rest)?))),
-            EXECUTED => {
-                let committed = take_position(rest)?;
-                Self::Executed(committed, (0..committed.count).map(|_| take_answer(rest)).collect::<Option<_>>()?)
+        let reader = &mut Reader::new(body.strip_prefix(&MAGIC)?);
+        let response = match reader.u64()? {
+            REPLY_TERMS => {
+                let clock_ns = reader.u64()?;
+                let repeat_ns = reader.u64()?;
+                // The flag is either absent or 1.
+                let knows_uids = !reader.is_empty();
+                if knows_uids && reader.u64()? != 1 {
+                    return None;
+                }
+                Self::Terms(Terms { clock_ns, repeat_ns, knows_uids })
             }
-            ANSWERS_LOST if rest.is_empty() => Self::AnswersLost(None),
-            ANSWERS_LOST => Self::AnswersLost(Some(take_position(rest)?)),
-            NEEDS_UPGRADE => Self::NeedsUpgrade(take(rest)?),
+            REPLY_UID if reader.is_empty() => Self::Uid(None),
+            REPLY_UID => Self::Uid(Some(reader.u128()?)),
+            EXECUTED => {
+                let committed = take_position(reader)?;
+                Self::Executed(committed, (0..committed.count).map(|_| take_answer(reader)).collect::<Option<_>>()?)
+            }
+            ANSWERS_LOST if reader.is_empty() => Self::AnswersLost(None),
+            ANSWERS_LOST => Self::AnswersLost(Some(take_position(reader)?)),
+            NEEDS_UPGRADE => Self::NeedsUpgrade(reader.u64()?),
             ID_REUSED => Self::IdReused,
             ID_OUTDATED => Self::IdOutdated,
-            LOG_OUTCOME => Self::Log(varint::decode(std::mem::take(rest))?),
+            LOG_OUTCOME => Self::Log(varint::decode(reader.rest())?),
             PART => {
-                Self::Part { is_last: take(rest).filter(|flag| *flag <= 1)? == 1, bytes: std::mem::take(rest).to_vec() }
+                let is_last = match reader.u64()? {
+                    0 => false,
+                    1 => true,
+                    _ => return None,
+                };
+                Self::Part { is_last, bytes: reader.rest().to_vec() }
             }
             _ => return None,
         };
-        rest.is_empty().then_some(response)
+        reader.is_empty().then_some(response)
     }
 }
 
-fn take_position(rest: &mut &[u8]) -> Option<Committed> {
-    let slot = take(rest)?;
-    let first_index = take(rest)?;
-    let count = take(rest)?;
+fn take_position(reader: &mut Reader<'_>) -> Option<Committed> {
+    let slot = reader.u64()?;
+    let first_index = reader.u64()?;
+    let count = reader.u64()?;
     let is_legal = (1..=BATCH_ENTRIES_MAX as u64).contains(&count) && first_index.checked_add(count).is_some();
     is_legal.then_some(Committed { slot, first_index, count: count as u32 })
 }
 
-fn take_answer(rest: &mut &[u8]) -> Option<Answer> {
-    Some(match u32::from_le_bytes(rest.split_off(..4)?.try_into().expect("four bytes")) {
+fn take_answer(reader: &mut Reader<'_>) -> Option<Answer> {
+    Some(match reader.u32()? {
         0 => Answer::None,
         1 => Answer::Omitted,
-        tag => Answer::Bytes(rest.split_off(..tag as usize - 2)?.to_vec()),
+        tag => Answer::Bytes(reader.bytes(tag as usize - 2)?.to_vec()),
     })
 }
 

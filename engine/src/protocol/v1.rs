@@ -11,7 +11,13 @@ use rkyv::rancor::Failure;
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use super::layouts::{
+    AppendPartLayout, ChangeMembershipLayout, CreateGroupLayout, PlaceGroupLayout, ReadLayout, ReadPartLayout,
+    ReadPointLayout, RequestHeader, SessionLayout, TransferLayout, TrimLayout,
+};
 use crate::api::batch::{Batch, Entries};
 use crate::api::error::Error;
 use crate::api::groups::{DynamicGroup, GroupError, GroupOutcome};
@@ -21,7 +27,8 @@ use crate::api::outcome::{Committed, Epoch, GroupId, NodeId, Outcome, ProposeErr
 use crate::api::placement::{PlacementError, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 pub use crate::api::shard_map::SHARDS;
-use crate::codec::wire::registrations::{NODE_BYTES, append_node, decode_node};
+use crate::codec::wire::Malformed;
+use crate::codec::wire::registrations::{NODE_BYTES, decode_node, encode_node};
 use crate::config::Member;
 use crate::config::introductions::{NodeRegistration, RegisterError, RegisterOutcome};
 use crate::state::kind::is_session;
@@ -229,110 +236,103 @@ impl Request {
         }
     }
 
+    fn operation(&self) -> u8 {
+        match self {
+            Self::Append { .. } => APPEND,
+            Self::AppendPart { .. } => APPEND_PART,
+            Self::ReadPart { .. } => READ_PART,
+            Self::Read { .. } => READ,
+            Self::Info { .. } => INFO,
+            Self::Groups { .. } => GROUPS,
+            Self::Introductions { .. } => REGISTRATIONS,
+            Self::Introduce { .. } => INTRODUCE,
+            Self::CreateGroup { .. } => CREATE_GROUP,
+            Self::PlaceGroup { .. } => PLACE_GROUP,
+            Self::DropGroup { .. } => DROP_GROUP,
+            Self::Membership { .. } => MEMBERSHIP,
+            Self::ChangeMembership { change, .. } => match change {
+                MembershipChange::Add(_) => ADD_VOTER,
+                MembershipChange::AddWitness(_) => ADD_WITNESS,
+                MembershipChange::Remove(_) => REMOVE_VOTER,
+                MembershipChange::Replace(..) => REPLACE_VOTER,
+                MembershipChange::Quorum(_) => QUORUM,
+            },
+            Self::OpenSession { .. } => OPEN_SESSION,
+            Self::CloseSession { .. } => CLOSE_SESSION,
+            Self::Transfer { .. } => TRANSFER,
+            Self::Trim { .. } => TRIM,
+            Self::ReadPoint { .. } => READ_POINT,
+        }
+    }
+
     /// Encodes the request as a wire frame body.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![0; 8];
-        out.extend_from_slice(&self.group().to_le_bytes());
-        match self {
-            Self::Append { session, entries, .. } => {
-                out[0] = APPEND;
-                let (client, sequence) = session.unwrap_or((0, 0));
-                out.extend_from_slice(&client.to_le_bytes());
-                out.extend_from_slice(&sequence.to_le_bytes());
-                for part in entries.parts(&mut Vec::new()).iter() {
+        let mut out = RequestHeader::new(self.operation(), self.group()).as_bytes().to_vec();
+        match *self {
+            Self::Append { session, ref entries, .. } => {
+                put(&mut out, &SessionLayout::new(session));
+                for part in entries.parts(&mut Vec::new()) {
                     out.extend_from_slice(part);
                 }
             }
-            Self::AppendPart { session, total, offset, bytes, .. } => {
-                out[0] = APPEND_PART;
-                let (client, sequence) = session.unwrap_or((0, 0));
-                out.extend_from_slice(&client.to_le_bytes());
-                out.extend_from_slice(&sequence.to_le_bytes());
-                out.extend_from_slice(&total.to_le_bytes());
-                out.extend_from_slice(&offset.to_le_bytes());
+            Self::AppendPart { session, total, offset, ref bytes, .. } => {
+                put(&mut out, &SessionLayout::new(session));
+                put(&mut out, &AppendPartLayout { total: total.into(), offset: offset.into() });
                 out.extend_from_slice(bytes);
             }
             Self::ReadPart { index, part, .. } => {
-                out[0] = READ_PART;
-                out.extend_from_slice(&index.to_le_bytes());
-                out.extend_from_slice(&u64::from(*part).to_le_bytes());
+                put(&mut out, &ReadPartLayout { index: index.into(), part: u64::from(part).into() });
             }
             Self::Read { from_index, bytes_max, wait_ms, .. } => {
-                out[0] = READ;
-                out.extend_from_slice(&from_index.to_le_bytes());
-                out.extend_from_slice(&bytes_max.to_le_bytes());
-                out.extend_from_slice(&wait_ms.to_le_bytes());
+                let read =
+                    ReadLayout { from_index: from_index.into(), bytes_max: bytes_max.into(), wait_ms: wait_ms.into() };
+                put(&mut out, &read);
             }
-            Self::Info { behind, .. } => {
-                out[0] = INFO;
-                out.extend_from_slice(&behind.to_le_bytes());
-            }
-            Self::Groups { behind, .. } => {
-                out[0] = GROUPS;
-                out.extend_from_slice(&behind.to_le_bytes());
-            }
-            Self::Introductions { .. } => out[0] = REGISTRATIONS,
-            Self::Introduce { member, witness, .. } => {
-                out[0] = INTRODUCE;
-                append_node(&mut out, *member, *witness);
-            }
+            Self::Info { behind, .. } | Self::Groups { behind, .. } => put(&mut out, &U64::new(behind)),
+            Self::Introductions { .. } | Self::Membership { .. } | Self::OpenSession { .. } => {}
+            Self::Introduce { member, witness, .. } => put(&mut out, &encode_node(member, witness)),
             Self::CreateGroup { phase_2, wait_ms, .. } => {
-                out[0] = CREATE_GROUP;
-                out.extend_from_slice(&wait_ms.to_le_bytes());
-                out.extend_from_slice(&phase_2.to_le_bytes());
+                put(&mut out, &CreateGroupLayout { wait_ms: wait_ms.into(), phase_2: phase_2.into() });
             }
             Self::PlaceGroup { shard, wait_ms, .. } => {
-                out[0] = PLACE_GROUP;
-                out.extend_from_slice(&wait_ms.to_le_bytes());
-                out.extend_from_slice(&shard.to_le_bytes());
+                put(&mut out, &PlaceGroupLayout { wait_ms: wait_ms.into(), shard: shard.into() });
             }
-            Self::DropGroup { wait_ms, .. } => {
-                out[0] = DROP_GROUP;
-                out.extend_from_slice(&wait_ms.to_le_bytes());
-            }
-            Self::Membership { .. } => out[0] = MEMBERSHIP,
+            Self::DropGroup { wait_ms, .. } => put(&mut out, &U32::new(wait_ms)),
             Self::ChangeMembership { version, change, wait_ms, .. } => {
-                let (operation, of) = match change {
-                    MembershipChange::Add(node) => (ADD_VOTER, *node),
-                    MembershipChange::AddWitness(node) => (ADD_WITNESS, *node),
-                    MembershipChange::Remove(node) => (REMOVE_VOTER, *node),
-                    MembershipChange::Replace(_, node) => (REPLACE_VOTER, *node),
-                    MembershipChange::Quorum(phase_2) => (QUORUM, u64::from(*phase_2)),
+                let operand = match change {
+                    MembershipChange::Add(node)
+                    | MembershipChange::AddWitness(node)
+                    | MembershipChange::Remove(node)
+                    | MembershipChange::Replace(_, node) => node,
+                    MembershipChange::Quorum(phase_2) => u64::from(phase_2),
                 };
-                out[0] = operation;
-                out.extend_from_slice(&version.to_le_bytes());
-                out.extend_from_slice(&of.to_le_bytes());
-                out.extend_from_slice(&wait_ms.to_le_bytes());
+                let arguments = ChangeMembershipLayout {
+                    version: version.into(),
+                    operand: operand.into(),
+                    wait_ms: wait_ms.into(),
+                };
+                put(&mut out, &arguments);
                 if let MembershipChange::Replace(old, _) = change {
-                    out.extend_from_slice(&old.to_le_bytes());
+                    put(&mut out, &U64::new(old));
                 }
             }
-            Self::OpenSession { .. } => out[0] = OPEN_SESSION,
-            Self::CloseSession { session, .. } => {
-                out[0] = CLOSE_SESSION;
-                out.extend_from_slice(&session.to_le_bytes());
-            }
+            Self::CloseSession { session, .. } => put(&mut out, &U64::new(session)),
             Self::Transfer { to, timeout_ms, .. } => {
-                out[0] = TRANSFER;
-                out.extend_from_slice(&to.to_le_bytes());
-                out.extend_from_slice(&u64::from(*timeout_ms).to_le_bytes());
+                put(&mut out, &TransferLayout { to: to.into(), timeout_ms: u64::from(timeout_ms).into() });
             }
             Self::Trim { before, wait_ms, .. } => {
-                out[0] = TRIM;
-                out.extend_from_slice(&before.to_le_bytes());
-                out.extend_from_slice(&wait_ms.to_le_bytes());
+                put(&mut out, &TrimLayout { before: before.into(), wait_ms: wait_ms.into() });
             }
             Self::ReadPoint { consistency, wait_ms, .. } => {
-                out[0] = READ_POINT;
-                let (way, index) = match consistency {
-                    Consistency::Linearizable => (0u32, 0),
+                let (level, index) = match consistency {
+                    Consistency::Linearizable => (0, 0),
                     Consistency::Quorum => (1, 0),
-                    Consistency::AtLeast(index) => (2, *index),
+                    Consistency::AtLeast(index) => (2, index),
                     Consistency::Stale => (3, 0),
                 };
-                out.extend_from_slice(&index.to_le_bytes());
-                out.extend_from_slice(&way.to_le_bytes());
-                out.extend_from_slice(&wait_ms.to_le_bytes());
+                let read =
+                    ReadPointLayout { index: index.into(), consistency: U32::new(level), wait_ms: wait_ms.into() };
+                put(&mut out, &read);
             }
         }
         out
@@ -343,11 +343,12 @@ impl Request {
     /// # Errors
     /// If the request is malformed.
     pub fn decode(body: &[u8]) -> Result<Self, MalformedRequest> {
-        let (head, rest) = body.split_first_chunk::<16>().ok_or(MalformedRequest("too short"))?;
-        let group = u64::from_le_bytes(head[8..].try_into().expect("eight bytes"));
-        match head[0] {
+        let (header, rest) = take::<RequestHeader>(body)?;
+        let group = header.group.get();
+        match header.operation {
             APPEND => {
-                let (session, body) = take_session(rest)?;
+                let (session, body) = take::<SessionLayout>(rest)?;
+                let session = check_session(session)?;
                 let batch = Batch::decode(body).map_err(|_| MalformedRequest("the entries"))?;
                 let mut entries = Entries::new();
                 for entry in batch.iter() {
@@ -359,10 +360,11 @@ impl Request {
                 Ok(Self::Append { group, session, entries })
             }
             APPEND_PART => {
-                let (session, rest) = take_session(rest)?;
-                let (place, bytes) = rest.split_first_chunk::<8>().ok_or(MalformedRequest("too short"))?;
-                let total = u32::from_le_bytes(place[..4].try_into().expect("four bytes"));
-                let offset = u32::from_le_bytes(place[4..].try_into().expect("four bytes"));
+                let (session, rest) = take::<SessionLayout>(rest)?;
+                let session = check_session(session)?;
+                let (part, bytes) = take::<AppendPartLayout>(rest)?;
+                let total = part.total.get();
+                let offset = part.offset.get();
                 let end = (offset as usize).saturating_add(bytes.len());
                 if bytes.is_empty() || bytes.len() > APPEND_PART_BYTES_MAX || end > total as usize {
                     return Err(MalformedRequest("the offset of a part"));
@@ -370,26 +372,21 @@ impl Request {
                 Ok(Self::AppendPart { group, session, total, offset, bytes: bytes.to_vec() })
             }
             READ_PART => {
-                let rest: &[u8; 16] = rest.try_into().map_err(|_| MalformedRequest("the length of a read"))?;
-                let part = u64::from_le_bytes(rest[8..].try_into().expect("eight bytes"));
-                Ok(Self::ReadPart {
-                    group,
-                    index: u64::from_le_bytes(rest[..8].try_into().expect("eight bytes")),
-                    part: u32::try_from(part).map_err(|_| MalformedRequest("the number of a part"))?,
-                })
+                let read: &ReadPartLayout = exactly(rest, "the length of a read")?;
+                let part = u32::try_from(read.part.get()).map_err(|_| MalformedRequest("the number of a part"))?;
+                Ok(Self::ReadPart { group, index: read.index.get(), part })
             }
             READ => {
-                let rest: &[u8; 16] = rest.try_into().map_err(|_| MalformedRequest("the length of a read"))?;
+                let read: &ReadLayout = exactly(rest, "the length of a read")?;
                 Ok(Self::Read {
                     group,
-                    from_index: u64::from_le_bytes(rest[..8].try_into().expect("eight bytes")),
-                    bytes_max: u32::from_le_bytes(rest[8..12].try_into().expect("four bytes")),
-                    wait_ms: u32::from_le_bytes(rest[12..].try_into().expect("four bytes")),
+                    from_index: read.from_index.get(),
+                    bytes_max: read.bytes_max.get(),
+                    wait_ms: read.wait_ms.get(),
                 })
             }
             operation @ (INFO | GROUPS) => {
-                let rest = rest.try_into().map_err(|_| MalformedRequest("the length of a group listing request"))?;
-                let behind = u64::from_le_bytes(rest);
+                let behind = exactly::<U64>(rest, "the length of a group listing request")?.get();
                 if behind > 0 && group < SHARDS {
                     return Err(MalformedRequest("a page cursor for a single group"));
                 }
@@ -397,85 +394,67 @@ impl Request {
             }
             REGISTRATIONS if rest.is_empty() => Ok(Self::Introductions { group }),
             INTRODUCE => {
-                let place: &[u8; NODE_BYTES] =
-                    rest.try_into().map_err(|_| MalformedRequest("the length of a registration"))?;
-                let (member, witness) = decode_node(place).map_err(|of| MalformedRequest(of.0))?;
+                let node: &[u8; NODE_BYTES] = exactly(rest, "the length of a registration")?;
+                let (member, witness) = decode_node(node).map_err(|Malformed(text)| MalformedRequest(text))?;
                 Ok(Self::Introduce { group, member, witness })
             }
             CREATE_GROUP => {
-                let rest: &[u8; 6] = rest.try_into().map_err(|_| MalformedRequest("the length of a group command"))?;
-                let wait_ms = u32::from_le_bytes(rest[..4].try_into().expect("four bytes"));
-                Ok(Self::CreateGroup { group, phase_2: u16::from_le_bytes([rest[4], rest[5]]), wait_ms })
+                let command: &CreateGroupLayout = exactly(rest, "the length of a group command")?;
+                Ok(Self::CreateGroup { group, phase_2: command.phase_2.get(), wait_ms: command.wait_ms.get() })
             }
             PLACE_GROUP => {
-                let rest: &[u8; 8] = rest.try_into().map_err(|_| MalformedRequest("the length of a group command"))?;
-                let [wait_ms, shard] =
-                    [&rest[..4], &rest[4..]].map(|number| u32::from_le_bytes(number.try_into().expect("four bytes")));
-                Ok(Self::PlaceGroup { group, shard, wait_ms })
+                let command: &PlaceGroupLayout = exactly(rest, "the length of a group command")?;
+                Ok(Self::PlaceGroup { group, shard: command.shard.get(), wait_ms: command.wait_ms.get() })
             }
             DROP_GROUP => {
-                let rest = rest.try_into().map_err(|_| MalformedRequest("the length of a group command"))?;
-                Ok(Self::DropGroup { group, wait_ms: u32::from_le_bytes(rest) })
+                let wait_ms = exactly::<U32>(rest, "the length of a group command")?.get();
+                Ok(Self::DropGroup { group, wait_ms })
             }
             MEMBERSHIP if rest.is_empty() => Ok(Self::Membership { group }),
             operation @ (ADD_VOTER | ADD_WITNESS | REMOVE_VOTER | REPLACE_VOTER | QUORUM) => {
-                let length = if operation == REPLACE_VOTER { 28 } else { 20 };
-                if rest.len() != length {
-                    return Err(MalformedRequest("the length of a change of voters"));
-                }
-                let of = u64::from_le_bytes(rest[8..16].try_into().expect("eight bytes"));
-                let quorum = || u16::try_from(of).map_err(|_| MalformedRequest("the quorum"));
-                Ok(Self::ChangeMembership {
-                    group,
-                    version: u64::from_le_bytes(rest[..8].try_into().expect("eight bytes")),
-                    change: match operation {
-                        ADD_VOTER => MembershipChange::Add(of),
-                        ADD_WITNESS => MembershipChange::AddWitness(of),
-                        REMOVE_VOTER => MembershipChange::Remove(of),
-                        REPLACE_VOTER => {
-                            let old = u64::from_le_bytes(rest[20..].try_into().expect("eight bytes"));
-                            MembershipChange::Replace(old, of)
-                        }
-                        _ => MembershipChange::Quorum(quorum()?),
-                    },
-                    wait_ms: u32::from_le_bytes(rest[16..20].try_into().expect("four bytes")),
-                })
+                const WRONG_LENGTH: &str = "the length of a change of voters";
+                let (arguments, rest) =
+                    ChangeMembershipLayout::ref_from_prefix(rest).map_err(|_| MalformedRequest(WRONG_LENGTH))?;
+                let operand = arguments.operand.get();
+                let change = match operation {
+                    REPLACE_VOTER => MembershipChange::Replace(exactly::<U64>(rest, WRONG_LENGTH)?.get(), operand),
+                    _ if !rest.is_empty() => return Err(MalformedRequest(WRONG_LENGTH)),
+                    ADD_VOTER => MembershipChange::Add(operand),
+                    ADD_WITNESS => MembershipChange::AddWitness(operand),
+                    REMOVE_VOTER => MembershipChange::Remove(operand),
+                    _ => MembershipChange::Quorum(u16::try_from(operand).map_err(|_| MalformedRequest("the quorum"))?),
+                };
+                let version = arguments.version.get();
+                Ok(Self::ChangeMembership { group, version, change, wait_ms: arguments.wait_ms.get() })
             }
             OPEN_SESSION if rest.is_empty() => Ok(Self::OpenSession { group }),
             CLOSE_SESSION => {
-                let session = rest.try_into().map(u64::from_le_bytes).ok().filter(|id| is_session(*id));
-                let session = session.ok_or(MalformedRequest("the session's id"))?;
+                let session = exactly::<U64>(rest, "the session's id")?.get();
+                if !is_session(session) {
+                    return Err(MalformedRequest("the session's id"));
+                }
                 Ok(Self::CloseSession { group, session })
             }
             TRANSFER => {
-                let rest: &[u8; 16] = rest.try_into().map_err(|_| MalformedRequest("the length of a transfer"))?;
-                let timeout = u64::from_le_bytes(rest[8..].try_into().expect("eight bytes"));
-                Ok(Self::Transfer {
-                    group,
-                    to: u64::from_le_bytes(rest[..8].try_into().expect("eight bytes")),
-                    timeout_ms: u32::try_from(timeout).map_err(|_| MalformedRequest("the timeout of a transfer"))?,
-                })
+                let transfer: &TransferLayout = exactly(rest, "the length of a transfer")?;
+                let timeout_ms = u32::try_from(transfer.timeout_ms.get())
+                    .map_err(|_| MalformedRequest("the timeout of a transfer"))?;
+                Ok(Self::Transfer { group, to: transfer.to.get(), timeout_ms })
             }
             TRIM => {
-                let rest: &[u8; 12] = rest.try_into().map_err(|_| MalformedRequest("the length of a trim command"))?;
-                Ok(Self::Trim {
-                    group,
-                    before: u64::from_le_bytes(rest[..8].try_into().expect("eight bytes")),
-                    wait_ms: u32::from_le_bytes(rest[8..].try_into().expect("four bytes")),
-                })
+                let trim: &TrimLayout = exactly(rest, "the length of a trim command")?;
+                Ok(Self::Trim { group, before: trim.before.get(), wait_ms: trim.wait_ms.get() })
             }
             READ_POINT => {
-                let rest: &[u8; 16] = rest.try_into().map_err(|_| MalformedRequest("the length of a read"))?;
-                let index = u64::from_le_bytes(rest[..8].try_into().expect("eight bytes"));
-                let consistency = match (u32::from_le_bytes(rest[8..12].try_into().expect("four bytes")), index) {
+                let read: &ReadPointLayout = exactly(rest, "the length of a read")?;
+                let consistency = match (read.consistency.get(), read.index.get()) {
                     (0, 0) => Consistency::Linearizable,
                     (1, 0) => Consistency::Quorum,
                     (2, index) => Consistency::AtLeast(index),
                     (3, 0) => Consistency::Stale,
                     _ => return Err(MalformedRequest("the consistency of a read")),
                 };
-                let wait_ms = u32::from_le_bytes(rest[12..].try_into().expect("four bytes"));
-                Ok(Self::ReadPoint { group, consistency, wait_ms })
+                Ok(Self::ReadPoint { group, consistency, wait_ms: read.wait_ms.get() })
             }
             _ => Err(MalformedRequest("the operation")),
         }
@@ -489,7 +468,8 @@ pub(crate) fn encode_append_with(
     count: usize,
     mut write: impl FnMut(usize, &mut Vec<u8>),
 ) {
-    out.extend_from_slice([u64::from(APPEND), group, 0, 0].map(u64::to_le_bytes).as_flattened());
+    put(out, &RequestHeader::new(APPEND, group));
+    put(out, &SessionLayout::new(None));
     out.extend_from_slice(&(count as u32).to_le_bytes());
     let ends = out.len();
     let start = ends + 4 * count;
@@ -501,21 +481,35 @@ pub(crate) fn encode_append_with(
     }
 }
 
-/// A session id and the first entry's sequence number.
-type InSession = (u64, u64);
+#[inline]
+fn put(out: &mut Vec<u8>, layout: &(impl IntoBytes + Immutable)) {
+    out.extend_from_slice(layout.as_bytes());
+}
 
-/// Splits off a request's optional session.
-fn take_session(rest: &[u8]) -> Result<(Option<InSession>, &[u8]), MalformedRequest> {
-    let (head, rest) = rest.split_first_chunk::<16>().ok_or(MalformedRequest("too short"))?;
-    let client = u64::from_le_bytes(head[..8].try_into().expect("eight bytes"));
-    let sequence = u64::from_le_bytes(head[8..].try_into().expect("eight bytes"));
-    if (client == 0) != (sequence == 0) {
-        return Err(MalformedRequest("an incomplete session"));
+/// Splits a layout off the front of `bytes`.
+#[inline]
+fn take<T: FromBytes + KnownLayout + Immutable>(bytes: &[u8]) -> Result<(&T, &[u8]), MalformedRequest> {
+    T::ref_from_prefix(bytes).map_err(|_| MalformedRequest("too short"))
+}
+
+/// Reads a layout that is all of `bytes`. `problem` is the error's text for any other length.
+#[inline]
+fn exactly<'a, T: FromBytes + KnownLayout + Immutable>(
+    bytes: &'a [u8],
+    problem: &'static str,
+) -> Result<&'a T, MalformedRequest> {
+    T::ref_from_bytes(bytes).map_err(|_| MalformedRequest(problem))
+}
+
+/// Returns a request's session id and first sequence number, or `None` outside a session.
+fn check_session(layout: &SessionLayout) -> Result<Option<(u64, u64)>, MalformedRequest> {
+    match (layout.session.get(), layout.sequence.get()) {
+        (0, 0) => Ok(None),
+        (0, _) | (_, 0) => Err(MalformedRequest("an incomplete session")),
+        // Other ids would make the batch a command or a request: see `state::kind`.
+        (session, _) if !is_session(session) => Err(MalformedRequest("the session's id")),
+        (session, sequence) => Ok(Some((session, sequence))),
     }
-    if client != 0 && !is_session(client) {
-        return Err(MalformedRequest("the session's id"));
-    }
-    Ok(((client != 0).then_some((client, sequence)), rest))
 }
 
 /// The maximum size of a group listing in a wire frame.
@@ -718,8 +712,8 @@ impl IntroductionV1 {
 
 impl From<&[NodeRegistration]> for ReplyV1 {
     fn from(list: &[NodeRegistration]) -> Self {
-        let node = |of: &NodeRegistration| {
-            let NodeRegistration { node, address, witness, version } = *of;
+        let node = |registration: &NodeRegistration| {
+            let NodeRegistration { node, address, witness, version } = *registration;
             IntroductionV1 { node, address: address.to_string(), witness, version }
         };
         Self::Introduced { nodes: list.iter().map(node).collect() }
@@ -756,15 +750,15 @@ pub struct MadeGroupV1 {
 
 impl From<Vec<DynamicGroup>> for ReplyV1 {
     fn from(groups: Vec<DynamicGroup>) -> Self {
-        let made = |DynamicGroup { group, uid, ending }| MadeGroupV1 { group, uid, ending };
-        Self::Groups { groups: groups.into_iter().map(made).collect() }
+        let to_wire = |DynamicGroup { group, uid, ending }| MadeGroupV1 { group, uid, ending };
+        Self::Groups { groups: groups.into_iter().map(to_wire).collect() }
     }
 }
 
 impl From<GroupOutcome> for ReplyV1 {
     fn from(outcome: GroupOutcome) -> Self {
         match outcome {
-            Ok(made) => vec![made].into(),
+            Ok(group) => vec![group].into(),
             Err(GroupError::Rejected(rejection)) => rejected(rejection),
             Err(error) => Self::Failed { text: error.to_string() },
         }
@@ -912,8 +906,8 @@ impl From<Result<ReadPoint, ReadError>> for ReplyV1 {
 }
 
 impl From<Membership> for ReplyV1 {
-    fn from(of: Membership) -> Self {
-        let Membership { version, phase_1, phase_2, majority, voters, witnesses, learners } = of;
+    fn from(membership: Membership) -> Self {
+        let Membership { version, phase_1, phase_2, majority, voters, witnesses, learners } = membership;
         let phase_1 = phase_1 as u32;
         let phase_2 = phase_2 as u32;
         Self::Membership { version, phase_1, phase_2, majority, voters, witnesses, learners }
@@ -921,8 +915,8 @@ impl From<Membership> for ReplyV1 {
 }
 
 impl From<Result<Membership, Rejection>> for ReplyV1 {
-    fn from(asked: Result<Membership, Rejection>) -> Self {
-        asked.map_or_else(rejected, Self::from)
+    fn from(result: Result<Membership, Rejection>) -> Self {
+        result.map_or_else(rejected, Self::from)
     }
 }
 

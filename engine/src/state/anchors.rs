@@ -47,32 +47,36 @@ pub(crate) struct Anchors(VecDeque<Anchor>);
 impl Anchors {
     /// Adds an apply state record. If its slot already has one, the newer record wins.
     pub(crate) fn insert(&mut self, anchor: Anchor) {
-        let at = self.0.partition_point(|of| of.slot < anchor.slot);
-        match self.0.get_mut(at).filter(|of| of.slot == anchor.slot) {
-            Some(of) if of.sequence > anchor.sequence => {}
-            Some(of) => *of = Anchor { written: of.written.min(anchor.written), ..anchor },
-            None => self.0.insert(at, anchor),
+        let position = self.0.partition_point(|known| known.slot < anchor.slot);
+        match self.0.get_mut(position).filter(|known| known.slot == anchor.slot) {
+            Some(known) if known.sequence > anchor.sequence => {}
+            Some(known) => *known = Anchor { written: known.written.min(anchor.written), ..anchor },
+            None => self.0.insert(position, anchor),
         }
     }
 
     /// The first state record at `slot` or later that is durable and in a newer segment than `generation`.
     pub(crate) fn first_from(&self, slot: Slot, generation: u64, durable: u64) -> Option<&Anchor> {
-        let from = self.0.partition_point(|of| of.slot < slot);
-        self.0.range(from..).find(|of| of.location.generation > generation && of.sequence <= durable)
+        let from = self.0.partition_point(|anchor| anchor.slot < slot);
+        self.0.range(from..).find(|anchor| anchor.location.generation > generation && anchor.sequence <= durable)
     }
 
     pub(crate) fn last_that(&self, predicate: impl Fn(&Anchor) -> bool) -> Option<&Anchor> {
-        self.0.iter().rev().find(|of| predicate(of))
+        self.0.iter().rev().find(|anchor| predicate(anchor))
     }
 
     pub(crate) fn at(&self, slot: Slot) -> Option<&Anchor> {
-        self.0.binary_search_by_key(&slot, |of| of.slot).ok().map(|at| &self.0[at])
+        self.0.binary_search_by_key(&slot, |anchor| anchor.slot).ok().map(|position| &self.0[position])
     }
 
     /// The total size of the apply state records in a range of slots.
     pub(crate) fn bytes_within(&self, slots: Range<Slot>) -> u64 {
-        let from = self.0.partition_point(|of| of.slot < slots.start);
-        self.0.range(from..).take_while(|of| of.slot < slots.end).map(|of| u64::from(of.location.bytes)).sum()
+        let from = self.0.partition_point(|anchor| anchor.slot < slots.start);
+        self.0
+            .range(from..)
+            .take_while(|anchor| anchor.slot < slots.end)
+            .map(|anchor| u64::from(anchor.location.bytes))
+            .sum()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Anchor> {
@@ -85,14 +89,14 @@ impl Anchors {
 
     /// Removes the state records before this slot, after which the log now starts.
     pub(crate) fn trim(&mut self, gone: Slot) {
-        while self.0.front().is_some_and(|of| of.slot < gone) {
+        while self.0.front().is_some_and(|anchor| anchor.slot < gone) {
             self.0.pop_front();
         }
     }
 
     /// Removes the state records in reclaimed WAL segments, up to and including `generation`.
     pub(crate) fn forget(&mut self, generation: u64) {
-        self.0.retain(|of| of.location.generation > generation);
+        self.0.retain(|anchor| anchor.location.generation > generation);
     }
 
     pub(crate) fn retain(&mut self, keeps: impl FnMut(&Anchor) -> bool) {

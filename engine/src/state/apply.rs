@@ -8,9 +8,12 @@ use std::ops::Range;
 use synod_core::{Ballot, Body, Configuration, EpochRun, Slot, Value};
 use synod_wal::crc32c_append_array;
 use synod_wal::record::body_crc;
+use zerocopy::IntoBytes;
+use zerocopy::little_endian::{U16, U32, U64};
 
 use crate::api::keep::Retention;
 use crate::api::log::LogError;
+use crate::bytes::Reader;
 use crate::marks::{Mark, mark};
 use crate::state::backup::{BackupCommand, BackupState, Change, Phase, RESTORER};
 use crate::state::catalog::CatalogState;
@@ -79,11 +82,29 @@ struct PartialEntry {
 }
 
 impl PartialEntry {
-    /// Returns `self` if `slot` holds the large entry's next part.
-    fn with(self, slot: Slot, part: PartOf) -> Option<Self> {
-        (self.count == part.count && self.first.0 + u64::from(part.number) == slot.0).then_some(self)
+    /// Whether `part` in `slot` is the large entry's next part.
+    fn is_continued_by(self, slot: Slot, part: PartOf) -> bool {
+        self.count == part.count && self.first.0 + u64::from(part.number) == slot.0
     }
 }
+
+/// The bytes that each slot adds to [`ApplyState::chain`]. Replicas of all releases must compute the same ones.
+#[derive(IntoBytes)]
+#[repr(C)]
+struct ChainLink {
+    slot: U64,
+    origin: U64,
+    /// From bit 0 on: the slot has entries; the state has placements; a control state; a backup state.
+    flags: u8,
+    /// The low byte of the number of dynamic groups.
+    groups: u8,
+    /// There are at most 1024 sessions, so two bytes are enough.
+    sessions: U16,
+    /// The checksum of the value's body, or 0.
+    crc: U32,
+}
+
+const _: () = assert!(size_of::<ChainLink>() == 24);
 
 /// The effect of applying a chosen value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -161,8 +182,8 @@ impl ApplyState {
         self.slot = slot;
         let takes_effect = self.epoch.apply(value);
         let unfinished = self.unfinished.take();
-        let follows = |batch: &BatchHeader| batch.part.is_some_and(|part| part.number > 0);
-        if unfinished.is_some() && !matches!(&value.body, Body::Batch(batch) if takes_effect && follows(batch)) {
+        let is_later_part = |batch: &BatchHeader| batch.part.is_some_and(|part| part.number > 0);
+        if unfinished.is_some() && !matches!(&value.body, Body::Batch(batch) if takes_effect && is_later_part(batch)) {
             mark(Mark::LargeUnfinished);
         }
         let (effect, crc) = match &value.body {
@@ -179,7 +200,7 @@ impl ApplyState {
                     let fields = batch.kind_fields();
                     (self.append_in(fields.session(), fields.first_sequence(), slot, batch), batch.crc)
                 }
-                None => (self.sequence(slot, batch), batch.crc),
+                None => (self.decide_effect(slot, batch), batch.crc),
             },
             Body::Configuration(configuration) => {
                 self.configuration = Some((**configuration).clone());
@@ -190,18 +211,20 @@ impl ApplyState {
         if let (Effect::Entries { .. }, Body::Batch(batch)) = (effect, &value.body) {
             self.next_index += u64::from(batch.entries);
         }
-        let mut link = [0; 24];
-        link[..8].copy_from_slice(&slot.0.to_le_bytes());
-        link[8..16].copy_from_slice(&value.origin.pack().to_le_bytes());
-        link[16] = u8::from(matches!(effect, Effect::Entries { .. }));
+        let mut flags = u8::from(matches!(effect, Effect::Entries { .. }));
         // An older release that skips placement or log commands must get a different checksum.
-        link[16] |= u8::from(self.catalog.placements().is_some()) << 1;
-        link[16] |= u8::from(self.has_control()) << 2;
-        link[16] |= u8::from(self.has_backup()) << 3;
-        link[17] = self.catalog.len() as u8;
-        // There are at most 1024 sessions, so two bytes are enough.
-        link[18..20].copy_from_slice(&(self.sessions.len() as u16).to_le_bytes());
-        link[20..].copy_from_slice(&crc.to_le_bytes());
+        flags |= u8::from(self.catalog.placements().is_some()) << 1;
+        flags |= u8::from(self.has_control()) << 2;
+        flags |= u8::from(self.has_backup()) << 3;
+        let link = ChainLink {
+            slot: slot.0.into(),
+            origin: value.origin.pack().into(),
+            flags,
+            groups: self.catalog.len() as u8,
+            sessions: (self.sessions.len() as u16).into(),
+            crc: crc.into(),
+        };
+        let link: [u8; size_of::<ChainLink>()] = zerocopy::transmute!(link);
         self.chain = crc32c_append_array(self.chain, &link);
         effect
     }
@@ -216,14 +239,14 @@ impl ApplyState {
     ) -> (Effect, u32) {
         let unfinished = match part.number {
             0 => Some(PartialEntry { first: slot, count: part.count, chain: self.chain }),
-            _ => unfinished.and_then(|unfinished| unfinished.with(slot, part)),
+            _ => unfinished.filter(|unfinished| unfinished.is_continued_by(slot, part)),
         };
         match unfinished {
             None => {
                 self.void_batches += 1;
                 (Effect::Void, 0)
             }
-            Some(_) if part.is_last() => (self.sequence(slot, batch), batch.crc),
+            Some(_) if part.is_last() => (self.decide_effect(slot, batch), batch.crc),
             Some(_) => {
                 self.unfinished = unfinished;
                 (Effect::Part, batch.crc)
@@ -297,15 +320,23 @@ impl ApplyState {
         match kind {
             BatchKind::Plain | BatchKind::SharedRequests => control.refusal(0),
             BatchKind::Exclusive { writer_epoch, .. } => control.refusal(writer_epoch),
-            BatchKind::Session { session, sequence } => (control.refusal(0))
-                .filter(|_| sessions.contains(session) && !sessions.has_committed(session, sequence, entries)),
-            BatchKind::Request(key) => (control.refusal(0))
-                .filter(|_| matches!(self.request_status(key), RequestStatus::First | RequestStatus::Follows(_))),
+            BatchKind::Session { session, sequence } => {
+                let refusal = control.refusal(0)?;
+                let is_new = sessions.contains(session) && !sessions.has_committed(session, sequence, entries);
+                if is_new { Some(refusal) } else { None }
+            }
+            BatchKind::Request(key) => {
+                let refusal = control.refusal(0)?;
+                let is_new = matches!(self.request_status(key), RequestStatus::First | RequestStatus::Follows(_));
+                if is_new { Some(refusal) } else { None }
+            }
             BatchKind::Conditional { session, index } => {
+                // A batch of an unknown session is not refused, and neither is a retry.
                 sessions.next_sequence_at(session, index)?;
-                control
-                    .refusal(0)
-                    .or((index < self.next_index).then_some(LogError::UnexpectedIndex { expected: index }))
+                match control.refusal(0) {
+                    None if index < self.next_index => Some(LogError::UnexpectedIndex { expected: index }),
+                    refusal => refusal,
+                }
             }
             BatchKind::Command(_)
             | BatchKind::Log(_)
@@ -316,7 +347,7 @@ impl ApplyState {
     }
 
     /// Decides the effect of a batch that is not void.
-    fn sequence(&mut self, slot: Slot, batch: &BatchHeader) -> Effect {
+    fn decide_effect(&mut self, slot: Slot, batch: &BatchHeader) -> Effect {
         let first_index = self.next_index;
         let kind = batch.kind();
         if self.refusal(kind, batch.entries as usize).is_some() {
@@ -326,7 +357,7 @@ impl ApplyState {
         match kind {
             BatchKind::Backup(command) => self.apply_backup(slot, command),
             BatchKind::Exclusive { writer_epoch: RESTORER, index }
-                if (backup.phase(), index) == (Phase::Filling, first_index) =>
+                if backup.phase() == Phase::Filling && index == first_index =>
             {
                 Effect::Entries { first_index }
             }
@@ -358,7 +389,7 @@ impl ApplyState {
             BatchKind::Command(command) => {
                 match command {
                     Command::ForgetRequests { through } => {
-                        for requests in self.lone_requests.iter_mut() {
+                        if let Some(requests) = &mut self.lone_requests {
                             requests.forget_through(through);
                         }
                     }
@@ -394,7 +425,10 @@ impl ApplyState {
                     let _ = self.lone_requests.get_or_insert_default().append(key, slot, index);
                 }
             }
-            Some(Change::RememberBefore(end)) => self.extend_request_span(self.request_span().end.max(1).min(end)..end),
+            Some(Change::RememberBefore(end)) => {
+                let start = self.request_span().end.max(1).min(end);
+                self.extend_request_span(start..end);
+            }
             Some(Change::Open(opening)) => control.open(opening),
             None => {}
         }
@@ -473,20 +507,37 @@ impl ApplyState {
         {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        let flags = (EPOCH_OPEN * u64::from(self.epoch.open))
-            | (HAS_REQUESTS * u64::from(self.lone_requests.is_some()))
-            | (HAS_CONTROL * u64::from(self.has_control()))
-            | (HAS_BACKUP * u64::from(self.has_backup()))
-            | (HAS_REQUEST_SPAN * u64::from(self.has_shared_requests()));
+        let flag = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
+        let flags = flag(self.epoch.open, EPOCH_OPEN)
+            | flag(self.lone_requests.is_some(), HAS_REQUESTS)
+            | flag(self.has_control(), HAS_CONTROL)
+            | flag(self.has_backup(), HAS_BACKUP)
+            | flag(self.has_shared_requests(), HAS_REQUEST_SPAN);
         out.extend_from_slice(&flags.to_le_bytes());
         self.sessions.encode(self.slot, self.next_index, out);
         let configuration = self.configuration.clone().unwrap_or_default();
         out.extend(configuration::numbers(&configuration).flat_map(u64::to_le_bytes));
         out.extend(self.catalog.encode_words().flat_map(u64::to_le_bytes));
-        out.extend(self.lone_requests.iter().flat_map(|requests| requests.numbers()).flat_map(u64::to_le_bytes));
-        out.extend(self.control.iter().flat_map(|control| control.numbers()).flat_map(u64::to_le_bytes));
-        out.extend(self.backup.iter().flat_map(|backup| backup.numbers()).flat_map(u64::to_le_bytes));
-        out.extend(self.request_span.iter().flat_map(|span| [span.start, span.end]).flat_map(u64::to_le_bytes));
+        if let Some(requests) = &self.lone_requests {
+            out.extend(requests.numbers().flat_map(u64::to_le_bytes));
+        }
+        if let Some(control) = &self.control {
+            out.extend(control.numbers().flat_map(u64::to_le_bytes));
+        }
+        if let Some(backup) = &self.backup {
+            out.extend(backup.numbers().flat_map(u64::to_le_bytes));
+        }
+        if let Some(span) = &self.request_span {
+            out.extend_from_slice(&span.start.to_le_bytes());
+            out.extend_from_slice(&span.end.to_le_bytes());
+        }
+    }
+
+    /// Like [`ApplyState::decode`], for bytes that must hold a state and nothing else.
+    pub(crate) fn decode_bytes(bytes: &[u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let state = Self::decode(&mut reader.words())?;
+        if reader.is_empty() { Some(state) } else { None }
     }
 
     /// The inverse of [`ApplyState::encode`]; `None` if the words are invalid.
@@ -498,12 +549,13 @@ impl ApplyState {
         let origin = Ballot::unpack(numbers.next()?);
         let flags = numbers.next()?;
         let epoch = EpochRun { origin, open: flags & EPOCH_OPEN != 0 };
-        let small = |number: u64| number <= NUMBER_MAX;
-        if next_index == 0 || ![slot.0, next_index, void_batches].into_iter().all(small) {
+        if next_index == 0 || slot.0 > NUMBER_MAX || next_index > NUMBER_MAX || void_batches > NUMBER_MAX {
             return None;
         }
         let sessions = Sessions::decode(slot, next_index, numbers)?;
-        let configuration = Some(configuration::take(numbers)?).filter(|c| *c != Configuration::default());
+        // A state without a configuration is encoded with the default one.
+        let configuration = configuration::take(numbers)?;
+        let configuration = if configuration == Configuration::default() { None } else { Some(configuration) };
         let catalog = CatalogState::decode_words(slot, numbers)?;
         let lone_requests = match flags & HAS_REQUESTS {
             0 => None,

@@ -48,12 +48,14 @@ impl BackupCommand {
     pub(super) fn fields(self) -> (u8, u64, u64) {
         let flagged = |number: u64, flag: bool| number << 1 | u64::from(flag);
         match self {
-            Self::Begin(of) => (0, flagged(of.token.into(), of.has_checkpoint), of.first_index),
+            Self::Begin(Beginning { token, first_index, has_checkpoint }) => {
+                (0, flagged(token.into(), has_checkpoint), first_index)
+            }
             Self::Loaded => (1, 0, 0),
             Self::RequestClient { index, client } => (2, index, client),
             Self::RequestFingerprint { index, fingerprint } => (3, index, fingerprint),
-            Self::Open(of) => (4, flagged(of.writer_epoch, of.is_sealed), of.next_index),
-            Self::Claim(of) => (5, flagged(of.archive.into(), of.blocks_writes), of.next_index),
+            Self::Open(opening) => (4, flagged(opening.writer_epoch, opening.is_sealed), opening.next_index),
+            Self::Claim(claim) => (5, flagged(claim.archive.into(), claim.blocks_writes), claim.next_index),
             Self::Release { archive } => (6, flagged(archive.into(), false), 0),
             Self::Requests { last_index } => (7, last_index, 0),
         }
@@ -78,11 +80,15 @@ impl BackupCommand {
 
     pub(crate) fn is_valid(self) -> bool {
         match self {
-            Self::Begin(of) => (1 + u64::from(of.has_checkpoint)..=START_MAX).contains(&of.first_index),
+            Self::Begin(beginning) => {
+                // A checkpoint covers at least one entry.
+                let first_index_min = if beginning.has_checkpoint { 2 } else { 1 };
+                (first_index_min..=START_MAX).contains(&beginning.first_index)
+            }
             Self::RequestClient { index, .. }
             | Self::RequestFingerprint { index, .. }
             | Self::Requests { last_index: index } => index <= TAGGED_MAX,
-            Self::Open(of) => of.writer_epoch <= START_MAX,
+            Self::Open(opening) => opening.writer_epoch <= START_MAX,
             Self::Loaded | Self::Claim(_) | Self::Release { .. } => true,
         }
     }
@@ -109,9 +115,15 @@ pub(crate) struct BackupState {
     opened_at: u64,
     /// The index of the last restored request.
     remembered: u64,
-    /// The index and the client of the request whose second half is due.
-    half_request: (u64, u64),
+    half_request: HalfRequest,
     claim: Option<Claim>,
+}
+
+/// The first half of a restored request, whose [fingerprint](BackupCommand::RequestFingerprint) is due.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct HalfRequest {
+    index: u64,
+    client: u64,
 }
 
 /// A command's effect on the rest of the apply state.
@@ -129,7 +141,7 @@ impl BackupState {
         first_index: 0,
         opened_at: 0,
         remembered: 0,
-        half_request: (0, 0),
+        half_request: HalfRequest { index: 0, client: 0 },
         claim: None,
     };
 
@@ -173,7 +185,11 @@ impl BackupState {
         match (command, self.phase) {
             (BackupCommand::Begin(_), Phase::Unused) if next_index == 1 && control.refusal(0).is_none() => None,
             (BackupCommand::Begin(_), Phase::Unused) => conflict("the group has entries, a writer or a seal".into()),
-            (BackupCommand::Begin(of), _) if (of.token, of.first_index) == (self.token, self.first_index) => done,
+            (BackupCommand::Begin(beginning), _)
+                if beginning.token == self.token && beginning.first_index == self.first_index =>
+            {
+                done
+            }
             (BackupCommand::Begin(_), _) => {
                 conflict(format!("the group has begun from another backup, at index {}", self.first_index))
             }
@@ -183,9 +199,12 @@ impl BackupState {
                 | BackupCommand::RequestFingerprint { index, .. }
                 | BackupCommand::Requests { last_index: index },
                 phase,
-            ) => done.filter(|_| index <= self.remembered || phase == Phase::Open),
-            (BackupCommand::Open(of), Phase::Open) if of.next_index == end => done,
-            (BackupCommand::Open(of), phase) if of.next_index < end || phase == Phase::Open => {
+            ) => {
+                let is_restored = index <= self.remembered || phase == Phase::Open;
+                if is_restored { done } else { None }
+            }
+            (BackupCommand::Open(opening), Phase::Open) if opening.next_index == end => done,
+            (BackupCommand::Open(opening), phase) if opening.next_index < end || phase == Phase::Open => {
                 conflict(format!("the group is already restored up to index {}", end.saturating_sub(1)))
             }
             (BackupCommand::Loaded | BackupCommand::Open(_), _) => None,
@@ -193,19 +212,22 @@ impl BackupState {
                 None if new.next_index == 0 => None,
                 None => conflict("the archive has no claim on the group".into()),
                 Some(old) if old.archive != new.archive => conflict("another archive has claimed the group".into()),
-                Some(old) => {
-                    done.filter(|_| new.next_index <= old.next_index && new.blocks_writes == old.blocks_writes)
-                }
+                Some(old) if new.next_index <= old.next_index && new.blocks_writes == old.blocks_writes => done,
+                Some(_) => None,
             },
-            (BackupCommand::Release { archive }, _) => {
-                done.filter(|_| self.claim.is_none_or(|claim| claim.archive != archive))
-            }
+            (BackupCommand::Release { archive }, _) => match self.claim {
+                Some(claim) if claim.archive == archive => None,
+                _ => done,
+            },
         }
     }
 
     pub(super) fn apply(&mut self, command: BackupCommand, next_index: u64, control: &LogControl) -> Option<Change> {
+        // A command that has a result already changes nothing, so a repeated or late command is harmless.
+        if self.result(command, next_index, control).is_some() {
+            return None;
+        }
         match (command, self.phase) {
-            _ if self.result(command, next_index, control).is_some() => {}
             (BackupCommand::Begin(Beginning { token, first_index, has_checkpoint }), _) => {
                 self.phase = if has_checkpoint { Phase::Loading } else { Phase::Filling };
                 self.token = token;
@@ -214,13 +236,13 @@ impl BackupState {
             }
             (BackupCommand::Loaded, Phase::Loading) => self.phase = Phase::Filling,
             (BackupCommand::RequestClient { index, client }, Phase::Filling) if index < next_index => {
-                self.half_request = (index, client);
+                self.half_request = HalfRequest { index, client };
             }
             (BackupCommand::RequestFingerprint { index, fingerprint }, Phase::Filling)
-                if index == self.half_request.0 =>
+                if index == self.half_request.index =>
             {
                 self.remembered = index;
-                let kind_fields = KindFields { client: self.half_request.1, sequence: fingerprint };
+                let kind_fields = KindFields { client: self.half_request.client, sequence: fingerprint };
                 return Some(Change::Remember { index, kind_fields });
             }
             (BackupCommand::Requests { last_index }, Phase::Filling) if last_index < next_index => {
@@ -243,8 +265,9 @@ impl BackupState {
     }
 
     pub(super) fn numbers(&self) -> impl Iterator<Item = u64> {
-        let Self { phase, token, first_index, opened_at, remembered, half_request: (index, client), claim } = *self;
-        let claim = claim.map_or([0; 3], |of| [of.archive.into(), of.next_index, of.blocks_writes.into()]);
+        let Self { phase, token, first_index, opened_at, remembered, half_request, claim } = *self;
+        let HalfRequest { index, client } = half_request;
+        let claim = claim.map_or([0; 3], |claim| [claim.archive.into(), claim.next_index, claim.blocks_writes.into()]);
         [phase as u64, token.into(), first_index, opened_at, remembered, index, client].into_iter().chain(claim)
     }
 
@@ -257,7 +280,7 @@ impl BackupState {
             first_index: up_to(next_index)?,
             opened_at: up_to(next_index)?,
             remembered: up_to(next_index - 1)?,
-            half_request: (up_to(next_index - 1)?, up_to(u64::MAX)?),
+            half_request: HalfRequest { index: up_to(next_index - 1)?, client: up_to(u64::MAX)? },
             claim: match (up_to(u32::MAX.into())? as u32, up_to(next_index)?, up_to(1)? == 1) {
                 (0, 0, false) => None,
                 (_, 0, _) => return None,

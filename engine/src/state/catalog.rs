@@ -16,6 +16,7 @@ pub(crate) mod placing;
 use std::collections::BTreeMap;
 
 use rkyv::{Archive, Deserialize, Serialize};
+use synod_core::replica::VOTERS_MAX;
 use synod_core::{Configuration, ReplicaId, Slot};
 
 use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX};
@@ -27,7 +28,7 @@ use crate::state::placements::{Piece, Placements};
 const CREATE: u64 = u64::MAX - 8;
 /// Creates a group with a given phase-2 quorum: the session id is this value plus the quorum.
 const CREATE_QUORUM: u64 = u64::MAX - 32;
-const CREATE_QUORUM_LAST: u64 = CREATE_QUORUM + synod_core::replica::VOTERS_MAX as u64;
+const CREATE_QUORUM_LAST: u64 = CREATE_QUORUM + VOTERS_MAX as u64;
 const BEGIN_DROP: u64 = u64::MAX - 9;
 const FINISH_DROP: u64 = u64::MAX - 10;
 /// Assigns a static group to a shard: the session id is this value combined with the shard count and the shard.
@@ -174,7 +175,7 @@ impl InitialConfig {
     /// The group's first configuration; `None` if its voters are the shard's initial members.
     pub(crate) fn genesis(&self) -> Option<Configuration> {
         let voters = self.voters.iter().map(|(node, replica)| (*node, ReplicaId(*replica)));
-        (!self.voters.is_empty()).then(|| self.sized(Configuration::genesis(voters)))
+        if self.voters.is_empty() { None } else { Some(self.sized(Configuration::genesis(voters))) }
     }
 
     /// `genesis` (the initial configuration) with the phase-2 quorum that the group was created with.
@@ -228,25 +229,26 @@ impl CatalogState {
             CatalogCommand::Create { id, phase_2 } => {
                 let voters = configuration.map_or(&[][..], |configuration| &configuration.voters);
                 // No configuration yet: the proposing node has checked the quorum against the initial members.
-                let enough = voters.is_empty()
+                let has_enough_voters = voters.is_empty()
                     || configuration.is_some_and(|configuration| configuration.clone().with_phase_2(phase_2).is_some());
-                if enough && !self.is_full() && self.find(id).is_none() {
+                if has_enough_voters && !self.is_full() && self.find(id).is_none() {
                     let voters = voters.iter().map(|voter| (voter.node, voter.replica.0)).collect();
                     let initial = InitialConfig { phase_2, voters };
                     self.insert(slot, ListedGroup { id, dropping: false, initial, placed: None });
                 }
             }
             CatalogCommand::BeginDrop { made } => {
-                if let Some(made) = self.made.get_mut(&made) {
-                    made.dropping = true;
-                    let assignment = self.placements.as_mut().and_then(|all| all.groups.get_mut(&made.id));
+                if let Some(group) = self.made.get_mut(&made) {
+                    group.dropping = true;
+                    let assignment =
+                        self.placements.as_mut().and_then(|placements| placements.groups.get_mut(&group.id));
                     if let Some(assignment) = assignment {
                         assignment.set(slot.0, &[]);
                     }
                 }
             }
             CatalogCommand::FinishDrop { made } => {
-                if self.made.get(&made).is_some_and(|made| made.dropping) {
+                if self.made.get(&made).is_some_and(|group| group.dropping) {
                     self.remove(made);
                 }
             }
@@ -261,23 +263,23 @@ impl CatalogState {
                 }
             }
             CatalogCommand::MigrateDynamic { made, on } => {
-                if let Some(made) = self.made.get_mut(&made) {
-                    made.placed = Some((slot, on));
+                if let Some(group) = self.made.get_mut(&made) {
+                    group.placed = Some((slot, on));
                 }
             }
         }
     }
 
-    fn insert(&mut self, slot: Slot, made: ListedGroup) {
-        self.slots.insert(made.id, slot);
-        self.made.insert(slot, made);
+    fn insert(&mut self, slot: Slot, group: ListedGroup) {
+        self.slots.insert(group.id, slot);
+        self.made.insert(slot, group);
     }
 
     fn remove(&mut self, slot: Slot) {
         let Some(ListedGroup { id, .. }) = self.made.remove(&slot) else { return };
         self.slots.remove(&id);
-        for all in self.placements.iter_mut() {
-            drop(all.groups.remove(&id));
+        if let Some(placements) = &mut self.placements {
+            placements.groups.remove(&id);
         }
     }
 
@@ -293,12 +295,12 @@ impl CatalogState {
 
     /// All shard assignments.
     pub(crate) fn placed(&self) -> impl Iterator<Item = ShardAssignment> + '_ {
-        let made = |(slot, made): (Slot, &ListedGroup)| {
-            made.placed.map(|(_, on)| ShardAssignment { id: made.id, made: slot, on })
-        };
-        let configured =
-            |(id, (_, on)): (&GroupId, &(Slot, TargetShard))| ShardAssignment { id: *id, made: Slot::ZERO, on: *on };
-        self.placed.iter().map(configured).chain(self.iter().filter_map(made))
+        let of_static_groups = self.placed.iter().map(|(&id, &(_, on))| ShardAssignment { id, made: Slot::ZERO, on });
+        let of_dynamic_groups = self.iter().filter_map(|(made, group)| {
+            let (_, on) = group.placed?;
+            Some(ShardAssignment { id: group.id, made, on })
+        });
+        of_static_groups.chain(of_dynamic_groups)
     }
 
     /// The slot of a group's latest shard assignment. The optional slot is that of a dynamic group's create command.
@@ -328,7 +330,7 @@ impl CatalogState {
 
     /// All dynamic groups, in creation order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &ListedGroup)> {
-        self.made.iter().map(|(slot, made)| (*slot, made))
+        self.made.iter().map(|(slot, group)| (*slot, group))
     }
 
     /// The ids of the dynamic groups, ascending from `from`.
@@ -352,10 +354,10 @@ impl CatalogState {
     }
 
     fn encode_plain(&self) -> impl Iterator<Item = u64> + '_ {
-        let group = |(slot, made): (&Slot, &ListedGroup)| {
-            let ListedGroup { id, dropping: ending, initial: InitialConfig { phase_2, voters }, placed } = made;
+        let group = |(slot, group): (&Slot, &ListedGroup)| {
+            let ListedGroup { id, dropping, initial: InitialConfig { phase_2, voters }, placed } = group;
             let (placed_by, on) = placed.map_or((0, 0), |(slot, on)| (slot.0, on.pack()));
-            let head = [slot.0, *id, u64::from(*ending), u64::from(*phase_2), placed_by, on, voters.len() as u64];
+            let head = [slot.0, *id, u64::from(*dropping), u64::from(*phase_2), placed_by, on, voters.len() as u64];
             let voters: Vec<u64> =
                 voters.iter().flat_map(|(node, replica)| [*node, *replica as u64, (*replica >> 64) as u64]).collect();
             head.into_iter().chain(voters)
@@ -380,29 +382,29 @@ impl CatalogState {
         for _ in 0..count {
             let made = Slot(numbers.next()?);
             let id = numbers.next()?;
-            let ending = numbers.next()?;
+            let dropping = numbers.next()?;
             let phase_2 = u16::try_from(numbers.next()?).ok()?;
             let placed = match (Slot(numbers.next()?), numbers.next()?) {
                 (Slot::ZERO, 0) => None,
-                (ordered, on) if made < ordered && ordered <= slot => Some((ordered, TargetShard::unpack(on)?)),
+                (placed_by, on) if made < placed_by && placed_by <= slot => Some((placed_by, TargetShard::unpack(on)?)),
                 _ => return None,
             };
-            let voters = numbers.next()?;
-            let too_many =
-                usize::from(phase_2) > synod_core::replica::VOTERS_MAX || voters > 0 && u64::from(phase_2) > voters;
-            if too_many || made <= last || made > slot || ending > 1 || voters > synod_core::replica::VOTERS_MAX as u64
-            {
+            let voter_count = numbers.next()?;
+            let is_within_limits = usize::from(phase_2) <= VOTERS_MAX && voter_count <= VOTERS_MAX as u64;
+            // Without voters, the group has the shard's initial members, whose number is not known here.
+            let has_enough_voters = voter_count == 0 || u64::from(phase_2) <= voter_count;
+            let is_in_order = last < made && made <= slot;
+            if !is_within_limits || !has_enough_voters || !is_in_order || dropping > 1 {
                 return None;
             }
-            let mut of = Vec::with_capacity(voters as usize);
-            for _ in 0..voters {
+            let mut voters = Vec::with_capacity(voter_count as usize);
+            for _ in 0..voter_count {
                 let node = numbers.next()?;
                 let low = numbers.next()?;
                 let high = numbers.next()?;
-                of.push((node, u128::from(high) << 64 | u128::from(low)));
+                voters.push((node, u128::from(high) << 64 | u128::from(low)));
             }
-            let group =
-                ListedGroup { id, dropping: ending == 1, initial: InitialConfig { phase_2, voters: of }, placed };
+            let group = ListedGroup { id, dropping: dropping == 1, initial: InitialConfig { phase_2, voters }, placed };
             if catalog.find(id).is_some() || group.initial.genesis().is_some_and(|genesis| !genesis.is_legal()) {
                 return None;
             }
@@ -415,13 +417,13 @@ impl CatalogState {
         }
         for _ in 0..count {
             let id = numbers.next()?;
-            let ordered = Slot(numbers.next()?);
+            let placed_by = Slot(numbers.next()?);
             let on = TargetShard::unpack(numbers.next()?)?;
             let follows = catalog.placed.last_key_value().is_none_or(|(last, _)| *last < id);
-            if !follows || ordered == Slot::ZERO || ordered > slot {
+            if !follows || placed_by == Slot::ZERO || placed_by > slot {
                 return None;
             }
-            catalog.placed.insert(id, (ordered, on));
+            catalog.placed.insert(id, (placed_by, on));
         }
         Some(catalog)
     }

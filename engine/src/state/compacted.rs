@@ -60,7 +60,7 @@ pub(crate) struct LogStart<'a> {
 impl CompactedValues {
     /// The copied values and the base slots without their WAL locations, for comparison.
     pub(crate) fn digest(&self) -> (Vec<(Slot, u64, u64)>, Vec<Slot>) {
-        let values = self.values.iter().map(|(slot, of)| (*slot, of.slots, of.first_index));
+        let values = self.values.iter().map(|(slot, value)| (*slot, value.slots, value.first_index));
         (values.collect(), self.bases.keys().copied().collect())
     }
 
@@ -74,15 +74,15 @@ impl CompactedValues {
         }
         if let Some((begin, _)) = bases.range(from..=*log.gone).next() {
             let copied = values.range((Bound::Excluded(*begin), Bound::Included(*log.gone)));
-            let bytes: u64 = copied.clone().map(|(_, of)| u64::from(of.location.bytes)).sum();
-            let known = log.anchors.at(*log.gone).map_or(bases[begin].written, |of| of.written);
+            let bytes: u64 = copied.clone().map(|(_, value)| u64::from(value.location.bytes)).sum();
+            let known = log.anchors.at(*log.gone).map_or(bases[begin].written, |anchor| anchor.written);
             let mut written = known.saturating_sub(bytes);
             log.bases.insert(Anchor { written, ..bases[begin] });
             let later = std::mem::take(log.indexes);
-            for (slot, of) in copied {
-                written += u64::from(of.location.bytes);
-                if of.first_index > 0 {
-                    log.indexes.push(*slot, of.slots, of.first_index);
+            for (slot, value) in copied {
+                written += u64::from(value.location.bytes);
+                if value.first_index > 0 {
+                    log.indexes.push(*slot, value.slots, value.first_index);
                 }
                 if let Some(base) = bases.get(slot) {
                     log.bases.insert(Anchor { written, ..*base });
@@ -99,9 +99,9 @@ impl CompactedValues {
         }
         let mut run_after = |from: Slot| {
             let mut to = from;
-            while let Some(of) = values.get(&to.next()) {
+            while let Some(value) = values.get(&to.next()) {
                 to = to.next();
-                index.restore(uid, to.0, of.location);
+                index.restore(uid, to.0, value.location);
             }
             Copied { from, to }
         };

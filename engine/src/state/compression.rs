@@ -35,29 +35,43 @@ pub(crate) fn compress(entries: &Entries, buffer: &mut Vec<u8>) -> usize {
     })
 }
 
-/// Validates a compressed body's count and offsets. Returns their length, and that of the plain body.
-fn lengths(body: &[u8]) -> Result<(usize, usize), MalformedBatch> {
-    let (count, words) = body.as_chunks::<4>().0.split_first().ok_or(MalformedBatch)?;
+/// The sizes of a compressed body, in bytes.
+struct Lengths {
+    /// The count and the offsets, which are not compressed.
+    head: usize,
+    /// The whole plain body.
+    plain: usize,
+}
+
+/// Validates a compressed body's count and offsets.
+fn lengths(body: &[u8]) -> Result<Lengths, MalformedBatch> {
+    let (words, _) = body.as_chunks::<4>();
+    let (count, words) = words.split_first().ok_or(MalformedBatch)?;
     let count = (u32::from_le_bytes(*count) & u32::MAX >> 1) as usize;
-    let ends = words.get(..count).filter(|_| count <= BATCH_ENTRIES_MAX).ok_or(MalformedBatch)?;
+    if count > BATCH_ENTRIES_MAX {
+        return Err(MalformedBatch);
+    }
+    let ends = words.get(..count).ok_or(MalformedBatch)?;
+    let last_end = u32::from_le_bytes(*ends.last().ok_or(MalformedBatch)?);
     let head = 4 + 4 * count;
-    let plain = head.saturating_add(u32::from_le_bytes(*ends.last().ok_or(MalformedBatch)?) as usize);
+    let plain = head.saturating_add(last_end as usize);
+    // This limit bounds the buffer that decompression allocates.
     let is_valid = plain <= PLAIN_BYTES_MAX && ends.is_sorted_by_key(|end| u32::from_le_bytes(*end));
-    if is_valid { Ok((head, plain)) } else { Err(MalformedBatch) }
+    if is_valid { Ok(Lengths { head, plain }) } else { Err(MalformedBatch) }
 }
 
 /// The number of entries in a stored body. Validates everything but the LZ4 block.
 #[inline(always)]
 pub(crate) fn count_entries(stored: &[u8]) -> Result<usize, MalformedBatch> {
     let body = without_block(stored);
-    let count = if is_compressed(stored) { lengths(body)?.0 / 4 - 1 } else { Batch::decode(body)?.len() };
+    let count = if is_compressed(stored) { lengths(body)?.head / 4 - 1 } else { Batch::decode(body)?.len() };
     if block::fits(stored, count) { Ok(count) } else { Err(MalformedBatch) }
 }
 
 /// The length of [`plain`], without decompressing.
 pub(crate) fn plain_bytes(stored: &[u8]) -> usize {
     let body = without_block(stored);
-    if is_compressed(stored) { lengths(body).map_or(0, |(_, plain)| plain) } else { body.len() }
+    if is_compressed(stored) { lengths(body).map_or(0, |lengths| lengths.plain) } else { body.len() }
 }
 
 /// The plain body of a batch, decompressed if necessary.
@@ -66,7 +80,7 @@ pub(crate) fn plain(stored: &[u8]) -> Result<Cow<'_, [u8]>, MalformedBatch> {
     if !is_compressed(stored) {
         return Ok(Cow::Borrowed(body));
     }
-    let (head, bytes) = lengths(body)?;
+    let Lengths { head, plain: bytes } = lengths(body)?;
     let mut plain = vec![0; bytes];
     plain[..head].copy_from_slice(&body[..head]);
     plain[3] &= !COMPRESSED;

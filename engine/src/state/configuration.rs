@@ -2,6 +2,8 @@
 
 use synod_core::{Configuration, MemberId, ReplicaId, Voter};
 
+use crate::bytes::Reader;
+
 pub(crate) fn encode(configuration: &Configuration) -> Vec<u8> {
     numbers(configuration).flat_map(u64::to_le_bytes).collect()
 }
@@ -19,11 +21,13 @@ pub(crate) fn numbers(configuration: &Configuration) -> impl Iterator<Item = u64
 
 /// Returns `None` if the bytes are malformed or the configuration is illegal.
 pub(crate) fn decode(bytes: &[u8]) -> Option<Configuration> {
-    let (chunks, rest) = bytes.as_chunks::<8>();
-    let mut numbers = chunks.iter().map(|n| u64::from_le_bytes(*n));
-    let configuration = take(&mut numbers)?;
-    (rest.is_empty() && numbers.next().is_none() && (!configuration.voters.is_empty() || configuration.is_end()))
-        .then_some(configuration)
+    let mut reader = Reader::new(bytes);
+    let configuration = take(&mut reader.words())?;
+    let lacks_voters = configuration.voters.is_empty() && !configuration.is_end();
+    if !reader.is_empty() || lacks_voters {
+        return None;
+    }
+    Some(configuration)
 }
 
 /// Decodes a configuration from the next words.

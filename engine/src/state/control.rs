@@ -65,11 +65,12 @@ impl LogControl {
         if self.is_sealed {
             return Some(LogError::Sealed);
         }
-        (epoch < self.epoch).then_some(LogError::Fenced { epoch: self.epoch })
+        if epoch < self.epoch { Some(LogError::Fenced { epoch: self.epoch }) } else { None }
     }
 
     fn start_of(&self, epoch: u64) -> Option<u64> {
-        (self.epoch.checked_sub(epoch)? < EPOCHS_KEPT).then(|| self.starts[(epoch % EPOCHS_KEPT) as usize])
+        let age = self.epoch.checked_sub(epoch)?;
+        if age < EPOCHS_KEPT { Some(self.starts[(epoch % EPOCHS_KEPT) as usize]) } else { None }
     }
 
     /// The index after an epoch's last entry so far; `None` if the epoch is forgotten or has not begun.
@@ -80,21 +81,25 @@ impl LogControl {
     /// A command's final result, once it has one: the epoch's first index, the log's end, or the log's first index.
     pub(crate) fn result(&self, command: LogCommand, next_index: u64) -> Option<Result<u64, LogError>> {
         match command {
-            LogCommand::Fence { writer_epoch: epoch, token } if (epoch, token) == (self.epoch, self.token) => {
+            LogCommand::Fence { writer_epoch: epoch, token } if epoch == self.epoch && token == self.token => {
                 self.start_of(epoch).map(Ok)
             }
             LogCommand::Fence { writer_epoch: epoch, .. } => self.refusal(epoch.saturating_sub(1)).map(Err),
             LogCommand::Seal => self.is_sealed.then_some(Ok(next_index)),
             LogCommand::Truncate { before, .. } if before <= self.first_index => Some(Ok(self.first_index)),
             LogCommand::Truncate { writer_epoch: epoch, .. } => {
-                (1..self.epoch).contains(&epoch).then_some(Err(LogError::Fenced { epoch: self.epoch }))
+                let is_fenced = (1..self.epoch).contains(&epoch);
+                if is_fenced { Some(Err(LogError::Fenced { epoch: self.epoch })) } else { None }
             }
         }
     }
 
     pub(crate) fn apply(&mut self, command: LogCommand, next_index: u64) {
+        // A command that has a result already changes nothing, so a repeated or late command is harmless.
+        if self.result(command, next_index).is_some() {
+            return;
+        }
         match command {
-            _ if self.result(command, next_index).is_some() => {}
             LogCommand::Fence { writer_epoch: epoch, token } if epoch == self.epoch + 1 => {
                 self.epoch = epoch;
                 self.token = token;

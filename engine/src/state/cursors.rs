@@ -56,7 +56,10 @@ impl SharedCursors {
     pub(crate) fn set(&mut self, name: &str, index: Option<u64>) -> Option<NamedVersion> {
         let known = self.get(name);
         let update = CursorVersion { version: known.version.saturating_add(1), index, ..known };
-        (known.index != index && self.merge(name, update)).then(|| (name.to_owned(), update))
+        if known.index == index || !self.merge(name, update) {
+            return None;
+        }
+        Some((name.to_owned(), update))
     }
 
     /// The update that drops a reader on all replicas, unless it is dropped already.
@@ -78,7 +81,10 @@ impl SharedCursors {
     pub(crate) fn merge(&mut self, name: &str, update: CursorVersion) -> bool {
         let known = self.get(name);
         let adds_reader = known.index.is_none() && update.index.is_some();
-        if update <= known || adds_reader && self.readers().count() >= READERS_MAX {
+        if update <= known {
+            return false;
+        }
+        if adds_reader && self.readers().count() >= READERS_MAX {
             return false;
         }
         if self.by_name.len() >= 2 * READERS_MAX && !self.by_name.contains_key(name) {

@@ -47,6 +47,7 @@ impl Indexes {
         let first = Slot(slot.0 + 1 - slots);
         let run = &mut self.newest;
         if run.len == 1 {
+            // A run's second element shows how many entries each of its slots has.
             run.entries = first_index.wrapping_sub(run.index) as u32;
         }
         if (1..RUN_MAX).contains(&run.len) && run.at(run.len as usize) == (first, first_index) {
@@ -76,7 +77,10 @@ impl Indexes {
     /// Panics beyond the end.
     pub(crate) fn at(&self, position: usize) -> (Slot, u64) {
         assert!(position < self.len(), "the slot is listed");
-        position.checked_sub(self.earlier.len()).map_or_else(|| self.earlier[position], |rest| self.newest.at(rest))
+        match position.checked_sub(self.earlier.len()) {
+            Some(in_run) => self.newest.at(in_run),
+            None => self.earlier[position],
+        }
     }
 
     pub(crate) fn last(&self) -> Option<(Slot, u64)> {
@@ -103,16 +107,19 @@ impl Indexes {
     /// a binary search is a cache miss.
     pub(crate) fn partition_point(&self, is_before: impl Fn(&(Slot, u64)) -> bool) -> usize {
         let newest = (self.earlier.len()..self.len()).rfind(|position| is_before(&self.at(*position)));
-        newest.map_or_else(|| self.earlier.partition_point(&is_before), |position| position + 1)
+        match newest {
+            Some(position) => position + 1,
+            None => self.earlier.partition_point(&is_before),
+        }
     }
 
     /// Removes all entries that begin at or before `slot`.
     pub(crate) fn trim(&mut self, slot: Slot) {
         self.end_run();
-        while self.earlier.front().is_some_and(|(of, _)| *of <= slot) {
+        while self.earlier.front().is_some_and(|(first, _)| *first <= slot) {
             self.earlier.pop_front();
         }
-        while self.large.first_key_value().is_some_and(|(of, _)| *of <= slot) {
+        while self.large.first_key_value().is_some_and(|(first, _)| *first <= slot) {
             self.large.pop_first();
         }
     }

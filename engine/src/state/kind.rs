@@ -171,11 +171,12 @@ pub(crate) fn is_command(client: u64) -> bool {
 
 /// Whether a batch ends the retention of entries, and so may use the reserve of a full disk.
 pub(crate) fn releases_entries(client: u64) -> bool {
-    tag(client) == TRUNCATE
-        || client == KEEP
-        // A leader aborts a large entry with this command.
-        || client == EXPIRE
-        || (BACKUP..0xff).contains(&tag(client)) && BatchKind::of(KindFields { client, sequence: 0 }).frees_space()
+    // A leader aborts a large entry with `EXPIRE`.
+    if tag(client) == TRUNCATE || client == KEEP || client == EXPIRE {
+        return true;
+    }
+    let is_backup_command = (BACKUP..0xff).contains(&tag(client));
+    is_backup_command && BatchKind::of(KindFields { client, sequence: 0 }).frees_space()
 }
 
 pub(crate) fn is_session(client: u64) -> bool {

@@ -31,8 +31,9 @@ impl PartOf {
     /// The inverse of [`PartOf::pack`], for a part of `bytes` bytes; `None` if the part is invalid.
     pub(crate) fn unpack(packed: u32, bytes: u32) -> Option<Self> {
         let part = Self { number: packed as u16, count: (packed >> 16) as u16 };
-        let fits = part.number < part.count && (2..=PARTS_MAX).contains(&usize::from(part.count));
-        (fits && (1..=PART_BYTES_MAX).contains(&(bytes as usize))).then_some(part)
+        let has_valid_number = part.number < part.count && (2..=PARTS_MAX).contains(&usize::from(part.count));
+        let has_valid_size = (1..=PART_BYTES_MAX).contains(&(bytes as usize));
+        if has_valid_number && has_valid_size { Some(part) } else { None }
     }
 }
 
@@ -100,7 +101,7 @@ impl LargeBudget {
 
     /// Like [`Self::admit`], for a submission.
     pub(crate) fn admit_submitted(&self, entries: &Entries) -> Result<Option<LargePermit>, Rejection> {
-        entries.is_large().then(|| self.take_submitted(entries.bytes.len())).transpose()
+        if entries.is_large() { self.take_submitted(entries.bytes.len()).map(Some) } else { Ok(None) }
     }
 
     pub(crate) fn take(&self, bytes: usize) -> Result<LargePermit, Rejection> {

@@ -98,19 +98,26 @@ impl BatchHeader {
 pub(crate) enum Payload {
     /// The record at this offset of a WAL frame.
     Framed(Rc<SharedFrame>, u32),
-    Separate(Rc<(BatchHeader, PayloadLocation)>),
+    Separate(Rc<SeparateBatch>),
+}
+
+/// A batch that is not in a WAL frame.
+#[derive(Debug)]
+pub(crate) struct SeparateBatch {
+    header: BatchHeader,
+    location: PayloadLocation,
 }
 
 impl Payload {
     pub(crate) fn new(header: BatchHeader, location: PayloadLocation) -> Self {
-        Self::Separate(Rc::new((header, location)))
+        Self::Separate(Rc::new(SeparateBatch { header, location }))
     }
 
     #[inline(always)]
     pub(crate) fn header(&self) -> BatchHeader {
         match self {
             Self::Framed(frame, start) => BatchHeader::of(&header_at(frame, *start)),
-            Self::Separate(batch) => batch.0,
+            Self::Separate(batch) => batch.header,
         }
     }
 
@@ -121,7 +128,7 @@ impl Payload {
                 let (header, rest) = bytes[*start as usize..].split_at(RECORD_HEADER_BYTES);
                 f(&[&rest[..RecordHeader::decode_unchecked(header).body_len as usize]])
             }),
-            Self::Separate(batch) => batch.1.with_parts(received, f),
+            Self::Separate(batch) => batch.location.with_parts(received, f),
         }
     }
 
@@ -132,7 +139,7 @@ impl Payload {
 
     /// The batch's own buffer, for reuse, if no other handle is left.
     pub(crate) fn into_location(self) -> Option<PayloadLocation> {
-        if let Self::Separate(batch) = self { Some(Rc::into_inner(batch)?.1) } else { None }
+        if let Self::Separate(batch) = self { Some(Rc::into_inner(batch)?.location) } else { None }
     }
 }
 
@@ -156,7 +163,7 @@ impl synod_core::Payload for Payload {
     }
 
     fn is_stub(&self) -> bool {
-        matches!(self, Self::Separate(batch) if matches!(batch.1, PayloadLocation::Stub))
+        matches!(self, Self::Separate(batch) if matches!(batch.location, PayloadLocation::Stub))
     }
 
     fn agrees(&self, other: &Self) -> bool {

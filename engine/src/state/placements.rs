@@ -124,19 +124,21 @@ impl Assignment {
     }
 
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
-        self.wanted.iter().map(|of| of.node).collect()
+        self.wanted.iter().map(|holder| holder.node).collect()
     }
 
+    /// Whether `node` is one of the target voters. A node that is only leaving still has a replica, but is not wanted.
     pub(crate) fn wants(&self, node: NodeId) -> bool {
-        self.wanted.iter().any(|of| of.node == node)
+        self.wanted.iter().any(|holder| holder.node == node)
     }
 
     /// A node's replica incarnation, if it has a replica.
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
-        self.holders()
-            .find(|of| of.node == node)
-            .map(|of| of.incarnation)
-            .or((self.stage == Stage::Everywhere).then_some(0))
+        match self.holders().find(|holder| holder.node == node) {
+            Some(holder) => Some(holder.incarnation),
+            None if self.stage == Stage::Everywhere => Some(0),
+            None => None,
+        }
     }
 
     pub(crate) fn roster_entry(&self, node: NodeId) -> RosterEntry {
@@ -147,7 +149,7 @@ impl Assignment {
     pub(super) fn set(&mut self, version: u64, nodes: &[NodeId]) {
         let holder = |node: &NodeId| Holder { node: *node, incarnation: self.incarnation_of(*node).unwrap_or(version) };
         let wanted = nodes.iter().map(holder).collect();
-        self.leaving = self.holders().filter(|of| !nodes.contains(&of.node)).copied().collect();
+        self.leaving = self.holders().filter(|holder| !nodes.contains(&holder.node)).copied().collect();
         self.version = version;
         self.wanted = wanted;
         if self.stage == Stage::Settled {
@@ -158,7 +160,7 @@ impl Assignment {
 
 /// Whether `nodes` is a valid voter set: no duplicates, and not too many.
 pub(super) fn is_voter_set(nodes: &[NodeId]) -> bool {
-    nodes.len() <= VOTERS_MAX && nodes.iter().enumerate().all(|(at, node)| !nodes[..at].contains(node))
+    nodes.len() <= VOTERS_MAX && nodes.iter().enumerate().all(|(position, node)| !nodes[..position].contains(node))
 }
 
 /// A catalog's record of a node.
@@ -200,15 +202,19 @@ impl Placements {
         }
         bytes.extend(part.get(..number)?);
         let (command, crc) = bytes.split_last_chunk()?;
-        (crc32c::crc32c(command) == u32::from_le_bytes(*crc)).then(|| varint::decode(command))?
+        // The checksum detects a missing fragment, or fragments of different commands.
+        if crc32c::crc32c(command) != u32::from_le_bytes(*crc) {
+            return None;
+        }
+        varint::decode(command)
     }
 
     /// Validates decoded state: whether commands up to `slot` could have produced it.
     pub(super) fn is_valid(&self, slot: u64) -> bool {
-        let is_valid = |of: &Assignment| {
-            of.version <= slot
-                && is_voter_set(&of.nodes())
-                && of.holders().all(|holder| holder.incarnation <= of.version)
+        let is_valid = |assignment: &Assignment| {
+            assignment.version <= slot
+                && is_voter_set(&assignment.nodes())
+                && assignment.holders().all(|holder| holder.incarnation <= assignment.version)
         };
         self.begun.len() <= PIECES_MAX * PIECE_BYTES && self.groups.values().all(is_valid)
     }

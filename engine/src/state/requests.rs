@@ -58,7 +58,7 @@ impl RequestKey {
 
     /// Whether a `stored` key is that of this request, whose checksum is the digest of its `entries`.
     pub(crate) fn is_stored_as(self, stored: Self, entries: &Entries) -> bool {
-        stored == self || stored.sequence == self.sequence && stored == self.with_crc(entries)
+        stored == self || (stored.sequence == self.sequence && stored == self.with_crc(entries))
     }
 
     /// The request id in a batch's header, if it has one.

@@ -119,7 +119,10 @@ impl Sessions {
     /// A session's next sequence number, unless the session is unknown or has a batch at `index` or later.
     pub(crate) fn next_sequence_at(&self, id: SessionId, index: u64) -> Option<SequenceNumber> {
         let session = &self.by_id[self.find(id).ok()?];
-        session.positions.back().is_none_or(|last| last.first_index < index).then_some(session.last.next())
+        match session.positions.back() {
+            Some(last) if last.first_index >= index => None,
+            _ => Some(session.last.next()),
+        }
     }
 
     /// Applies the session command chosen in `slot`.
@@ -160,6 +163,7 @@ impl Sessions {
         }
     }
 
+    /// Whether the sessions together could exceed [`EARLIER_POSITIONS_MAX`], so that `earlier` is needed.
     fn are_many(&self) -> bool {
         self.len() * (POSITIONS_MAX - 1) > EARLIER_POSITIONS_MAX
     }
@@ -186,8 +190,11 @@ impl Sessions {
     ) -> SequenceCheck {
         let Some(session) = self.get_mut(id) else { return SequenceCheck::Unknown };
         session.used = slot.0;
-        let end = sequence.0.checked_add(u64::from(entries) - 1).filter(|end| sequence.0 > 0 && *end <= NUMBER_MAX);
-        let Some(end) = end.map(SequenceNumber) else { return SequenceCheck::Gap };
+        let end = match sequence.0.checked_add(u64::from(entries) - 1) {
+            Some(end) if sequence.0 > 0 && end <= NUMBER_MAX => SequenceNumber(end),
+            _ => return SequenceCheck::Gap,
+        };
+        // Exactly once and in order: only the next sequence number takes effect, and `last` then moves past the batch.
         if sequence == session.last.next() {
             session.last = end;
             self.remember(id, Position { entries: u64::from(entries), slot: slot.0, first_index });
@@ -204,7 +211,7 @@ impl Sessions {
         let are_many = self.are_many();
         let found = self.find(id).expect("the caller has it");
         let session = &mut self.by_id[found];
-        if let Some(previous) = session.positions.back().filter(|_| are_many) {
+        if are_many && let Some(previous) = session.positions.back() {
             self.earlier.insert(previous.slot, id);
         }
         if session.positions.len() == POSITIONS_MAX

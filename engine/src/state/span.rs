@@ -72,7 +72,11 @@ impl Span {
 
     /// Whether the replayed entries contradict the state at the end.
     pub(crate) fn is_inconsistent(&self) -> bool {
-        self.state.next_index > self.end.next_index || self.is_done() && self.state.next_index != self.end.next_index
+        if self.is_done() {
+            self.state.next_index != self.end.next_index
+        } else {
+            self.state.next_index > self.end.next_index
+        }
     }
 
     /// How many of the remaining slots have no value at all.
@@ -84,7 +88,9 @@ impl Span {
     /// Whether each remaining slot has a value, and these values lead to the state at the end, so that they are chosen.
     pub(crate) fn is_completed_by<'a>(&self, value_of: impl Fn(Slot) -> Option<&'a Value<BatchHeader>>) -> bool {
         let mut state = self.state.clone();
-        while let Some(value) = value_of(state.slot.next()).filter(|_| state.slot < self.end.slot) {
+        while let Some(value) = value_of(state.slot.next())
+            && state.slot < self.end.slot
+        {
             state.apply_header(state.slot.next(), value);
         }
         SpanEnd::of(&state) == self.end
@@ -95,8 +101,14 @@ impl Span {
         if self.is_done() || !self.is_completed_by(|slot| Some(&candidates.get(&slot)?.value)) {
             return Vec::new();
         }
-        let all = candidates.range_mut(self.slots());
-        all.filter_map(|(slot, of)| (!std::mem::replace(&mut of.is_chosen, true)).then_some(*slot)).collect()
+        let mut confirmed = Vec::new();
+        for (slot, candidate) in candidates.range_mut(self.slots()) {
+            if !candidate.is_chosen {
+                candidate.is_chosen = true;
+                confirmed.push(*slot);
+            }
+        }
+        confirmed
     }
 
     /// Replays up to the first slot without a chosen value, and returns the indexes. That slot stands in for all
@@ -106,11 +118,14 @@ impl Span {
         while !self.is_done() {
             let slot = self.state.slot.next();
             let Some(Candidate { value, is_chosen: true, .. }) = candidates.get(&slot) else {
-                runs.extend((self.state.next_index < self.end.next_index).then_some((slot, 1, self.state.next_index)));
+                if self.state.next_index < self.end.next_index {
+                    runs.push((slot, 1, self.state.next_index));
+                }
                 break;
             };
-            if let (Effect::Entries { first_index }, Body::Batch(batch)) =
-                (self.state.apply_header(slot, value), &value.body)
+            let effect = self.state.apply_header(slot, value);
+            if let Effect::Entries { first_index } = effect
+                && let Body::Batch(batch) = &value.body
             {
                 runs.push((slot, batch.slots(), first_index));
             }

@@ -66,7 +66,12 @@ impl Release {
 
     /// A later release counts as the current one.
     pub(crate) fn of_number(number: u8) -> Self {
-        [Self::Early, Self::Forwarding, Self::Writers].get(usize::from(number)).copied().unwrap_or(Self::CURRENT)
+        match number {
+            0 => Self::Early,
+            1 => Self::Forwarding,
+            2 => Self::Writers,
+            _ => Self::CURRENT,
+        }
     }
 }
 
@@ -155,13 +160,16 @@ impl Condition {
     /// Returns `None` for an earlier release's value.
     pub(super) fn unpack(number: u64) -> Option<Self> {
         let has = |bit: u64| number & bit != 0;
+        if !has(PRESENT) {
+            return None;
+        }
         let disk = match (has(SLOW), has(SUSPECT)) {
             (true, _) => DiskSpeed::Slow,
             (false, true) => DiskSpeed::Suspect,
             (false, false) => DiskSpeed::Normal,
         };
         let refusals = (number >> REFUSALS_SHIFT) as u8 & (REFUSES_UNTIL_TRIMMED | REFUSES_OTHERS);
-        has(PRESENT).then_some(Self {
+        Some(Self {
             forwards_uids: has(FORWARDS_UIDS),
             wide_windows: has(WIDE_WINDOWS),
             compression: has(COMPRESSION),

@@ -14,6 +14,7 @@ use crate::api::batch::{Batch, Entries};
 use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
+use crate::bytes::Reader;
 use crate::state::kind::{KindFields, is_session};
 use crate::state::requests::RequestKey;
 use crate::state::sessions::ids::{SequenceNumber, SessionId};
@@ -193,38 +194,52 @@ impl Obstacle {
 
 impl ForwardMessage {
     /// Appends a frame's body.
-    pub(crate) fn append(&self, (group, uid): GroupName, tail: &Entries, out: &mut Vec<u8>) {
-        let head = uid.map_or_else(|| varint::encode(&(group, self)), |uid| varint::encode(&(group, self, uid)));
+    pub(crate) fn append(&self, name: GroupName, tail: &Entries, out: &mut Vec<u8>) {
+        let head = match name {
+            (group, Some(uid)) => varint::encode(&(group, self, uid)),
+            (group, None) => varint::encode(&(group, self)),
+        };
         out.extend_from_slice(&(head.len() as u32).to_le_bytes());
         out.extend_from_slice(&head);
         if !tail.is_empty() {
-            tail.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+            tail.with_parts(|parts| {
+                for part in parts {
+                    out.extend_from_slice(part);
+                }
+            });
         }
     }
 
     pub(crate) fn decode(body: &[u8]) -> Result<(GroupName, Self, Entries), Malformed> {
-        let parts = || {
-            let (length, rest) = body.split_first_chunk::<4>()?;
-            let (head, tail) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-            let with_uid = varint::decode(head).map(|(group, message, uid)| ((group, Some(uid)), message));
-            let (group, message): (GroupName, Self) =
-                with_uid.or_else(|| varint::decode(head).map(|(group, message)| ((group, None), message)))?;
-            let mut entries = Entries::new();
-            if !tail.is_empty() {
-                entries.append_batch(Batch::decode(tail).ok()?, 0);
-            }
-            message.may_have(&entries).then_some((group, message, entries))
-        };
-        parts().ok_or(Malformed("a forwarding message"))
+        Self::try_decode(body).ok_or(Malformed("a forwarding message"))
     }
 
+    fn try_decode(body: &[u8]) -> Option<(GroupName, Self, Entries)> {
+        let mut reader = Reader::new(body);
+        let head_bytes = reader.u32()?;
+        let head = reader.bytes(head_bytes as usize)?;
+        let (name, message) = match varint::decode::<(GroupId, Self, u128)>(head) {
+            Some((group, message, uid)) => ((group, Some(uid)), message),
+            None => {
+                let (group, message) = varint::decode::<(GroupId, Self)>(head)?;
+                ((group, None), message)
+            }
+        };
+        let mut entries = Entries::new();
+        if !reader.is_empty() {
+            entries.append_batch(Batch::decode(reader.rest()).ok()?, 0);
+        }
+        if message.may_have(&entries) { Some((name, message, entries)) } else { None }
+    }
+
+    /// Whether these entries may follow the message.
     fn may_have(&self, tail: &Entries) -> bool {
         match *self {
             Self::Propose(attempt) if attempt.opens_session() => tail.is_empty(),
             Self::Propose(attempt) => {
                 let KindFields { client, sequence } = attempt.kind_fields;
-                let is_named = is_session(client) && sequence > 0 || attempt.request().is_some();
-                is_named && tail.is_proposable()
+                let is_in_session = is_session(client) && sequence > 0;
+                (is_in_session || attempt.request().is_some()) && tail.is_proposable()
             }
             Self::Call { call, .. } => call.is_valid_with(tail),
             Self::ProposeRequests { ref requests, .. } => {

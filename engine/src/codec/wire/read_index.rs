@@ -2,6 +2,8 @@
 //! response to each. They share one layout with reports of apply delays; see `docs/internals/wire_format.md`.
 
 use synod_core::Ballot;
+use zerocopy::little_endian::{U64, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Malformed;
 
@@ -42,33 +44,55 @@ pub(crate) struct ListEntry {
     pub(crate) number: u64,
 }
 
+/// The bytes of a [`ListHeader`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct HeaderLayout {
+    number: U64,
+    sent_ns: U64,
+    grant_id: U64,
+}
+
+const _: () = assert!(size_of::<HeaderLayout>() == HEADER_BYTES);
+
+/// The bytes of a [`ListEntry`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct EntryLayout {
+    uid: U128,
+    ballot: U64,
+    number: U64,
+}
+
+const _: () = assert!(size_of::<EntryLayout>() == ENTRY_BYTES);
+
 /// Encodes a frame's body.
 pub(crate) fn encode(header: &ListHeader, entries: &[ListEntry]) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES + entries.len() * ENTRY_BYTES);
-    for number in [header.number, header.sent_ns, header.grant_id] {
-        out.extend_from_slice(&number.to_le_bytes());
-    }
+    let header =
+        HeaderLayout { number: header.number.into(), sent_ns: header.sent_ns.into(), grant_id: header.grant_id.into() };
+    out.extend_from_slice(header.as_bytes());
     for entry in entries {
-        out.extend_from_slice(&entry.uid.to_le_bytes());
-        out.extend_from_slice(&entry.ballot.pack().to_le_bytes());
-        out.extend_from_slice(&entry.number.to_le_bytes());
+        let entry =
+            EntryLayout { uid: entry.uid.into(), ballot: entry.ballot.pack().into(), number: entry.number.into() };
+        out.extend_from_slice(entry.as_bytes());
     }
     out
 }
 
 /// Decodes a frame's body.
 pub(crate) fn decode(body: &[u8]) -> Result<(ListHeader, impl Iterator<Item = ListEntry> + '_), Malformed> {
-    let (head, entries) = body.split_first_chunk::<HEADER_BYTES>().ok_or(Malformed("the head of a list"))?;
-    let (entries, rest) = entries.as_chunks::<ENTRY_BYTES>();
-    if !rest.is_empty() || entries.len() > LIST_ENTRIES_MAX {
-        return Err(Malformed("the length of a list"));
-    }
-    let number = |bytes: &[u8], at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-    let header = ListHeader { number: number(head, 0), sent_ns: number(head, 8), grant_id: number(head, 16) };
-    let entries = entries.iter().map(move |entry| ListEntry {
-        uid: u128::from_le_bytes(entry[..16].try_into().expect("sixteen bytes")),
-        ballot: Ballot::unpack(number(entry, 16)),
-        number: number(entry, 24),
+    let (header, entries) = HeaderLayout::ref_from_prefix(body).map_err(|_| Malformed("the head of a list"))?;
+    let entries = match <[EntryLayout]>::ref_from_bytes(entries) {
+        Ok(entries) if entries.len() <= LIST_ENTRIES_MAX => entries,
+        _ => return Err(Malformed("the length of a list")),
+    };
+    let header =
+        ListHeader { number: header.number.get(), sent_ns: header.sent_ns.get(), grant_id: header.grant_id.get() };
+    let entries = entries.iter().map(|entry| ListEntry {
+        uid: entry.uid.get(),
+        ballot: Ballot::unpack(entry.ballot.get()),
+        number: entry.number.get(),
     });
     Ok((header, entries))
 }

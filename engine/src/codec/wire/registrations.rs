@@ -3,6 +3,9 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
+use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
 use super::Malformed;
 use crate::api::limits::INTRODUCED_MAX;
 use crate::config::Member;
@@ -16,63 +19,94 @@ pub(crate) const NODE_BYTES: usize = 32;
 pub(crate) const ENTRY_BYTES: usize = NODE_BYTES + 8;
 const WITNESS: u16 = 1;
 
-pub(crate) fn append_node(out: &mut Vec<u8>, member: Member, witness: bool) {
+/// The bytes of a node.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct NodeLayout {
+    node: U64,
+    /// An IPv6 address, or an IPv4 address mapped to one.
+    ip: [u8; 16],
+    /// The IPv6 scope id; 0 for IPv4.
+    scope: U32,
+    port: U16,
+    /// 0 or [`WITNESS`].
+    flags: U16,
+}
+
+const _: () = assert!(size_of::<NodeLayout>() == NODE_BYTES);
+
+/// The bytes of a [`NodeRegistration`].
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct EntryLayout {
+    /// A [`NodeLayout`].
+    node: [u8; NODE_BYTES],
+    version: U64,
+}
+
+const _: () = assert!(size_of::<EntryLayout>() == ENTRY_BYTES);
+
+pub(crate) fn encode_node(member: Member, witness: bool) -> [u8; NODE_BYTES] {
     let address = canonical(member.address);
     let (ip, scope) = match address {
         SocketAddr::V4(v4) => (v4.ip().to_ipv6_mapped(), 0),
         SocketAddr::V6(v6) => (*v6.ip(), v6.scope_id()),
     };
-    out.extend_from_slice(&member.node.to_le_bytes());
-    out.extend_from_slice(&ip.octets());
-    out.extend_from_slice(&scope.to_le_bytes());
-    out.extend_from_slice(&address.port().to_le_bytes());
-    out.extend_from_slice(&(if witness { WITNESS } else { 0 }).to_le_bytes());
+    let flags = if witness { WITNESS } else { 0 };
+    let layout = NodeLayout {
+        node: member.node.into(),
+        ip: ip.octets(),
+        scope: scope.into(),
+        port: address.port().into(),
+        flags: flags.into(),
+    };
+    zerocopy::transmute!(layout)
 }
 
 /// Decodes a node and its witness flag, without checking that the id and address are usable.
 pub(crate) fn decode_node(bytes: &[u8; NODE_BYTES]) -> Result<(Member, bool), Malformed> {
-    let (node, rest) = bytes.split_first_chunk::<8>().expect("it is longer");
-    let (octets, rest) = rest.split_first_chunk::<16>().expect("it is longer");
-    let (scope, rest) = rest.split_first_chunk::<4>().expect("it is longer");
-    let ip = Ipv6Addr::from(*octets);
-    let scope = u32::from_le_bytes(*scope);
-    let port = u16::from_le_bytes([rest[0], rest[1]]);
+    let layout: &NodeLayout = zerocopy::transmute_ref!(bytes);
+    let ip = Ipv6Addr::from(layout.ip);
+    let scope = layout.scope.get();
+    let port = layout.port.get();
     let address = match ip.to_canonical() {
         IpAddr::V4(_) if scope != 0 => return Err(Malformed("the scope of an address")),
         IpAddr::V4(v4) => SocketAddr::from((v4, port)),
         IpAddr::V6(v6) => SocketAddrV6::new(v6, port, 0, scope).into(),
     };
-    let flags = u16::from_le_bytes([rest[2], rest[3]]);
+    let flags = layout.flags.get();
     if flags > WITNESS {
         return Err(Malformed("the kind of a node"));
     }
-    Ok((Member { node: u64::from_le_bytes(*node), address }, flags == WITNESS))
+    Ok((Member { node: layout.node.get(), address }, flags == WITNESS))
 }
 
 /// Encodes a frame's body.
 pub(crate) fn encode(list: &[NodeRegistration]) -> Vec<u8> {
     let mut out = Vec::with_capacity(list.len() * ENTRY_BYTES);
     for NodeRegistration { node, address, witness, version } in list {
-        append_node(&mut out, Member { node: *node, address: *address }, *witness);
-        out.extend_from_slice(&version.to_le_bytes());
+        let node = encode_node(Member { node: *node, address: *address }, *witness);
+        out.extend_from_slice(EntryLayout { node, version: (*version).into() }.as_bytes());
     }
     out
 }
 
 /// Decodes a frame's body. Each node must be valid, and the ids strictly increasing.
 pub(crate) fn decode(body: &[u8]) -> Result<Vec<NodeRegistration>, Malformed> {
-    let (entries, rest) = body.as_chunks::<ENTRY_BYTES>();
-    if !rest.is_empty() || entries.len() > INTRODUCED_MAX {
-        return Err(Malformed("the length of a list of introductions"));
-    }
-    let entry = |bytes: &[u8; ENTRY_BYTES]| {
-        let (node_bytes, version) = bytes.split_first_chunk::<NODE_BYTES>().expect("it is longer");
-        let (Member { node, address }, witness) = decode_node(node_bytes)?;
-        let version = u64::from_le_bytes(version.try_into().expect("eight bytes"));
-        let is_valid = node > 0 && version > 0 && address.port() > 0 && !address.ip().is_unspecified();
-        is_valid.then_some(NodeRegistration { node, address, witness, version }).ok_or(Malformed("an introduction"))
+    let entries = match <[EntryLayout]>::ref_from_bytes(body) {
+        Ok(entries) if entries.len() <= INTRODUCED_MAX => entries,
+        _ => return Err(Malformed("the length of a list of introductions")),
     };
-    let list = entries.iter().map(entry).collect::<Result<Vec<_>, _>>()?;
+    let mut list = Vec::new();
+    for entry in entries {
+        let (Member { node, address }, witness) = decode_node(&entry.node)?;
+        let version = entry.version.get();
+        let is_valid = node > 0 && version > 0 && address.port() > 0 && !address.ip().is_unspecified();
+        if !is_valid {
+            return Err(Malformed("an introduction"));
+        }
+        list.push(NodeRegistration { node, address, witness, version });
+    }
     if list.windows(2).any(|pair| pair[0].node >= pair[1].node) {
         return Err(Malformed("the order of introductions"));
     }

@@ -30,82 +30,96 @@ impl CatalogState {
 
     /// The slot of the last command that set a group's nodes.
     pub(crate) fn version_of(&self, id: GroupId) -> u64 {
-        self.assignment(id).map_or_else(|| self.find(id).map_or(0, |(slot, _)| slot.0), |of| of.version)
+        match self.assignment(id) {
+            Some(assignment) => assignment.version,
+            None => self.find(id).map_or(0, |(slot, _)| slot.0),
+        }
     }
 
     /// Whether a group is being dropped, or is a dropped static group.
     pub(crate) fn is_dropping(&self, id: GroupId) -> bool {
-        self.find(id).is_some_and(|(_, made)| made.dropping)
-            || self.assignment(id).is_some_and(|of| of.wanted.is_empty())
+        self.find(id).is_some_and(|(_, group)| group.dropping)
+            || self.assignment(id).is_some_and(|assignment| assignment.wanted.is_empty())
     }
 
     /// The version of the node assignment that this group's voters are changing towards: see [`Command::Follow`].
     pub(crate) fn followed(&self) -> u64 {
-        self.placements().map_or(0, |all| all.followed)
+        self.placements().map_or(0, |placements| placements.followed)
     }
 
-    fn all(&mut self) -> &mut Placements {
+    fn placements_mut(&mut self) -> &mut Placements {
         self.placements.get_or_insert_default()
     }
 
     pub(super) fn apply_placement(&mut self, slot: Slot, command: Command) {
         if let Command::Create { id, .. } | Command::Set { id, .. } | Command::Settle { id, .. } = command {
-            self.all().last = id;
+            self.placements_mut().last = id;
         }
         match command {
             Command::Node { node, replica, zone } => {
-                let known = self.all().nodes.entry(node).or_default();
+                let known = self.placements_mut().nodes.entry(node).or_default();
                 known.replica = replica;
                 known.zone = zone;
             }
-            Command::Drain { node, drained } => self.all().nodes.entry(node).or_default().drained = drained,
+            Command::Drain { node, drained } => self.placements_mut().nodes.entry(node).or_default().drained = drained,
             Command::Create { id, phase_2, policy, nodes } => {
-                let Some(initial) = self.new_config(&nodes, phase_2).filter(|_| self.version_of(id) == 0) else {
+                let Some(initial) = self.new_config(&nodes, phase_2) else { return };
+                let is_id_taken = self.version_of(id) != 0;
+                if is_id_taken {
                     return;
-                };
+                }
                 self.insert(slot, ListedGroup { id, dropping: false, initial, placed: None });
                 let wanted = nodes.into_iter().map(|node| Holder { node, incarnation: 0 }).collect();
                 let first = Assignment { version: slot.0, policy, stage: Stage::Settled, wanted, leaving: Vec::new() };
-                self.all().groups.insert(id, first);
+                self.placements_mut().groups.insert(id, first);
             }
             Command::Set { id, version, policy, nodes } => {
                 if self.version_of(id) == version && !self.is_dropping(id) && is_voter_set(&nodes) {
                     let stage = Stage::Everywhere;
                     let wanted = Vec::new();
                     let leaving = Vec::new();
-                    let of =
-                        self.all().groups.entry(id).or_insert(Assignment { version, policy, stage, wanted, leaving });
-                    of.policy = policy;
-                    of.set(slot.0, &nodes);
+                    let assignment = self.placements_mut().groups.entry(id).or_insert(Assignment {
+                        version,
+                        policy,
+                        stage,
+                        wanted,
+                        leaving,
+                    });
+                    assignment.policy = policy;
+                    assignment.set(slot.0, &nodes);
                 }
             }
             Command::Settle { id, version } => {
-                let is_newest = |of: &&mut Assignment| of.version == version;
-                let Some(of) = self.all().groups.get_mut(&id).filter(is_newest) else { return };
-                of.stage = Stage::Settled;
-                of.leaving = Vec::new();
-                if of.wanted.is_empty()
+                let Some(assignment) = self.placements_mut().groups.get_mut(&id) else { return };
+                // A report of an earlier move must not release the replicas that a later move still needs.
+                if assignment.version != version {
+                    return;
+                }
+                assignment.stage = Stage::Settled;
+                assignment.leaving = Vec::new();
+                if assignment.wanted.is_empty()
                     && let Some((made, _)) = self.find(id)
                 {
                     self.remove(made);
                 }
             }
-            Command::Follow { version } => self.all().followed = version,
+            Command::Follow { version } => self.placements_mut().followed = version,
             Command::Reset => {
-                let all = self.placements.get_or_insert_default();
-                all.groups.retain(|id, of| of.wanted.is_empty() && !self.slots.contains_key(id));
-                for of in all.groups.values_mut() {
-                    (of.stage, of.leaving) = (Stage::Settled, Vec::new());
+                let placements = self.placements.get_or_insert_default();
+                placements.groups.retain(|id, assignment| assignment.wanted.is_empty() && !self.slots.contains_key(id));
+                for assignment in placements.groups.values_mut() {
+                    assignment.stage = Stage::Settled;
+                    assignment.leaving = Vec::new();
                 }
-                all.nodes = BTreeMap::new();
-                all.followed = 0;
+                placements.nodes = BTreeMap::new();
+                placements.followed = 0;
             }
         }
     }
 
     fn new_config(&self, nodes: &[NodeId], phase_2: u16) -> Option<InitialConfig> {
         let known = &self.placements()?.nodes;
-        let voter = |node: &NodeId| Some((*node, known.get(node).filter(|of| of.replica != 0)?.replica));
+        let voter = |node: &NodeId| Some((*node, known.get(node).filter(|known| known.replica != 0)?.replica));
         let initial = InitialConfig { phase_2, voters: nodes.iter().map(voter).collect::<Option<_>>()? };
         initial.genesis()?.with_phase_2(phase_2).map(|_| initial)
     }
@@ -114,14 +128,15 @@ impl CatalogState {
     pub(super) fn encode_with_placements(&self) -> Option<Vec<u64>> {
         let placements = self.placements()?;
         let mut large = Vec::new();
-        let mut places = BTreeMap::new();
-        let mut place_of = |number: u64| {
-            *places.entry(number).or_insert_with(|| {
+        let mut positions = BTreeMap::new();
+        let mut position_of = |number: u64| {
+            *positions.entry(number).or_insert_with(|| {
                 large.push(number);
                 large.len() as u64 - 1
             })
         };
-        let short = |number| if number <= INLINE_WORD_MAX { 2 * number } else { 2 * place_of(number) + 1 };
+        // An even number is twice an inline word. An odd number has a position in `large` in its upper bits.
+        let short = |number| if number <= INLINE_WORD_MAX { 2 * number } else { 2 * position_of(number) + 1 };
         let plain: Vec<u64> = self.encode_plain().map(short).collect();
         let mut bytes = varint::encode(&(large, plain, placements));
         let head = [COMPACT, bytes.len() as u64];
@@ -134,11 +149,16 @@ impl CatalogState {
         let words: Vec<u64> = numbers.take(length.div_ceil(8)).collect();
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         let (large, plain, placements): (Vec<u64>, Vec<u64>, Placements) = varint::decode(bytes.get(..length)?)?;
-        let whole = |short: u64| if short & 1 == 0 { Some(short / 2) } else { large.get(short as usize / 2).copied() };
-        let mut plain = plain.into_iter().map_while(whole);
+        let expand = |short: u64| if short & 1 == 0 { Some(short / 2) } else { large.get(short as usize / 2).copied() };
+        let mut plain = plain.into_iter().map_while(expand);
         let mut catalog = Self::decode_plain(slot, plain.next()?, &mut plain)?;
-        catalog.placements = placements.is_valid(slot.0).then(|| Box::new(placements));
-        (catalog.encode_with_placements()?[2..] == words).then_some(catalog)
+        if !placements.is_valid(slot.0) {
+            return None;
+        }
+        catalog.placements = Some(Box::new(placements));
+        // Only the canonical encoding is accepted. The first two words, the mark and the length, are not in `words`.
+        let is_canonical = catalog.encode_with_placements()?[2..] == words;
+        is_canonical.then_some(catalog)
     }
 }
 

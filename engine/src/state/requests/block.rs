@@ -4,13 +4,28 @@
 //!
 //! The requests' entries follow each other in the body. Release 252f41d rejects the first word as a count that is too high.
 
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
 use super::RequestKey;
+use crate::bytes::Reader;
 use crate::state::kind::KindFields;
 
 const FLAG_MASK: u32 = 0b11 << 30;
 const FLAG: u32 = 1 << 30;
 const COUNT_BYTES: usize = 4;
 pub(crate) const REQUEST_BYTES: usize = 20;
+
+/// The bytes of one request in a block.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct RequestLayout {
+    client: U64,
+    fingerprint: U64,
+    entries: U32,
+}
+
+const _: () = assert!(size_of::<RequestLayout>() == REQUEST_BYTES);
 
 /// A request in a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,9 +45,8 @@ pub(crate) struct OpenBlock {
 impl OpenBlock {
     pub(crate) fn push(&mut self, key: RequestKey, entries: u32) {
         let KindFields { client, sequence: fingerprint } = key.kind_fields();
-        self.requests.extend_from_slice(&client.to_le_bytes());
-        self.requests.extend_from_slice(&fingerprint.to_le_bytes());
-        self.requests.extend_from_slice(&entries.to_le_bytes());
+        let request = RequestLayout { client: client.into(), fingerprint: fingerprint.into(), entries: entries.into() };
+        self.requests.extend_from_slice(request.as_bytes());
     }
 
     pub(crate) fn append(&mut self, later: &Self) {
@@ -58,12 +72,14 @@ impl OpenBlock {
 /// Splits a stored body into the encoded requests and the rest; `None` if it does not begin with a whole block.
 #[inline(always)]
 fn split(stored: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (first_word, rest) = stored.split_first_chunk::<COUNT_BYTES>()?;
-    let first_word = u32::from_le_bytes(*first_word);
+    let mut reader = Reader::new(stored);
+    let first_word = reader.u32()?;
     if first_word & FLAG_MASK != FLAG {
         return None;
     }
-    rest.split_at_checked(((first_word & !FLAG) as usize).checked_mul(REQUEST_BYTES)?)
+    let count = (first_word & !FLAG) as usize;
+    let requests = reader.bytes(count.checked_mul(REQUEST_BYTES)?)?;
+    Some((requests, reader.rest()))
 }
 
 /// The plain or compressed batch in a stored body.
@@ -74,14 +90,13 @@ pub(crate) fn without_block(stored: &[u8]) -> &[u8] {
 
 /// The requests in a stored body, in order; `None` without a block.
 pub(crate) fn requests_in(stored: &[u8]) -> Option<impl Iterator<Item = BatchedRequest>> {
-    let (requests, _) = split(stored)?.0.as_chunks::<REQUEST_BYTES>();
+    let (requests, _) = split(stored)?;
+    let requests = <[RequestLayout]>::ref_from_bytes(requests).ok()?;
     let mut next_offset = 0u32;
     Some(requests.iter().map_while(move |request| {
-        let (client, rest) = request.split_first_chunk()?;
-        let (fingerprint, entries) = rest.split_first_chunk()?;
-        let key = RequestKey::of(u64::from_le_bytes(*client), u64::from_le_bytes(*fingerprint))?;
+        let key = RequestKey::of(request.client.get(), request.fingerprint.get())?;
         let offset = next_offset;
-        let entries = u32::from_le_bytes(*entries.first_chunk()?);
+        let entries = request.entries.get();
         next_offset = offset.checked_add(entries)?;
         Some(BatchedRequest { key, offset, entries })
     }))

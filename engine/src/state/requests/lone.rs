@@ -81,16 +81,18 @@ impl LoneRequests {
     pub(crate) fn take(slot: Slot, next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let count = numbers.next().filter(|count| *count <= REQUEST_CLIENTS_MAX as u64)?;
         let mut requests = Self::default();
-        let mut before = (0, 0);
+        let mut previous_slot = 0;
+        let mut previous_index = 0;
         for _ in 0..count {
             let key = RequestKey::of(numbers.next()?, numbers.next()?)?;
-            let at = numbers.next().filter(|at| *at > before.0 && *at <= slot.0)?;
-            let first_index = numbers.next().filter(|index| *index > before.1 && *index < next_index)?;
-            if requests.slots.insert(key.client, Slot(at)).is_some() {
+            let request_slot = numbers.next().filter(|number| *number > previous_slot && *number <= slot.0)?;
+            let first_index = numbers.next().filter(|index| *index > previous_index && *index < next_index)?;
+            if requests.slots.insert(key.client, Slot(request_slot)).is_some() {
                 return None;
             }
-            requests.by_slot.insert(Slot(at), Remembered { key, slot: Slot(at), first_index });
-            before = (at, first_index);
+            requests.by_slot.insert(Slot(request_slot), Remembered { key, slot: Slot(request_slot), first_index });
+            previous_slot = request_slot;
+            previous_index = first_index;
         }
         Some(requests)
     }

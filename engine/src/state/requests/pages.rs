@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use synod_core::Slot;
+use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::{Remembered, RequestKey};
 use crate::state::kind::KindFields;
@@ -16,6 +18,18 @@ pub(crate) const REQUEST_BYTES: usize = 32;
 /// Encoding more at once would delay commits.
 pub(crate) const REQUESTS_MAX: usize = 2048;
 
+/// The bytes of one request in a page.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct RequestLayout {
+    client: U64,
+    fingerprint: U64,
+    slot: U64,
+    first_index: U64,
+}
+
+const _: () = assert!(size_of::<RequestLayout>() == REQUEST_BYTES);
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Page {
     pub(crate) indexes: Range<u64>,
@@ -24,26 +38,33 @@ pub(crate) struct Page {
 
 impl Page {
     pub(crate) fn encode_requests(&self) -> Vec<u8> {
-        let words = |request: &Remembered| {
+        let mut out = Vec::with_capacity(self.requests.len() * REQUEST_BYTES);
+        for request in &self.requests {
             let KindFields { client, sequence: fingerprint } = request.key.kind_fields();
-            [client, fingerprint, request.slot.0, request.first_index]
-        };
-        self.requests.iter().flat_map(words).flat_map(u64::to_le_bytes).collect()
+            let layout = RequestLayout {
+                client: client.into(),
+                fingerprint: fingerprint.into(),
+                slot: request.slot.0.into(),
+                first_index: request.first_index.into(),
+            };
+            out.extend_from_slice(layout.as_bytes());
+        }
+        out
     }
 
     /// `None` unless the requests are in order, and within the indexes.
     pub(crate) fn decode(indexes: Range<u64>, body: &[u8]) -> Option<Self> {
-        let (encoded, []) = body.as_chunks::<REQUEST_BYTES>() else { return None };
+        let encoded = <[RequestLayout]>::ref_from_bytes(body).ok()?;
         let mut free = indexes.clone();
         let mut requests = Vec::with_capacity(encoded.len());
         for request in encoded {
-            let words: [[u8; 8]; 4] = request.as_chunks().0.try_into().ok()?;
-            let [client, fingerprint, slot, first_index] = words.map(u64::from_le_bytes);
+            let first_index = request.first_index.get();
             if !free.contains(&first_index) {
                 return None;
             }
             free.start = first_index + 1;
-            requests.push(Remembered { key: RequestKey::of(client, fingerprint)?, slot: Slot(slot), first_index });
+            let key = RequestKey::of(request.client.get(), request.fingerprint.get())?;
+            requests.push(Remembered { key, slot: Slot(request.slot.get()), first_index });
         }
         (!indexes.is_empty()).then_some(Self { indexes, requests })
     }

@@ -100,8 +100,8 @@ impl RequestTable {
         let replaced = match self.by_client.entry(client) {
             Entry::Occupied(last) if last.get().first_index >= request.first_index => return None,
             Entry::Occupied(mut last) => Some(last.insert(request).first_index),
-            Entry::Vacant(place) => {
-                place.insert(request);
+            Entry::Vacant(vacant) => {
+                vacant.insert(request);
                 None
             }
         };
@@ -183,7 +183,7 @@ impl RequestTable {
 fn restored_page(indexes: Range<u64>, slot: Slot, body: &[u8]) -> Option<Page> {
     // A repeated command may begin with requests that are already restored.
     let mut page = Page::decode(0..indexes.end, Batch::decode(body).ok()?.get(0))?;
-    for request in page.requests.iter_mut() {
+    for request in &mut page.requests {
         request.slot = slot;
     }
     Some(Page { indexes, ..page })

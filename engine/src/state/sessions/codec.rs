@@ -13,6 +13,7 @@ use synod_core::Slot;
 use super::ids::{SequenceNumber, SessionId};
 use super::{NUMBER_MAX, Position, Session, Sessions};
 use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_BYTES_MAX, SESSIONS_MAX};
+use crate::bytes::Reader;
 
 impl Sessions {
     /// Appends the encoded session table, for an apply state at `slot` whose next index is `next_index`.
@@ -20,17 +21,17 @@ impl Sessions {
         let mut bytes = Vec::new();
         let mut id_before = 0;
         for session in &self.by_id {
-            put(&mut bytes, session.id.0 - id_before);
+            put_varint(&mut bytes, session.id.0 - id_before);
             id_before = session.id.0;
-            put(&mut bytes, session.last.0);
-            put(&mut bytes, slot.0 - session.used);
-            put(&mut bytes, session.positions.len() as u64);
+            put_varint(&mut bytes, session.last.0);
+            put_varint(&mut bytes, slot.0 - session.used);
+            put_varint(&mut bytes, session.positions.len() as u64);
             let mut newer_slot = session.used;
             let mut newer_index = next_index;
             for position in session.positions.iter().rev() {
-                put(&mut bytes, position.entries);
-                put(&mut bytes, newer_slot - position.slot);
-                put(&mut bytes, newer_index - position.first_index);
+                put_varint(&mut bytes, position.entries);
+                put_varint(&mut bytes, newer_slot - position.slot);
+                put_varint(&mut bytes, newer_index - position.first_index);
                 newer_slot = position.slot;
                 newer_index = position.first_index;
             }
@@ -53,17 +54,18 @@ impl Sessions {
         for _ in 0..length.div_ceil(8) {
             bytes.extend_from_slice(&numbers.next()?.to_le_bytes());
         }
-        let (mut bytes, padding) = bytes.split_at(length as usize);
+        let (bytes, padding) = bytes.split_at(length as usize);
         if padding.iter().any(|byte| *byte != 0) {
             return None;
         }
+        let mut reader = Reader::new(bytes);
         let mut sessions = Self::default();
         let mut slots = BTreeSet::new();
         let mut uses = BTreeSet::new();
         let mut id = 0_u64;
         for _ in 0..count {
-            id = id.checked_add(take(&mut bytes)?).filter(|next| *next > id)?;
-            let session = Session::decode(SessionId(id), slot, next_index, &mut bytes)?;
+            id = id.checked_add(take_varint(&mut reader)?).filter(|next| *next > id)?;
+            let session = Session::decode(SessionId(id), slot, next_index, &mut reader)?;
             let oldest = session.positions.front().map_or(session.used, |position| position.slot);
             // A session's id is the slot that opened it, so all uses come later.
             if session.used < id || (!session.positions.is_empty() && oldest <= id) {
@@ -75,15 +77,15 @@ impl Sessions {
             sessions.by_id.push(session);
         }
         sessions.index_positions();
-        (bytes.is_empty() && sessions.earlier.len() <= EARLIER_POSITIONS_MAX).then_some(sessions)
+        (reader.is_empty() && sessions.earlier.len() <= EARLIER_POSITIONS_MAX).then_some(sessions)
     }
 }
 
 impl Session {
-    fn decode(id: SessionId, slot: Slot, next_index: u64, bytes: &mut &[u8]) -> Option<Self> {
-        let last = take(bytes)?;
-        let used = slot.0.checked_sub(take(bytes)?)?;
-        let count = take(bytes)?;
+    fn decode(id: SessionId, slot: Slot, next_index: u64, reader: &mut Reader<'_>) -> Option<Self> {
+        let last = take_varint(reader)?;
+        let used = slot.0.checked_sub(take_varint(reader)?)?;
+        let count = take_varint(reader)?;
         if count > POSITIONS_MAX as u64 || (count == 0) != (last == 0) {
             return None;
         }
@@ -91,11 +93,15 @@ impl Session {
         let mut newer_slot = used;
         let mut newer_index = next_index;
         let mut left = last;
-        for at in 0..count {
-            let entries = take(bytes)?;
-            let back = take(bytes)?;
-            let position_slot = newer_slot.checked_sub(back).filter(|of| *of < newer_slot || at == 0)?;
-            let first_index = newer_index.checked_sub(take(bytes)?)?;
+        for number in 0..count {
+            let entries = take_varint(reader)?;
+            let back = take_varint(reader)?;
+            // Only the newest position may be in the slot that it counts back from, which is that of the last use.
+            if back == 0 && number > 0 {
+                return None;
+            }
+            let position_slot = newer_slot.checked_sub(back)?;
+            let first_index = newer_index.checked_sub(take_varint(reader)?)?;
             // A batch's entries precede those of the newer batch, and each has a sequence number.
             if entries == 0 || entries > newer_index - first_index || first_index == 0 {
                 return None;
@@ -110,7 +116,7 @@ impl Session {
 }
 
 /// Appends a varint.
-fn put(out: &mut Vec<u8>, mut number: u64) {
+fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -118,16 +124,15 @@ fn put(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Reads a varint, accepting only the canonical form that [`put`] writes.
-fn take(bytes: &mut &[u8]) -> Option<u64> {
+/// Reads a varint, accepting only the canonical form that [`put_varint`] writes.
+fn take_varint(reader: &mut Reader<'_>) -> Option<u64> {
     let mut number = 0;
     for shift in (0..63).step_by(7) {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
+        let byte = reader.u8()?;
         number |= u64::from(byte & 0x7f) << shift;
-        if *byte < 0x80 {
+        if byte < 0x80 {
             debug_assert!(number <= NUMBER_MAX);
-            return (*byte > 0 || shift == 0).then_some(number);
+            return (byte > 0 || shift == 0).then_some(number);
         }
     }
     None

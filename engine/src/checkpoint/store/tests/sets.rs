@@ -175,7 +175,7 @@ fn a_peers_name_that_leads_elsewhere_is_refused() {
     head.extension.files = Some(Manifest { entries: vec![Entry { path: "../escaped".into(), bytes: Some(0) }] });
     let mut bytes = Vec::new();
     let mut out = |piece: &[u8]| io::Write::write_all(&mut bytes, piece);
-    let (_, id) = Encoder::new(&head, &mut out).unwrap().finish().unwrap();
+    let id = Encoder::new(&head, &mut out).unwrap().finish().unwrap().id;
     let (mut to, part) = (store(&dir.path().join("to")), FetchId { uid: UID, slot: 4, id });
     to.begin(&part).unwrap();
     to.append(&part, 0, &bytes).unwrap();
