@@ -75,7 +75,19 @@ impl Opening<'_> {
     /// # Errors
     /// The reason why the node cannot start with this WAL, and the remedy.
     pub(crate) fn recover_or_renew(&self, shard: usize) -> Result<(Shard, Recovery, Store), String> {
-        match self.recover(shard) {
+        let recovered = self.recover(shard);
+        // This comes first, because the other messages advise replacing the node.
+        if let Err(AssembleError::Damaged(reason)) = &recovered
+            && let Some(group) = self.group_with_sole_copy()
+        {
+            return Err(format!(
+                "{reason}. A new WAL would lose the entries of group {group} that only this node has. To save them, copy \
+                 the data directory, run `synod repair --damaged-too` on the copy, and read the group from the repaired \
+                 node, on another address. Then replace this node by a new one (`synod init --replace` in an empty \
+                 directory). Nothing was changed"
+            ));
+        }
+        match recovered {
             Err(AssembleError::Damaged(reason)) if self.others_are_a_quorum() => {
                 if let Some(group) = self.needs_this_vote(shard) {
                     return Err(format!(
@@ -85,14 +97,6 @@ impl Opening<'_> {
                          group has more voters by now, replace this node by a new one (`synod init --replace` in an \
                          empty directory). Nothing was changed",
                         name_of(group)
-                    ));
-                }
-                if let Some(group) = self.group_with_sole_copy() {
-                    return Err(format!(
-                        "{reason}. A new WAL would lose the entries of group {group} that only this node has. To save \
-                         them, copy the data directory, run `synod repair --damaged-too` on the copy, and read the \
-                         group from the repaired node, on another address. Then replace this node by a new one \
-                         (`synod init --replace` in an empty directory). Nothing was changed"
                     ));
                 }
                 let old = self.directory.log_id(shard);

@@ -169,7 +169,9 @@ async fn fill(due: Vec<Holes>, copier: Copier) -> Outcome {
         let deadline = Instant::now() + if has_large_entries { LARGE_READ_TIMEOUT } else { READ_TIMEOUT };
         for mut range in ranges {
             if shared.copy(key, &mut range, until, deadline).await.map_err(|error| error.in_group(key.0))? {
-                return Err(Error::new(ErrorKind::Cluster, "no replica has sent the entries in time").in_group(key.0));
+                let text = "no replica has sent the entries in time. If `synod status` reports damaged WAL records, add a \
+                            replica: the archive then continues after a gap";
+                return Err(Error::new(ErrorKind::Cluster, text).in_group(key.0));
             } else if Instant::now() > until {
                 break;
             }
