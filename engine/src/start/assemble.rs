@@ -156,7 +156,7 @@ fn replay(
     };
     let mut salvager = Salvager::default();
     recoverer = Recoverer::default();
-    let recovery = salvage(source, expect, &mut |found| salvager.take(found, &mut recoverer))
+    let recovery = salvage(source, expect, &mut |found| salvager.on_finding(found, &mut recoverer))
         .map_err(|error| AssembleError::Refused(error.to_string()))?;
     let migrated = migrated_dynamic_groups(&spec.moved, config.shard_map(), spec.shard);
     let groups =

@@ -45,7 +45,7 @@ impl Anchor {
 pub(crate) struct Anchors(VecDeque<Anchor>);
 
 impl Anchors {
-    /// Adds an apply state record. If its slot already has one, the newer record wins.
+    /// Adds an anchor. If its slot already has one, the newer record wins.
     pub(crate) fn insert(&mut self, anchor: Anchor) {
         let position = self.0.partition_point(|known| known.slot < anchor.slot);
         match self.0.get_mut(position).filter(|known| known.slot == anchor.slot) {
@@ -55,7 +55,13 @@ impl Anchors {
         }
     }
 
-    /// The first state record at `slot` or later that is durable and in a newer segment than `generation`.
+    /// The first anchor at `slot` or later whose WAL frame is `durable` or an earlier one.
+    pub(crate) fn first_durable_from(&self, slot: Slot, durable: u64) -> Option<&Anchor> {
+        // Segments are numbered from 1.
+        self.first_from(slot, 0, durable)
+    }
+
+    /// The first anchor at `slot` or later that is durable and in a newer segment than `generation`.
     pub(crate) fn first_from(&self, slot: Slot, generation: u64, durable: u64) -> Option<&Anchor> {
         let from = self.0.partition_point(|anchor| anchor.slot < slot);
         self.0.range(from..).find(|anchor| anchor.location.generation > generation && anchor.sequence <= durable)

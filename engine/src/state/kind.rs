@@ -13,7 +13,7 @@
 //! | `f0` to `f7` | [commands of backups](super::backup) | arguments | |
 //! | `ff` | [session commands](super::sessions::command), and more catalog commands | | |
 //!
-//! A command is a batch of one entry that the apply state ignores, so a replica that reads only headers can apply it too.
+//! A command is all in its header, so a replica that reads only headers can apply it too. Its one entry is ignored.
 
 use serde::{Deserialize, Serialize};
 
@@ -150,7 +150,7 @@ impl BatchKind {
     }
 
     /// Whether the batch is a command that a full WAL admits, because it may free space or precede one that does.
-    pub(crate) fn frees_space(self) -> bool {
+    pub(crate) fn passes_full_wal(self) -> bool {
         use CatalogCommand::{BeginDrop, FinishDrop, Piece};
         match self {
             Self::Command(command) => !matches!(command, Command::Open { .. }),
@@ -176,7 +176,7 @@ pub(crate) fn releases_entries(client: u64) -> bool {
         return true;
     }
     let is_backup_command = (BACKUP..0xff).contains(&tag(client));
-    is_backup_command && BatchKind::of(KindFields { client, sequence: 0 }).frees_space()
+    is_backup_command && BatchKind::of(KindFields { client, sequence: 0 }).passes_full_wal()
 }
 
 pub(crate) fn is_session(client: u64) -> bool {

@@ -683,7 +683,8 @@ impl<P: Payload> Replica<P> {
         low == chosen && self.log().last() == chosen
     }
 
-    /// Appends a vote to the WAL again, unchanged, because its segment is about to be reclaimed.
+    /// Appends a vote to the WAL again, unchanged, because its segment is about to be reclaimed, or so that a WAL
+    /// that is closing has two copies.
     ///
     /// # Panics
     /// If the slot is chosen or empty.

@@ -1,6 +1,6 @@
 //! Schedules state machine checkpoints (snapshots) and manages their retention.
 //!
-//! Invariants ([on-demand](super::on_demand) checkpoints are exempt from the first and the last):
+//! Invariants ([on-demand](super::on_demand) checkpoints need not match their apply state, and are retained differently):
 //! - A checkpoint's state machine has applied exactly the entries of the apply state that is stored with it.
 //! - A shard writes at most [`WRITES_MAX`] checkpoints at a time, fewer if they are large, and one per group.
 //! - A group retains its newest [`KEPT_MAX`] checkpoints, plus older ones that a peer is still fetching.
@@ -368,7 +368,7 @@ impl CatchUp {
     pub(super) fn on_checkpoint_written(
         &mut self,
         idx: GroupIdx,
-        kept: CheckpointInfo,
+        checkpoint: CheckpointInfo,
         cx: &mut Context,
         groups: &mut Groups,
         peers: &mut Peers,
@@ -376,11 +376,12 @@ impl CatchUp {
     ) {
         mark(Mark::CheckpointWritten);
         let group = &mut groups[idx];
-        let index = kept.index();
-        self.checkpoints.last_bytes = kept.bytes;
-        self.register_checkpoint(group, kept, cx, storage);
+        let index = checkpoint.index();
+        self.checkpoints.last_bytes = checkpoint.bytes;
+        self.register_checkpoint(group, checkpoint, cx, storage);
         offer_demanded_checkpoint(group, cx, peers);
         cx.emit_event(Event::CheckpointTaken { group: group.ids.id, index });
+        // A caller that came after the snapshot may need later entries, so that caller waits for another checkpoint.
         let GroupCheckpoints { waiters, covered_waiters, .. } = &mut group.checkpoints;
         for reply in waiters.drain(..waiters.len().min(*covered_waiters)) {
             reply(Ok(index));

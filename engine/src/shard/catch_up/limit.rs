@@ -318,7 +318,7 @@ impl CatchUpProgress {
 
 impl CatchUp {
     /// Whether a replica's catch-up requests are throttled, which is the case if nobody is waiting for its vote.
-    fn is_learn_throttled(&self, group: &Group) -> bool {
+    fn is_paced(&self, group: &Group) -> bool {
         (group.replica.leader().is_some() || !group.replica.votes())
             && self.learning[group.idx].pacing != Pacing::Urgent
     }
@@ -346,7 +346,7 @@ impl CatchUp {
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let is_throttled = self.is_learn_throttled(&groups[idx]);
+        let is_throttled = self.is_paced(&groups[idx]);
         let is_rate_limited = self.limit.is_throttled(cx.now_ns);
         let group = &mut groups[idx];
         self.learning[idx].resize(is_rate_limited);
@@ -431,7 +431,7 @@ impl CatchUp {
             // The smallest sizes have other meanings on the wire.
             share = self.limit.share(cx.now_ns) / LEARN_BYTES * LEARN_BYTES;
         }
-        if expects_response && self.is_learn_throttled(group) {
+        if expects_response && self.is_paced(group) {
             debug_assert!(self.limit.in_flight.len() < REQUESTS_MAX, "a throttled request waits for room");
             self.limit.in_flight.push(InFlightLearn { idx, bytes: last_bytes.max(share), ended_at: None });
         }
@@ -446,7 +446,7 @@ impl CatchUp {
     pub(crate) fn account_learned(&mut self, group: &mut Group, progress: CatchUpProgress, bytes: usize, cx: &Context) {
         let CatchUpProgress::Learned { slot, through, chosen } = progress else { return };
         group.replica.set_sender_chosen(chosen);
-        let is_throttled = self.is_learn_throttled(group);
+        let is_throttled = self.is_paced(group);
         let state = &mut self.learning[group.idx];
         state.timeouts = 0;
         let newly_chosen =

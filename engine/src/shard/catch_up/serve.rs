@@ -147,7 +147,7 @@ pub(crate) fn on_base_state_read(
     let record = result.into_iter().next().and_then(Result::ok);
     let state = record.as_deref().and_then(split_record).and_then(|(header, body)| base_of(&header, body));
     match state {
-        Some((state, true)) => push_state(group, peer, &state, peers),
+        Some((state, is_complete)) if is_complete => push_state(group, peer, &state, peers),
         _ if or_newest => send_newest_state(group, peer, peers),
         _ => {}
     }
@@ -193,6 +193,9 @@ pub(crate) fn on_learn_read(
 }
 
 /// The chosen values in memory from slot `from` on: as many as fit `bytes_max`, but at least one if there is any.
+///
+/// # Panics
+/// If `from` is not above the floor of the log in memory.
 pub(super) fn cached_values(group: &Group, from: Slot, bytes_max: usize) -> Vec<(Slot, Value<Payload>)> {
     let log = group.replica.log();
     // The log may hold accepted values above this slot. They may never be chosen, so they must not be served.

@@ -468,7 +468,7 @@ impl Shard {
             if locations.is_empty() {
                 if is_for_repair {
                     self.decline_repair(idx, peer, from);
-                } else if !self.withholds_damaged_slot(idx, peer, from) {
+                } else if !self.serve_damaged_slot(idx, peer, from) {
                     self.offer_checkpoint_or_state(idx, peer, from.0);
                 }
                 return;

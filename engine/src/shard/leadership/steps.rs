@@ -159,7 +159,8 @@ impl Shard {
         self.begin_elections();
     }
 
-    /// Handles a timer that has reached its deadline. An election is only queued here, so that the limit applies.
+    /// Handles a timer that has reached its deadline. An election is only queued here, so that the limit on
+    /// concurrent elections applies.
     #[inline]
     fn on_timer_expired(&mut self, idx: GroupIdx) {
         let timer = self.leadership.timer(idx);

@@ -377,7 +377,8 @@ impl Shard {
         group.retention.record_read(request.from_index.min(next_index));
         if request.from_index >= next_index {
             // The response to a client cannot show the seal, so the client would repeat its read without a pause.
-            let has_ended = request.whole && group.apply.control().is_sealed();
+            let can_see_seal = request.whole;
+            let has_ended = can_see_seal && group.apply.control().is_sealed();
             let may_wait = !has_ended && request.wait_until_ns > cx.now_ns && !cx.stopping;
             if may_wait && !request.client.is_disconnected() {
                 if reads.tailing.waiters >= LOG_READS_MAX {
@@ -416,12 +417,12 @@ impl Shard {
         }
         let start = group.indexes.partition_point(|(_, first)| *first <= request.from_index) - 1;
         let (slot, index) = group.indexes.at(start);
-        let slots = group.indexes.slots(slot);
-        if slots > 1 && request.whole {
+        let slot_count = group.indexes.slots(slot);
+        if slot_count > 1 && request.whole {
             return applier.reassemble_for_reader(idx, start, request, cx, groups, clients);
         }
-        if slots > 1 {
-            let parts = slots as u32;
+        if slot_count > 1 {
+            let parts = slot_count as u32;
             let large = CommittedEntries { first_index: index, next_index, parts, ..CommittedEntries::default() };
             return clients.send_response(request.reply, Ok(large), cx);
         }

@@ -92,8 +92,8 @@ impl Storage {
     pub(super) fn cut(&self, group: &Group, may_begin: impl Fn(LogPosition) -> bool) -> Cut {
         let anchor = self.cut_anchor(group, &may_begin);
         let Group { retention, apply, indexes, .. } = group;
-        let later =
-            [&retention.anchors, &retention.bases].map(|anchors| anchors.first_from(anchor.slot.next(), 0, u64::MAX));
+        let later = [&retention.anchors, &retention.bases]
+            .map(|anchors| anchors.first_durable_from(anchor.slot.next(), u64::MAX));
         let log_end = LogPosition { slot: apply.slot, next_index: apply.next_index, written: group.records.written };
         let end = later.into_iter().flatten().min_by_key(|next| next.slot).map_or(log_end, Anchor::position);
         let batches = group.batches_to(end.slot);

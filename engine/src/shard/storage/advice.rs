@@ -54,7 +54,7 @@ impl Storage {
         }
         let counts = |group: &Group| {
             group.kind.is_user_group()
-                && (self.free_bytes() == 0 || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
+                && (self.wal_headroom() == 0 || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
         };
         let usage = |LiveGroup { group, cut, bytes }: &LiveGroup<'_>| {
             if limit == Overload::Index { group.apply.slot.0.saturating_sub(cut.position.slot.0) } else { *bytes }
@@ -64,7 +64,7 @@ impl Storage {
         let id = group.ids.id;
         let mib = bytes >> 20;
         let text = match self.retainer(group, cut.blocked, window, cx) {
-            _ if self.free_bytes() == 0 && (self.compaction.is_active() || account.needs_compaction(0)) => {
+            _ if self.wal_headroom() == 0 && (self.compaction.is_active() || account.needs_compaction(0)) => {
                 format!("{state}. Compaction is freeing {} MiB: wait, or {more_room}", account.dead >> 20)
             }
             // Only whole segments are freed.

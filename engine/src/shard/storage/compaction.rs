@@ -210,7 +210,7 @@ impl Storage {
         let mut trimmed = retaining.iter().filter(|idx| self.has_trim_request(**idx)).map(bounds);
         let is_awaited =
             trimmed.any(|(group, _, may_begin)| self.cut_anchor(group, may_begin).slot > group.retention.reclaimed_to);
-        let free = if is_for_trim { 0 } else { self.free_bytes() };
+        let free = if is_for_trim { 0 } else { self.wal_headroom() };
         // Windows keep a WAL just above `retain_mib`, where taking the account all the time would be in vain.
         let is_large = self.writer.bytes_live() > free.min(self.retain_bytes() / 4 * 5);
         let is_worthwhile = is_cheap

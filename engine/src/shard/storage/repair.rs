@@ -58,7 +58,7 @@ impl Group {
     fn first_start_from(&self, index: u64) -> u64 {
         // The slot of the last damaged entry.
         let slot = self.last_slot_before(index - 1).next();
-        let anchor = self.retention.anchors.first_from(slot, 0, u64::MAX);
+        let anchor = self.retention.anchors.first_durable_from(slot, u64::MAX);
         anchor.map_or(self.apply.next_index, |anchor| anchor.next_index).max(index)
     }
 }
@@ -285,7 +285,7 @@ impl Storage {
                 && let Some(slot) = damage.next_lacking(Slot::ZERO)
             {
                 let group = &groups[*idx];
-                let anchor = group.retention.anchors.first_from(slot, 0, u64::MAX);
+                let anchor = group.retention.anchors.first_durable_from(slot, u64::MAX);
                 return Some((group, anchor.map_or(group.apply.next_index, |anchor| anchor.next_index)));
             }
         }

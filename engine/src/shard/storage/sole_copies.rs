@@ -20,7 +20,7 @@ impl Group {
 }
 
 /// Records that this replica is about to let a peer's log begin at index `before`, after its damaged records.
-pub(super) fn claim(group: &mut Group, before: u64, cx: &mut Context, peers: &mut Peers) {
+pub(super) fn record(group: &mut Group, before: u64, cx: &mut Context, peers: &mut Peers) {
     if group.retention.pins.shared.sole_copies.add(cx.node, before) {
         tracing::warn!(group = group.ids.id, before, "only this node has the entries before this index");
         persist(group, cx);

@@ -99,7 +99,8 @@ impl Storage {
             || self.writer.oldest().is_some_and(|oldest| oldest.generation < self.space.shrink_before)
     }
 
-    /// Reclaims the oldest segment: deletes its file, or keeps it for reuse.
+    /// Reclaims the oldest segment: deletes its file, or keeps it for reuse. The caller has checked that the
+    /// segment has no live record (`retention.rs`). The file stays untouched until the superblock no longer names it.
     pub(super) fn reclaim_segment(&mut self, oldest: SegmentInfo, groups: &Groups) {
         assert!(oldest.sealed, "only sealed segments are reclaimed");
         self.scattered.forget(oldest.generation);
@@ -144,7 +145,7 @@ impl Storage {
     }
 
     /// The bytes by which the WAL may grow before compaction must have made room.
-    pub(super) fn free_bytes(&self) -> u64 {
+    pub(super) fn wal_headroom(&self) -> u64 {
         let is_pressed = self.is_full() || self.is_shrinking() || self.index_pressure() >= Pressure::High;
         if is_pressed { 0 } else { self.writer.bytes_max() - self.writer.bytes_live() }
     }

@@ -86,8 +86,10 @@ impl Writes {
         calls > 1 && (calls > self.admission.batch_entries_max || rewrites())
     }
 
-    /// Like [`Self::admit`], for a command that may free space. A full disk admits only
-    /// catalog commands, truncations, retention policies and the progress of archives.
+    /// Like [`Self::admit`], for a command that may free space. Otherwise a full shard could never recover.
+    ///
+    /// Such a command passes the limits of the WAL and of its index. It passes a full disk if it is a catalog's, or
+    /// [releases entries](crate::state::kind::releases_entries). The latter also passes a drop that waits for an archive.
     pub(crate) fn admit_command(
         &self,
         group: &Group,

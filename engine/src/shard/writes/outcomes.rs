@@ -91,9 +91,9 @@ impl Writes {
         group: &Group,
         applier: &Applier,
     ) {
-        let index = group.apply.next_index - 1;
+        let last_index = group.apply.next_index - 1;
         // No outcome overtakes a deferred one of its group.
-        if self.queues[idx].deferred_outcomes.is_empty() && !applier.awaits_machine(group, index) {
+        if self.queues[idx].deferred_outcomes.is_empty() && !applier.awaits_machine(group, last_index) {
             self.proposals.completions.push(Completion { run, idx, outcome });
             return;
         }
@@ -101,7 +101,7 @@ impl Writes {
         if self.queues[idx].deferred_outcomes.is_empty() {
             self.proposals.deferring.push(idx);
         }
-        self.queues[idx].deferred_outcomes.push_back(DeferredOutcome { index, run, outcome });
+        self.queues[idx].deferred_outcomes.push_back(DeferredOutcome { index: last_index, run, outcome });
     }
 
     /// Fails entries that were never proposed, while earlier ones may still be in flight.

@@ -316,7 +316,7 @@ impl Shard {
         kind_fields: Option<KindFields>,
         run: ProposalRun,
     ) -> Result<(), Rejected> {
-        let admitted = match kind_fields.filter(|fields| BatchKind::of(*fields).frees_space()) {
+        let admitted = match kind_fields.filter(|fields| BatchKind::of(*fields).passes_full_wal()) {
             Some(KindFields { client, .. }) => self.writes.admit_command(
                 &self.groups[idx],
                 releases_entries(client),
@@ -344,7 +344,8 @@ impl Shard {
     ) {
         let kind_fields = self.groups[idx].convert_session_id(kind_fields);
         let now_ns = self.cx.now_ns;
-        let bytes = entries.body_bytes() - 4;
+        // The entries may join a batch, which already has the count with which a body begins.
+        let bytes = entries.body_bytes() - size_of::<u32>();
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         if kind_fields.is_some() {
             // No other entries join this batch, so nothing needs to be copied.

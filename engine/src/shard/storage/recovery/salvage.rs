@@ -65,7 +65,8 @@ struct CatalogStates<'a> {
 }
 
 impl Salvager {
-    pub(crate) fn take(&mut self, found: Salvaged<'_>, recoverer: &mut Recoverer) {
+    /// Takes the next finding of the scan, in WAL order: a record, or damage between records.
+    pub(crate) fn on_finding(&mut self, found: Salvaged<'_>, recoverer: &mut Recoverer) {
         match found {
             Salvaged::Damage { generation, .. } => {
                 self.segments.insert(generation);

@@ -284,7 +284,7 @@ impl Storage {
         let slot = repair.damage.next_lacking(Slot::ZERO)?;
         let retention = &group.retention;
         let durable = self.writer.durable_through();
-        let anchors = [&retention.anchors, &retention.bases].map(|anchors| anchors.first_from(slot, 0, durable));
+        let anchors = [&retention.anchors, &retention.bases].map(|anchors| anchors.first_durable_from(slot, durable));
         let anchor = *anchors.into_iter().flatten().min_by_key(|anchor| anchor.slot)?;
         let voters = other_voters(group, cx);
         let has_trimmed = |node| repair.search.starts.get(node).is_some_and(|start| start.slot >= slot);

@@ -217,23 +217,26 @@ impl Shard {
         }
     }
 
-    /// Handles a lagging replica's request for a slot that awaits repair. Returns false if the slot does not, or if the
-    /// peer should be served as if the slot were trimmed. A peer that gets no response asks another replica.
-    pub(crate) fn withholds_damaged_slot(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) -> bool {
+    /// Handles a lagging replica's request for a slot that awaits repair. Returns whether the request is handled,
+    /// which may mean no response: the peer then asks another replica. Otherwise the slot counts as trimmed.
+    pub(crate) fn serve_damaged_slot(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) -> bool {
         let Self { cx, groups, peers, storage, .. } = self;
         let group = &groups[idx];
         let Some(state) = storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) else { return false };
+        // A checkpoint can replace the entries of such a group, so the peer waits only for a quick repair.
         if retention_policy(group, cx).is_none() {
             return state == RepairState::Pending;
         }
+        // Entries that only the log has are skipped only once no replica can have them. A state machine without
+        // checkpoints cannot skip any.
         if state == RepairState::Failed
             && !group.has_machine()
-            && let Some(anchor) = group.retention.anchors.first_from(slot, 0, storage.writer.durable_through())
+            && let Some(anchor) = group.retention.anchors.first_durable_from(slot, storage.writer.durable_through())
         {
             let location = anchor.location;
             let first_index = anchor.next_index;
             // The peer's log will begin after the damage, so this node may be the last with the earlier entries.
-            sole_copies::claim(&mut groups[idx], first_index, cx, peers);
+            sole_copies::record(&mut groups[idx], first_index, cx, peers);
             storage.read_disk(vec![location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
         true

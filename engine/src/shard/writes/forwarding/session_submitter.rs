@@ -228,7 +228,8 @@ impl SessionSubmitter {
         self.timeout_error = Some(reason);
     }
 
-    /// The next batch to send to the leader, copied into a `buffer`. A batch without a reply is resent after `timeout_ns`.
+    /// The next attempt to send to the leader: a request for a session, or a batch, copied into a `buffer`. The reply
+    /// names the attempt by its `number`. A batch without a reply is resent after `timeout_ns`.
     pub(super) fn next_attempt(
         &mut self,
         route: Route,
