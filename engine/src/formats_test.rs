@@ -248,6 +248,7 @@ fn backups_have_the_bytes_of_their_first_version() {
     let (kinds, headers) =
         (commands.map(BatchKind::Backup), commands.map(|command| BatchKind::Backup(command).kind_fields()));
     assert_eq!(headers.map(BatchKind::of), kinds);
+    let headers = headers.map(|fields| (fields.client, fields.sequence));
     let calls = [
         BackupCall::State { since: 2 },
         BackupCall::Checkpoint { index: 2 },

@@ -59,7 +59,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
         &[
             "platform",
             "marks",
-            "codec",
+            "padding",
             "checksum",
             "huge_pages",
             "buf",
@@ -239,7 +239,7 @@ fn the_libraries_use_plain_statements() {
             } else if line.contains(".for_each(") {
                 "use `for`"
             } else if line.starts_with('(') && line.contains(") = ")
-                || line.starts_with("let (") && line.contains(") = (")
+                || line.starts_with("let (") && line.contains(") = (") && !line.contains(" else ")
             {
                 "use one assignment in a statement"
             } else {

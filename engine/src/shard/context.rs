@@ -6,6 +6,7 @@
 pub(crate) mod counters;
 pub(crate) mod due;
 pub(crate) mod events;
+pub(crate) mod request_address;
 pub(crate) mod timeouts;
 
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use crate::config::Config;
 use crate::config::introductions::NodeRegistration;
 use crate::metrics::Phases;
 use crate::protocol::message::ClientRequest;
-use crate::shard::clients::replies::RequestAddress;
+use crate::shard::context::request_address::RequestAddress;
 use crate::state::cursors::SharedCursors;
 use crate::state::large::LargePermit;
 use counters::ShardCounters;

@@ -37,7 +37,7 @@ use crate::config::Config;
 use crate::data_dir::superblock::Superblock;
 use crate::protocol::log_requests::ShardStatistics;
 use crate::protocol::message::Response;
-use crate::shard::clients::replies::RequestAddress;
+use crate::shard::context::request_address::RequestAddress;
 use crate::state::large::LargeBudget;
 
 /// The tick interval while work is in progress. It drives timeouts.

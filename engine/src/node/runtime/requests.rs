@@ -15,7 +15,8 @@ use crate::protocol::log_requests::{LogReply, LogRequest, ShardStatistics};
 use crate::protocol::message::{ClientRequest, Response};
 use crate::protocol::v1::rejected;
 use crate::shard::Shard;
-use crate::shard::clients::replies::{Callback, RequestAddress};
+use crate::shard::clients::replies::Callback;
+use crate::shard::context::request_address::RequestAddress;
 use crate::shard::request::ShardRequest;
 use crate::shard::requests::translation::ClientCaller;
 

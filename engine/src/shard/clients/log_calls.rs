@@ -10,8 +10,8 @@ use crate::api::outcome::Overload;
 use crate::codec::wire::CLIENT_REPLY;
 use crate::codec::wire::log_calls::LogOutcome;
 use crate::protocol::submissions::SubmitResponse;
-use crate::shard::clients::replies::RequestAddress;
 use crate::shard::context::Context;
+use crate::shard::context::request_address::RequestAddress;
 
 impl Clients {
     /// A client cannot know the size of a query's response, and reserves no room for it. So that response stays out of

@@ -6,13 +6,14 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::replies::{Callback, RequestAddress};
+use super::replies::Callback;
 use super::submissions::submit_response;
 use crate::api::outcome::{Committed, ExecutedBatch};
 use crate::api::submit::SubmitError;
 use crate::protocol::bundles::join_tag;
 use crate::protocol::message::Response;
 use crate::protocol::submissions::{Answer, SubmitResponse};
+use crate::shard::context::request_address::RequestAddress;
 
 /// A state machine's result of up to this size may share a response. Even a whole bundle of them is below every limit.
 const SHARED_ANSWER_BYTES_MAX: usize = 1 << 10;

@@ -14,7 +14,7 @@ use crate::protocol::submissions::{
     ANSWERS_BYTES_MAX, Answer, FENCED, MERGED_ANSWERS_BYTES_MAX, RESPONSE_BYTES_MAX, SEALED, SubmitResponse,
 };
 use crate::protocol::v1::{ReplyV1, rejected};
-use crate::shard::clients::replies::RequestAddress;
+use crate::shard::context::request_address::RequestAddress;
 
 /// State machine responses may exceed one outbox's limit while the shard's outboxes total less than this.
 const OUTBOXES_BYTES_MAX: usize = 64 << 20;

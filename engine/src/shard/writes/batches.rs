@@ -18,7 +18,7 @@ use crate::api::outcome::{Epoch, Executed, ExecutedBatch, Outcome, ProposeError,
 use crate::api::responses::Responder;
 use crate::codec::wire::forwarding::Attempt;
 use crate::metrics::SlotTimes;
-use crate::shard::clients::replies::RequestAddress;
+use crate::shard::context::request_address::RequestAddress;
 use crate::state::kind::KindFields;
 use crate::state::large::LargePermit;
 use crate::state::requests::block::OpenBlock;

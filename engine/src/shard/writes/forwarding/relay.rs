@@ -14,7 +14,8 @@ use crate::api::limits::LOG_READS_MAX;
 use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::{CommittedEntries, ReadError, ReadPoint};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
-use crate::shard::clients::replies::{Callback, ReadRequest, RequestAddress};
+use crate::shard::clients::replies::{Callback, ReadRequest};
+use crate::shard::context::request_address::RequestAddress;
 use crate::shard::peers::{PeerConnection, Peers};
 use crate::state::large::LargePermit;
 

@@ -20,7 +20,7 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{AppliedRequest, Attempt, ForwardMessage, Verdict, unpack_answers};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
-use crate::shard::clients::replies::RequestAddress;
+use crate::shard::context::request_address::RequestAddress;
 use crate::shard::group::Group;
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch_bytes};
 use crate::shard::peers::PeerConnection;

@@ -74,7 +74,7 @@ mod tests {
     use super::super::{FRAME_WORTH_BYTES, Scheduler};
     use super::*;
     use crate::api::outcome::Committed;
-    use crate::shard::clients::replies::RequestAddress;
+    use crate::shard::context::request_address::RequestAddress;
     use crate::shard::tests::started_with;
     use crate::shard::writes::batches::{ProposalReply, ProposalRun};
     use crate::shard::writes::proposals::Completion;
