@@ -676,10 +676,11 @@ impl Shard {
         if let Message::PreVote { .. } = message {
             peers.relay_commit_index(&groups[idx], peer, cx);
         }
-        if leadership.withholds_message(&groups[idx], peer, &message, cx, peers, storage)
-            || !storage.has_disk_for(&groups[idx], &message, cx)
-        {
+        if leadership.withholds_message(&groups[idx], peer, &message, cx, peers, storage) {
             return;
+        }
+        if !storage.has_disk_for(&groups[idx], &message, cx) {
+            return catch_up.on_dropped_for_room(&groups[idx], member, &message);
         }
         if !storage.has_memory_for(&groups[idx], &message) {
             return mark(Mark::MemoryFull);
@@ -716,6 +717,7 @@ impl Shard {
             }
             return Ok(());
         }
+        let has_new_spare = matches!(done, DiskDone::Prepared { result: Ok(()), .. });
         for event in self.storage.on_write_done(done, &self.cx, &self.groups)? {
             match event {
                 WalEvent::Durable { through } => self.on_durable(through),
@@ -726,6 +728,9 @@ impl Shard {
                     }
                 }
             }
+        }
+        if has_new_spare {
+            self.resume_learners();
         }
         Ok(())
     }

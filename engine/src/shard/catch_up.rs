@@ -22,6 +22,8 @@ pub(crate) mod streams;
 
 use std::collections::BTreeMap;
 
+use synod_core::MemberId;
+
 use super::group::Group;
 use super::groups::column::Column;
 use crate::checkpoint::StoreOp;
@@ -44,6 +46,8 @@ pub(crate) struct CatchUp {
     fetches: BTreeMap<GroupIdx, CheckpointFetch>,
     divergence: Column<DivergenceCheck>,
     limit: CatchUpLimit,
+    /// The learners that have dropped a chosen value for lack of a spare segment, each with the value's sender.
+    awaiting_room: BTreeMap<GroupIdx, MemberId>,
     damage: CheckpointDamage,
     scrub: CheckpointScrub,
 }
@@ -59,6 +63,7 @@ impl CatchUp {
             divergence: Column::default(),
             checkpoints: Checkpoints::new(policy),
             limit: CatchUpLimit::new(rate),
+            awaiting_room: BTreeMap::new(),
             damage: CheckpointDamage::default(),
             scrub: CheckpointScrub::default(),
         }

@@ -13,6 +13,7 @@ use super::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
+use crate::state::payload::Payload;
 use crate::state::peer_idx::PeerIdx;
 
 /// A redirected learner asks another replica after this long without progress.
@@ -51,6 +52,13 @@ pub(crate) fn notify_learners(group: &Group, peers: &mut Peers) {
 }
 
 impl CatchUp {
+    /// Notes that a message was dropped for lack of disk space, if that interrupts a learner's catch-up.
+    pub(crate) fn on_dropped_for_room(&mut self, group: &Group, sender: MemberId, message: &Message<Payload>) {
+        if matches!(message, Message::Learned { .. }) && !group.replica.votes() {
+            self.awaiting_room.insert(group.idx, sender);
+        }
+    }
+
     /// Sends a learner's request to another replica too, if `source` has not helped: its checkpoints may fail or hang.
     pub(super) fn ask_elsewhere_if_stalled(
         &mut self,

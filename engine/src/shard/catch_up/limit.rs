@@ -489,6 +489,7 @@ impl CatchUp {
         self.limit.waiting.retain(|queued| *queued != idx);
         self.limit.in_flight.retain(|request| request.idx != idx);
         self.learning.reset(idx);
+        self.awaiting_room.remove(&idx);
         self.cancel_fetch(idx);
     }
 }

@@ -441,6 +441,14 @@ impl Shard {
         self.catch_up.ask_elsewhere_if_stalled(&self.groups[idx], source, &self.cx, &mut self.peers);
     }
 
+    /// Continues the learners that have waited for a spare segment. A learner that waited for its next poll instead
+    /// would fill only a few segments a second, and never catch up with a busy group.
+    pub(crate) fn resume_learners(&mut self) {
+        for (idx, source) in std::mem::take(&mut self.catch_up.awaiting_room) {
+            self.step_replica(idx, &[], |replica, out| replica.learn_now(source, out));
+        }
+    }
+
     /// Sends a peer about `bytes` of chosen values starting at `from`: from memory, or from the WAL if evicted.
     pub(crate) fn serve_learn(&mut self, idx: GroupIdx, peer: PeerIdx, from: Slot, bytes: usize) {
         if from <= self.groups[idx].replica.log().chosen() {
