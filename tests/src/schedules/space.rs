@@ -4,7 +4,7 @@ use synod::config::Retention;
 use synod::{Config, GroupId, Outcome, Overload, ProposeError, Rejection};
 
 use super::{Schedule, schedules};
-use crate::shards::{MS, Setup, Shards, answer};
+use crate::shards::{MS, Setup, Shards, answer, member};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 const ENTRY: [u8; 10_000] = [7; 10_000];
@@ -185,6 +185,22 @@ fn a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment() {
     assert!(bytes <= 16 * SEGMENT_BYTES, "node 3 has {bytes} bytes for no entries");
 }
 
+/// The learner's disk is small, so the learner takes no values beyond its spare segments.
+fn a_learner_that_keeps_its_reserve_catches_up_as_fast_as_it_gets_segments() {
+    let mut world = Shards::new(Setup { segment_bytes: SEGMENT_BYTES, ..Setup::default() }).led();
+    for _ in 0..300 {
+        append(&mut world, 1).unwrap();
+    }
+    let learner = world.join();
+    world.nodes[learner].disk.limit_bytes(256 * SEGMENT_BYTES);
+    world.nodes[learner].prepare_ms = 5;
+    world.introduce(0, member(4));
+    world.start(learner);
+    world.run_until(5000, |world| world.info(learner).next_index > 1);
+    world.run(1500);
+    assert_eq!(world.info(learner).next_index, 301);
+}
+
 fn a_large_entry_that_fills_the_disk_does_not_keep_it_full() {
     let setup = Setup { nodes: 1, segment_bytes: SEGMENT_BYTES, part_bytes: 16_000, ..Setup::default() };
     let mut world = Shards::new(setup).configured(|config| config.retain_mib = 0).led();
@@ -234,6 +250,7 @@ fn a_leader_refuses_what_full_voters_cannot_choose() {
 }
 
 pub(super) const SCHEDULES: &[Schedule] = schedules![
+    a_learner_that_keeps_its_reserve_catches_up_as_fast_as_it_gets_segments shows LearnersWaitForTheirNextPoll,
     a_large_entry_that_fills_the_disk_does_not_keep_it_full shows HalfEntriesWaitForRoom,
     summaries_larger_than_a_segment_take_a_bounded_share shows SummariesFillTheLog,
     sessions_are_refused_before_they_fill_the_log,

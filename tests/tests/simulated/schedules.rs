@@ -274,5 +274,6 @@ tests! {
     a_node_that_missed_a_drop_forgets_its_own_cursor,
     a_learner_of_an_idle_group_knows_its_leader_and_is_ready,
     a_node_that_missed_a_drop_does_not_bring_the_reader_back,
+    a_learner_that_keeps_its_reserve_catches_up_as_fast_as_it_gets_segments,
     a_large_entry_that_fills_the_disk_does_not_keep_it_full,
 }
