@@ -159,7 +159,7 @@ pub(crate) struct Shard {
 impl Shard {
     pub(crate) fn new(parts: ShardParts<'_>) -> Self {
         let cx = Context::new(parts.config, parts.shard, parts.shard_table, parts.seed);
-        let dynamic = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, (cx.shard_map, cx.shard));
+        let dynamic = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, cx.shard_map, cx.shard);
         let retention = RetentionState::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
         let groups = Groups::new(parts.groups, cx.shard_map, cx.shard);
         let mut leadership = Leadership::new(parts.clock_drift_percent);
@@ -467,7 +467,11 @@ impl Shard {
             self.perform_action(idx, action, received, &mut rearm);
         }
         self.actions = actions;
-        self.arm_timer(idx, rearm);
+        if rearm {
+            self.restart_timer(idx);
+        } else {
+            self.arm_timer(idx);
+        }
         self.leadership.end_election_if_decided(&self.groups[idx]);
         self.leadership.report_leader(&self.groups[idx], &mut self.cx);
     }
@@ -483,7 +487,7 @@ impl Shard {
                         writes.on_accepted(&groups[idx], batch.header(), cx.now_ns);
                     }
                 }
-                storage.persist(idx, (seq, chosen), &record, received, cx, &mut groups[idx]);
+                storage.persist(seq, chosen, &record, received, cx, &mut groups[idx]);
             }
             Action::Send { to, message: accept @ Message::Accept { .. } } => {
                 storage.send_accept(&mut groups[idx], to, accept, peers)
@@ -741,7 +745,7 @@ impl Shard {
         self.cx.started = true;
         self.install_local_checkpoints();
         for idx in self.groups.indexes() {
-            self.arm_timer(idx, true);
+            self.restart_timer(idx);
         }
     }
 

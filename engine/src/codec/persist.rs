@@ -93,12 +93,14 @@ impl Summary {
 /// Marks a summary as *interim*: it only limits what damage can hide, and no segment is reclaimed on its account.
 /// Earlier releases ignore the mark.
 pub(crate) fn interim_header(mut summary: RecordHeader) -> RecordHeader {
-    summary.numbers[6] = 1;
+    let [.., interim] = &mut summary.numbers;
+    *interim = 1;
     summary
 }
 
 pub(crate) fn is_interim(summary: &RecordHeader) -> bool {
-    summary.numbers[6] == 1
+    let [.., interim] = summary.numbers;
+    interim == 1
 }
 
 /// The apply state at the start of a compacted log. The values after it are [`KEPT`](kept_header) records. If `known`
@@ -139,7 +141,8 @@ pub(crate) fn page_record(uid: u128, page: &Page) -> (RecordHeader, Vec<u8>) {
 
 /// Decodes a [`page_record`].
 pub(crate) fn page_of(header: &RecordHeader, body: &[u8]) -> Option<Page> {
-    Page::decode(header.numbers[2]..header.numbers[3], body)
+    let [_, _, first_index, end_index, ..] = header.numbers;
+    Page::decode(first_index..end_index, body)
 }
 
 /// Marks a group's arrival in this WAL by migration `number`. It invalidates the group's earlier records.

@@ -196,9 +196,23 @@ fn header_with(
     }
 }
 
+/// The slot of a record that holds a value or an apply state.
+#[inline(always)]
+pub(crate) fn record_slot(header: &RecordHeader) -> Slot {
+    let [slot, ..] = header.numbers;
+    Slot(slot)
+}
+
+/// The [packed](Ballot::pack) ballot of a record that holds a value.
+pub(crate) fn packed_ballot(header: &RecordHeader) -> u64 {
+    let [_, ballot, ..] = header.numbers;
+    ballot
+}
+
 /// The sender's commit index in a `LEARNED` record; 0 if absent.
 pub(crate) fn value_chosen(header: &RecordHeader) -> Slot {
-    Slot(header.numbers[4])
+    let [_, _, _, _, chosen, ..] = header.numbers;
+    Slot(chosen)
 }
 
 /// Appends a chosen value to a catch-up response that ends at slot `through`. `chosen` is the sender's commit index.

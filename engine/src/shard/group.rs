@@ -32,7 +32,7 @@ use crate::state::requests::table::RequestTable;
 use checkpoints::GroupCheckpoints;
 use delivery::GroupDelivery;
 use routes::VoterRoutes;
-use stored::{GroupRecords, GroupRetention};
+use stored::{GroupRecords, GroupRetention, LogExtent};
 
 /// How a group came to exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -171,13 +171,12 @@ impl Group {
         )
     }
 
-    /// A static group whose WAL holds the slots after `reclaimed_to`, and whose state machine was restored up to index
-    /// `restored`.
+    /// A static group whose state machine was restored up to index `restored`.
     pub(crate) fn new(
         ids: GroupIds,
         replica: Replica<Payload>,
         apply: ApplyState,
-        (indexes, reclaimed_to): (Indexes, Slot),
+        log: LogExtent,
         machine: Option<Box<dyn StateMachine>>,
         checkpoints: GroupCheckpoints,
         restored: u64,
@@ -195,9 +194,9 @@ impl Group {
             delivery: GroupDelivery::new(machine, apply.next_index, restored),
             replica,
             apply,
-            indexes,
+            indexes: log.indexes,
             checkpoints,
-            retention: GroupRetention::new(reclaimed_to),
+            retention: GroupRetention::new(log.reclaimed_to),
             requests: RequestTable::default(),
             migration: 0,
             incarnation: 0,

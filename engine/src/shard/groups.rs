@@ -297,16 +297,19 @@ impl Groups {
         self.tombstones.push(idx);
     }
 
-    /// Freezes a group while it migrates to another shard, or thaws it.
-    pub(crate) fn set_frozen(&mut self, idx: GroupIdx, frozen: bool) {
-        debug_assert!(frozen || !self[idx].is_vacant(), "no lookup returns a tombstone");
-        self[idx].frozen = frozen;
+    /// Freezes a group while it migrates to another shard.
+    pub(crate) fn freeze(&mut self, idx: GroupIdx) {
+        self[idx].frozen = true;
         let uid = self[idx].ids.uid;
-        if frozen {
-            self.by_uid.remove(&uid);
-        } else {
-            self.by_uid.insert(uid, idx);
-        }
+        self.by_uid.remove(&uid);
+    }
+
+    /// Undoes [`Self::freeze`].
+    pub(crate) fn thaw(&mut self, idx: GroupIdx) {
+        debug_assert!(!self[idx].is_vacant(), "no lookup returns a tombstone");
+        self[idx].frozen = false;
+        let uid = self[idx].ids.uid;
+        self.by_uid.insert(uid, idx);
     }
 
     /// Drops all groups, and with them the callers that wait there. The table must not be used afterwards.

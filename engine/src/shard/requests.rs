@@ -19,7 +19,7 @@ pub(crate) mod translation;
 
 use super::Shard;
 use super::catalog::handle_commands::HandleCommand;
-use super::catalog::lookups::needs_lookup;
+use super::catalog::lookups::{LookupTarget, needs_lookup};
 use super::catalog::migration::MigrationBody;
 use super::clients::replies::ReadRequest;
 use super::leadership::membership::membership;
@@ -45,17 +45,17 @@ impl Shard {
             ShardRequest::Submit(ref submission) => self.writes.scheduler.on_proposals(submission.calls()),
             _ => {}
         }
-        if let Some((uid, deadline_ns)) = needs_lookup(group, &request, &self.cx, &self.groups) {
-            return self.start_lookup(group, request, uid, deadline_ns);
+        if let Some(target) = needs_lookup(group, &request, &self.cx, &self.groups) {
+            return self.start_lookup(target, request);
         }
         self.dispatch(group, request);
     }
 
     /// Holds a request until its lookup has ended, or rejects the request if too many wait.
-    fn start_lookup(&mut self, group: GroupId, request: ShardRequest, uid: Option<u128>, deadline_ns: u64) {
+    fn start_lookup(&mut self, target: LookupTarget, request: ShardRequest) {
         let Self { cx, groups, peers, reads, catalog, clients, .. } = self;
         cx.due.mark(Part::Catalog);
-        match catalog.lookups.start((group, request), (uid, deadline_ns), cx, groups, peers, reads) {
+        match catalog.lookups.start(target, request, cx, groups, peers, reads) {
             None => {}
             Some(ShardRequest::Submit(mut submission)) => submission.fail(Overload::Group.rejection().into()),
             Some(ShardRequest::LogCall(request)) => self.respond_to(request.caller, Overload::Group.rejection().into()),

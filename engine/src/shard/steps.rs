@@ -82,7 +82,7 @@ impl Shard {
             }
         }
         if self.leadership.timer(idx) != Timer::Progress {
-            self.arm_timer(idx, false);
+            self.arm_timer(idx);
         }
         Some(())
     }

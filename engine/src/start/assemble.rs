@@ -26,6 +26,7 @@ use crate::shard::catalog::openings::OldData;
 use crate::shard::catch_up::checkpoints::CheckpointPolicy;
 use crate::shard::catch_up::limit::RateLimit;
 use crate::shard::group::checkpoints::GroupCheckpoints;
+use crate::shard::group::stored::LogExtent;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::storage::cache::MemoryLimits;
 use crate::shard::storage::recovery::salvage::Salvager;
@@ -161,7 +162,7 @@ fn replay(
     let migrated = migrated_dynamic_groups(&spec.moved, config.shard_map(), spec.shard);
     let groups =
         spec.groups.iter().map(|id| (*id, Slot::ZERO)).chain(migrated.map(|(moved, slot, _)| (moved.group, slot)));
-    salvager.check_votes(&recoverer, (config, spec.shard), groups.collect(), &spec.shard_table).map_err(|loss| {
+    salvager.check_votes(&recoverer, config, spec.shard, groups.collect(), &spec.shard_table).map_err(|loss| {
         AssembleError::Damaged(format!("{damage}. {loss}, so this log must never be used for voting again"))
     })?;
     salvager.scan_gaps_for_records(source, &recovery).map_err(|error| AssembleError::Refused(error.to_string()))?;
@@ -254,8 +255,9 @@ impl GroupBuilder<'_> {
         let (state, mut recovered) =
             self.recoverer.finish(id, uid).map_err(|error| AssembleError::Damaged(error.to_string()))?;
         if let Some(salvager) = &mut self.salvager {
-            let wal = (self.oldest_generation, config.is_witness(config.node));
-            self.damage.push((uid, salvager.finish(uid, &mut recovered, &mut self.recoverer.index, wal)));
+            let is_witness = config.is_witness(config.node);
+            let index = &mut self.recoverer.index;
+            self.damage.push((uid, salvager.finish(uid, &mut recovered, index, self.oldest_generation, is_witness)));
         }
         let catalog = recovered.apply.catalog.clone();
         let replica = factory.replica(replica_in(factory.replica_id(uid, home), incarnation), genesis, state);
@@ -276,7 +278,7 @@ impl GroupBuilder<'_> {
         let copied = recovered.copied;
         let anchors = recovered.anchors;
         let bases = recovered.bases;
-        let log = (recovered.indexes, recovered.reclaimed_to);
+        let log = LogExtent { indexes: recovered.indexes, reclaimed_to: recovered.reclaimed_to };
         let group = Group::new(ids, replica, recovered.apply, log, machine, checkpoints, restored);
         let mut group = Group { kind, migration, incarnation, requests: recovered.requests, ..group };
         group.records.resume(written, counted);

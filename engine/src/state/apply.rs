@@ -438,7 +438,7 @@ impl ApplyState {
     /// Exactly-once: within a session only the next sequence number takes effect.
     fn append_in(&mut self, session: SessionId, sequence: SequenceNumber, slot: Slot, batch: &BatchHeader) -> Effect {
         let first_index = self.next_index;
-        match self.sessions.append(session, sequence, batch.entries, (slot, first_index)) {
+        match self.sessions.append(session, sequence, batch.entries, slot, first_index) {
             SequenceCheck::Next => Effect::Entries { first_index },
             SequenceCheck::Duplicate(position) => Effect::Duplicate(position),
             SequenceCheck::Gap => Effect::OutOfSession,

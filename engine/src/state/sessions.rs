@@ -186,7 +186,8 @@ impl Sessions {
         id: SessionId,
         sequence: SequenceNumber,
         entries: u32,
-        (slot, first_index): (Slot, u64),
+        slot: Slot,
+        first_index: u64,
     ) -> SequenceCheck {
         let Some(session) = self.get_mut(id) else { return SequenceCheck::Unknown };
         session.used = slot.0;

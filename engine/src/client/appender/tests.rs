@@ -52,8 +52,7 @@ impl Log {
     fn apply(&mut self, sequence: u64, entries: &Entries) -> ReplyV1 {
         self.slot += 1;
         let (count, first_index) = (entries.len() as u32, self.entries.len() as u64 + 1);
-        match self.sessions.append(SessionId(SESSION), SequenceNumber(sequence), count, (Slot(self.slot), first_index))
-        {
+        match self.sessions.append(SessionId(SESSION), SequenceNumber(sequence), count, Slot(self.slot), first_index) {
             SequenceCheck::Next => {
                 self.batches += 1;
                 self.entries.extend(entries.iter().map(<[u8]>::to_vec));

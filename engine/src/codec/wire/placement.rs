@@ -18,17 +18,21 @@ pub(crate) const GREETING: u128 = 0;
 
 /// Appends a greeting. The first release ignores it as a record of an unknown group.
 pub(crate) fn append_greeting(out: &mut Vec<u8>, lacks_initial_members: bool) {
-    append_record(out, &plain_header(kind::RESIGN, GREETING, [1, lacks_initial_members.into(), 0, 0, 0, 0, 0]), &[]);
+    let keeps_roster = 1;
+    let numbers = [keeps_roster, lacks_initial_members.into(), 0, 0, 0, 0, 0];
+    append_record(out, &plain_header(kind::RESIGN, GREETING, numbers), &[]);
 }
 
 /// Whether a greeting's sender keeps a [roster](crate::api::roster). Earlier releases send 0, and ignore the number.
 pub(crate) fn announces_roster(greeting: &RecordHeader) -> bool {
-    greeting.numbers[0] > 0
+    let [keeps_roster, ..] = greeting.numbers;
+    keeps_roster > 0
 }
 
 /// Whether a greeting's sender asks for [`PlacementMessage::InitialMembers`]. Earlier releases never do.
 pub(crate) fn lacks_initial_members(greeting: &RecordHeader) -> bool {
-    greeting.numbers[1] > 0
+    let [_, lacks_members, ..] = greeting.numbers;
+    lacks_members > 0
 }
 
 /// The placement settings in a node's config.

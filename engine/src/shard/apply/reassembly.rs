@@ -9,6 +9,7 @@ use super::Applier;
 use crate::api::batch::Entries;
 use crate::api::limits::{GATHER_PARTS_PER_TURN, LARGE_READS_MAX};
 use crate::api::reads::{CommittedEntries, ReadError};
+use crate::codec::wire::record_slot;
 use crate::marks::{Mark, mark};
 use crate::shard::clients::Clients;
 use crate::shard::clients::replies::ReadRequest;
@@ -78,7 +79,7 @@ impl Reassembly {
 /// The payload of a WAL record, if the record is the large entry's part in `slot`.
 pub(crate) fn part_payload(record: &[u8], slot: Slot) -> Option<&[u8]> {
     let (header, body) = split_value_record(record)?;
-    (header.flags == PART && header.numbers[0] == slot.0).then_some(body)
+    (header.flags == PART && record_slot(&header) == slot).then_some(body)
 }
 
 impl Applier {

@@ -36,6 +36,7 @@ use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Context;
 use crate::shard::context::due::Part;
 use crate::shard::group::checkpoints::GroupCheckpoints;
+use crate::shard::group::stored::LogExtent;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::storage::Storage;
@@ -91,7 +92,7 @@ impl GroupFactory {
             window_bytes: 1,
         };
         let replica = Replica::new(config, Recovered::default());
-        let log = Default::default();
+        let log = LogExtent::default();
         let tombstone = Group::new(ids, replica, ApplyState::default(), log, None, GroupCheckpoints::default(), 0);
         Group { kind: GroupKind::Vacant, ..tombstone }
     }
@@ -195,7 +196,8 @@ impl DynamicGroups {
         factory: GroupFactory,
         groups: &[Group],
         entries: &[MigratedGroup],
-        (shard_map, shard): (ShardMap, usize),
+        shard_map: ShardMap,
+        shard: usize,
     ) -> Self {
         let key = |entry: &MigratedGroup| CreationKey::new(shard_map.catalog(entry.group), entry.made());
         let migrated =
@@ -358,7 +360,7 @@ impl Catalog {
         let replica = factory.replica(replica_id, genesis, Recovered::default());
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), None);
         let ids = GroupIds { id, uid, home };
-        let log = Default::default();
+        let log = LogExtent::default();
         let mut group = Group::new(ids, replica, ApplyState::default(), log, machine, checkpoints, 0);
         group.kind = kind;
         group.incarnation = incarnation;
@@ -422,7 +424,8 @@ impl Catalog {
         let id = command.change.group();
         let catalog = &groups[command.catalog].apply.catalog;
         let outcome = *command.outcome.lock().expect("no holder panics");
-        let describe = |slot, dropping| describe_group(id, slot, dropping, cx);
+        let describe_live = |slot| describe_group(id, slot, false, cx);
+        let describe_ending = |slot| describe_group(id, slot, true, cx);
         match (outcome, command.created_slot) {
             (Some(Err(ProposeError::Rejected(rejection))), _) => Some(Err(rejection.into())),
             (Some(Err(ProposeError::Superseded)), _) => Some(Err(GroupError::Superseded)),
@@ -430,7 +433,7 @@ impl Catalog {
             (Some(Ok(done)), created) if matches!(command.change, GroupChange::Migrate(..)) => {
                 let placed = catalog.placed_by(id, created).is_some_and(|slot| slot.0 >= done.slot);
                 if placed {
-                    Some(Ok(describe(created.unwrap_or(Slot::ZERO), false)))
+                    Some(Ok(describe_live(created.unwrap_or(Slot::ZERO))))
                 } else if created.is_some() {
                     Some(Err(GroupError::UnknownGroup(id)))
                 } else {
@@ -444,7 +447,7 @@ impl Catalog {
                 if !timed_out && self.is_opening(id) {
                     return None;
                 }
-                Some(Ok(describe(Slot(done.slot), false)))
+                Some(Ok(describe_live(Slot(done.slot))))
             }
             (Some(Ok(_)), None) if catalog.find(id).is_some() => Some(Err(GroupError::Exists(id))),
             (Some(Ok(_)), None) if catalog.is_full() => Some(Err(GroupError::TooMany)),
@@ -460,7 +463,7 @@ impl Catalog {
                 if !timed_out && self.is_about_to_delete(id, groups) {
                     return None;
                 }
-                Some(Ok(describe(created, true)))
+                Some(Ok(describe_ending(created)))
             }
             (Some(Ok(_)), Some(_)) => timed_out.then_some(Err(GroupError::Ending)),
             (None, _) => timed_out.then_some(Err(GroupError::Unknown)),

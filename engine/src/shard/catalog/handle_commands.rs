@@ -18,6 +18,13 @@ use crate::shard::groups::Groups;
 /// Filled by a callback, which cannot reach the shard.
 type Cell<T> = Arc<OnceLock<T>>;
 
+/// Where the catalog's leader is for one attempt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leader {
+    Local,
+    Remote,
+}
+
 enum Stage {
     /// The next attempt is due at this time. The call ends with `obstacle` if its deadline comes first.
     Paused {
@@ -26,7 +33,7 @@ enum Stage {
     },
     Attempting {
         outcome: Cell<CommandOutcome>,
-        is_remote: bool,
+        leader: Leader,
     },
     /// Another node has decided, and a read of the catalog brings this node up to date.
     CatchingUp {
@@ -70,10 +77,10 @@ impl HandleCommand {
     }
 
     /// Begins an attempt, and returns the callback for its outcome.
-    pub(crate) fn begin_attempt(&mut self, is_remote: bool) -> Callback<CommandOutcome> {
+    pub(crate) fn begin_attempt(&mut self, leader: Leader) -> Callback<CommandOutcome> {
         let outcome = Cell::default();
         self.attempts += 1;
-        self.stage = Stage::Attempting { outcome: Arc::clone(&outcome), is_remote };
+        self.stage = Stage::Attempting { outcome: Arc::clone(&outcome), leader };
         fill(outcome)
     }
 
@@ -89,13 +96,15 @@ impl HandleCommand {
             Stage::Paused { obstacle, .. } if is_over && self.attempts > 0 => Step::Respond(obstacle.clone()),
             Stage::Paused { until_ns, .. } if now_ns < *until_ns => Step::Wait,
             Stage::Paused { .. } => Step::Attempt,
-            Stage::Attempting { outcome, is_remote } => match outcome.get().cloned() {
+            Stage::Attempting { outcome, leader } => match outcome.get().cloned() {
                 None => Step::Wait,
                 Some(obstacle) if self.is_transient(&obstacle) => {
                     self.stage = Stage::Paused { until_ns: now_ns + RETRY_NS, obstacle };
                     Step::Wait
                 }
-                Some(outcome) if *is_remote && outcome != CommandOutcome::Failed(GroupError::Unknown) => {
+                Some(outcome)
+                    if *leader == Leader::Remote && outcome != CommandOutcome::Failed(GroupError::Unknown) =>
+                {
                     let is_read = Cell::default();
                     self.stage = Stage::CatchingUp { outcome, is_read: Arc::clone(&is_read) };
                     Step::ReadCatalog(fill(is_read))

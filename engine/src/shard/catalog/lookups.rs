@@ -53,13 +53,16 @@ pub(crate) struct Lookups {
     bytes: usize,
 }
 
-/// The uid that a call is bound to and its deadline, if the call needs a lookup and has time for one.
-pub(crate) fn needs_lookup(
+/// The group that a call waits for, and the call's deadline.
+pub(crate) struct LookupTarget {
     id: GroupId,
-    request: &ShardRequest,
-    cx: &Context,
-    groups: &Groups,
-) -> Option<(Option<u128>, u64)> {
+    /// The group that the call is bound to.
+    uid: Option<u128>,
+    deadline_ns: u64,
+}
+
+/// The target of a call's lookup, if the call needs a lookup and has time for one.
+pub(crate) fn needs_lookup(id: GroupId, request: &ShardRequest, cx: &Context, groups: &Groups) -> Option<LookupTarget> {
     let (uid, deadline_ns) = match request {
         _ if id <= cx.shard_map.groups || id >= CATALOG_IDS_START || cx.stopping => return None,
         ShardRequest::Submit(submission) => (submission.binding().uid(), submission.deadline_ns()),
@@ -73,7 +76,7 @@ pub(crate) fn needs_lookup(
     if is_known(id, uid, cx, groups) || deadline_ns <= cx.now_ns {
         return None;
     }
-    Some((uid, deadline_ns))
+    Some(LookupTarget { id, uid, deadline_ns })
 }
 
 /// Whether the shard can serve or redirect a call without a lookup.
@@ -121,13 +124,14 @@ impl Lookups {
     /// Starts a lookup. Returns the request if too many wait.
     pub(crate) fn start(
         &mut self,
-        (id, request): (GroupId, ShardRequest),
-        (uid, deadline_ns): (Option<u128>, u64),
+        target: LookupTarget,
+        request: ShardRequest,
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
         reads: &mut Reads,
     ) -> Option<ShardRequest> {
+        let LookupTarget { id, uid, deadline_ns } = target;
         if self.waiting.len() >= LOOKUPS_MAX
             || self.bytes + request.weight() > cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX)
         {
@@ -138,7 +142,7 @@ impl Lookups {
         if let Some((catalog, _)) = groups.catalog_of(id) {
             let is_read = Arc::clone(&is_read);
             let reply = IndexReadReply::Callback(Box::new(move |_| is_read.store(true, Ordering::Relaxed)));
-            if !reads.start_own_read(catalog, (deadline_ns, reply), cx, groups, peers) {
+            if !reads.start_own_read(catalog, deadline_ns, reply, cx, groups, peers) {
                 return Some(request);
             }
         }

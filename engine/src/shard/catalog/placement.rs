@@ -121,18 +121,22 @@ impl Catalog {
         self.placing.changed.extend(groups.listings.ids());
         for idx in groups.indexes() {
             if groups[idx].kind == GroupKind::Catalog {
-                self.schedule_placed(idx, true, groups, peers);
+                self.schedule_placed(idx, groups, peers);
             }
         }
     }
 
-    /// Schedules reconciliation of a catalog's last changed group, or of `all` its groups placed on specific nodes.
-    pub(crate) fn schedule_placed(&mut self, catalog_idx: GroupIdx, all: bool, groups: &Groups, peers: &mut Peers) {
+    /// Schedules reconciliation of all of a catalog's groups that are placed on specific nodes.
+    pub(crate) fn schedule_placed(&mut self, catalog_idx: GroupIdx, groups: &Groups, peers: &mut Peers) {
+        let Some(placements) = groups[catalog_idx].apply.catalog.placements() else { return };
+        self.placing.changed.extend(placements.groups.keys());
+        self.schedule_last_placed(catalog_idx, groups, peers);
+    }
+
+    /// Schedules reconciliation of a catalog's last changed group.
+    pub(crate) fn schedule_last_placed(&mut self, catalog_idx: GroupIdx, groups: &Groups, peers: &mut Peers) {
         let Some(placements) = groups[catalog_idx].apply.catalog.placements() else { return };
         self.placing.changed.insert(placements.last);
-        if all {
-            self.placing.changed.extend(placements.groups.keys());
-        }
         if !self.placing.in_use {
             self.placing.in_use = true;
             peers.broadcast_placement(&PlacementMessage::Stays(Vec::new()));

@@ -95,7 +95,7 @@ impl Shard {
 
     fn reconcile_catalog(&mut self, number: u64, catalog_idx: GroupIdx) {
         let Self { cx, groups, peers, .. } = self;
-        self.catalog.schedule_placed(catalog_idx, true, groups, peers);
+        self.catalog.schedule_placed(catalog_idx, groups, peers);
         let Catalog { dynamic, migrations, .. } = &mut self.catalog;
         let ApplyState { slot: applied, catalog, .. } = &groups[catalog_idx].apply;
         let keys = CreationKey::all_in(number);
@@ -182,7 +182,7 @@ impl Shard {
         self.connect_group(idx);
         self.reads.audit_machine(idx, &self.cx, &self.groups, &mut self.peers);
         if self.cx.started {
-            self.arm_timer(idx, true);
+            self.restart_timer(idx);
         }
         let Group { ids: GroupIds { id, uid, .. }, incarnation, .. } = self.groups[idx];
         if incarnation == 0 {

@@ -10,7 +10,7 @@ use crate::checkpoint::format::FormatError;
 use crate::checkpoint::{CheckpointInfo, FetchId, StoreOp};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::persist::base_of;
-use crate::codec::wire::{self, value_with};
+use crate::codec::wire::{self, record_slot, value_with};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -184,7 +184,7 @@ pub(crate) fn on_learn_read(
         };
         let Some((header, body)) = split_value_record(&record).filter(|(header, _)| header.uid == uid) else { break };
         let Ok(value) = value_with(&header, body, PayloadLocation::Owned(body.into())) else { break };
-        values.push((Slot(header.numbers[0]), value));
+        values.push((record_slot(&header), value));
     }
     if values.len() == count {
         values.extend(cached);

@@ -223,7 +223,7 @@ impl Shard {
                         if was_queued && let Some(to) = group.replica.learning_source() {
                             mark(Mark::LearnHurries);
                             self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
-                            self.arm_timer(idx, true);
+                            self.restart_timer(idx);
                         }
                     }
                     Pacing::Urgent if is_from_leader && !stalled => *pacing = Pacing::Throttled,
@@ -249,7 +249,7 @@ impl Shard {
             state.queued = false;
             if let Some(to) = source {
                 self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
-                self.arm_timer(idx, true);
+                self.restart_timer(idx);
             } else if state.pacing == Pacing::Queued {
                 state.pacing = Pacing::Throttled;
             }

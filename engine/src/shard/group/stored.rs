@@ -11,6 +11,23 @@ use crate::api::machine::StateMachine;
 use crate::state::anchors::{Anchors, WRITTEN_AT_START};
 use crate::state::compacted::Copied;
 use crate::state::cursors::SharedCursors;
+use crate::state::indexes::Indexes;
+
+/// The part of a group's log that the WAL holds when the group starts on a shard.
+#[derive(Default)]
+pub(crate) struct LogExtent {
+    pub(crate) indexes: Indexes,
+    /// The WAL holds the slots after this one.
+    pub(crate) reclaimed_to: Slot,
+}
+
+/// Slots that were appended again, in WAL frames that may not be durable.
+#[derive(Clone, Copy)]
+pub(crate) struct Reappended {
+    pub(crate) lowest: Slot,
+    /// The id of the last such frame.
+    pub(crate) last_frame: u64,
+}
 
 /// Which of a group's records are appended, and which are durable.
 #[derive(Default)]
@@ -26,9 +43,8 @@ pub(crate) struct GroupRecords {
     pub(crate) last_frame: u64,
     /// The highest slot with a WAL record.
     pub(crate) last_recorded: Slot,
-    /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
-    /// cannot be read back until that frame is durable.
-    pub(crate) reappended: Option<(Slot, u64)>,
+    /// A re-appended value cannot be read back until its frame is durable.
+    pub(crate) reappended: Option<Reappended>,
     /// The state machine's on-disk formats that no entry has needed since startup, if there are any.
     pub(crate) unused_formats: Option<Box<Formats>>,
     pub(crate) index_row: RowHint,
@@ -66,9 +82,31 @@ impl GroupRecords {
 pub(crate) struct UnreadEntries {
     /// All entries before this index were read on this node.
     pub(crate) next: u64,
-    /// The half-open range of indexes deleted unread since the last report; zeros for none.
-    pub(crate) lost: (u64, u64),
+    /// The entries that were deleted unread since the last report.
+    pub(crate) lost: LostEntries,
     pub(crate) reported_ns: u64,
+}
+
+/// A half-open range of indexes; zeros for none.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct LostEntries {
+    pub(crate) first: u64,
+    pub(crate) end: u64,
+}
+
+/// A result of `Storage::last_old_copy`, with the arguments for which it holds.
+#[derive(Clone, Copy)]
+pub(crate) struct OldCopy {
+    pub(crate) generation: u64,
+    pub(crate) to: Slot,
+    pub(crate) last: Slot,
+}
+
+/// The end of a group's log at one time.
+#[derive(Clone, Copy)]
+pub(crate) struct EndSample {
+    pub(crate) next_index: u64,
+    pub(crate) taken_ns: u64,
 }
 
 /// Where a group's log begins in the WAL, and what keeps it from being trimmed.
@@ -80,8 +118,8 @@ pub(crate) struct GroupRetention {
     pub(crate) anchors: Anchors,
     pub(crate) bases: Anchors,
     pub(crate) copied: Copied,
-    /// Caches `Storage::last_old_copy`: (segment generation, last copied slot, result).
-    pub(crate) old_copy: Cell<Option<(u64, Slot, Slot)>>,
+    /// Caches `Storage::last_old_copy`.
+    pub(crate) old_copy: Cell<Option<OldCopy>>,
     /// Segments before this generation hold no records of the group.
     pub(crate) first_generation: u64,
     /// Entries before this index were trimmed on request and may be reclaimed.
@@ -90,8 +128,8 @@ pub(crate) struct GroupRetention {
     pub(crate) unread: UnreadEntries,
     /// Readers' pins, by name. Each retains the log from an index on.
     pub(crate) pins: Pins,
-    /// A sample of the log's end, and its time. The next sample is taken once the archive has reached this one.
-    pub(crate) archive_lag: Option<(u64, u64)>,
+    /// The next sample is taken once the archive has reached this one.
+    pub(crate) archive_lag: Option<EndSample>,
     /// The generation of the segment whose unchosen values were last re-appended.
     pub(crate) rewritten_for: u64,
     /// The state machine's next entry is in a damaged record.

@@ -70,6 +70,24 @@ pub(crate) struct LeasePromise {
     until_ns: u64,
 }
 
+/// A peer's request that this voter confirm the peer's leadership of one group.
+pub(crate) struct ConfirmationRequest {
+    pub(crate) peer: PeerIdx,
+    pub(crate) ballot: Ballot,
+    pub(crate) wants_promise: bool,
+}
+
+/// A voter's confirmation of `ballot` in a ReadIndex round.
+pub(crate) struct Confirmation {
+    pub(crate) peer: PeerIdx,
+    pub(crate) ballot: Ballot,
+    pub(crate) round: u64,
+    /// When this leader sent the round.
+    pub(crate) sent_ns: u64,
+    /// The grant id of the voter's lease promise, if it made one.
+    pub(crate) promised_under: Option<u64>,
+}
+
 /// What a peer has confirmed to the leader of a ballot.
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerConfirmation {
@@ -315,17 +333,19 @@ impl Leadership {
         self.lease_state(group, peers).is_some_and(|state| !state.given_up)
     }
 
-    /// Confirms a peer's leadership, and makes a lease promise if it `wants_promise`. Returns whether it made one,
-    /// or `None` if this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
+    /// Confirms a peer's leadership, and makes a lease promise if the peer wants one. Returns whether it made one,
+    /// or `None` if this voter cannot confirm that the ballot is the peer's and its own promised ballot.
     pub(crate) fn confirm_leader(
         &mut self,
         group: &Group,
-        (peer, ballot): (PeerIdx, Ballot),
-        wants_promise: bool,
+        request: ConfirmationRequest,
         cx: &Context,
         peers: &Peers,
         storage: &Storage,
     ) -> Option<bool> {
+        let ConfirmationRequest { peer, ballot, wants_promise } = request;
+        // A voter that has promised a higher ballot may have elected another leader, and a voter that has lost votes
+        // may have forgotten such a promise.
         let is_current = ballot.member() == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
         if !is_current || !group.replica.votes() || storage.has_lost_votes() {
             return None;
@@ -340,17 +360,15 @@ impl Leadership {
         Some(promises)
     }
 
-    /// Records a voter's confirmation of `ballot` in a ReadIndex round. `promised_under` is the grant id of its lease
-    /// promise, if it made one.
+    /// Records a voter's confirmation, and its lease promise if it made one.
     pub(crate) fn on_leader_confirmed(
         &mut self,
         group: &Group,
-        (peer, ballot): (PeerIdx, Ballot),
-        (round, sent_ns): (u64, u64),
-        promised_under: Option<u64>,
+        confirmation: Confirmation,
         cx: &Context,
         peers: &Peers,
     ) {
+        let Confirmation { peer, ballot, round, sent_ns, promised_under } = confirmation;
         let Some(state) = self.lease_state(group, peers) else { return };
         // A late response for another ballot proves nothing, and a send time in the future is not from this process.
         if state.ballot != ballot || sent_ns > cx.now_ns {

@@ -35,8 +35,17 @@ use crate::state::peer_idx::PeerIdx;
 use crate::state::placements;
 
 impl Shard {
+    /// Arms the timer that the replica needs. If a timer of that kind is armed, it keeps its deadline.
     #[inline]
-    pub(crate) fn arm_timer(&mut self, idx: GroupIdx, rearm: bool) {
+    pub(crate) fn arm_timer(&mut self, idx: GroupIdx) {
+        let rearm = false;
+        self.leadership.arm_timer(&self.groups[idx], rearm, &mut self.cx, &self.peers, &self.catch_up);
+    }
+
+    /// Arms the timer that the replica needs, with a new deadline.
+    #[inline]
+    pub(crate) fn restart_timer(&mut self, idx: GroupIdx) {
+        let rearm = true;
         self.leadership.arm_timer(&self.groups[idx], rearm, &mut self.cx, &self.peers, &self.catch_up);
     }
 
@@ -45,7 +54,7 @@ impl Shard {
     pub(crate) fn on_report(&mut self, idx: GroupIdx) {
         if self.leadership.timers[idx].state == ElectionState::Running && self.leadership.timer(idx) == Timer::Election
         {
-            self.arm_timer(idx, true);
+            self.restart_timer(idx);
         }
     }
 
@@ -168,7 +177,7 @@ impl Shard {
         // next slot usually follows soon. If none has, the leader is idle and nothing has timed out. The timer is turned
         // off, so that the next proposal arms it again.
         if timer == Timer::Progress && self.groups[idx].replica.timer() == Timer::Off {
-            self.arm_timer(idx, false);
+            self.arm_timer(idx);
             return;
         }
         // An election that has timed out makes room for the queued ones.
@@ -181,7 +190,7 @@ impl Shard {
             || self.catch_up.is_learn_queued(idx, timer);
         if must_wait {
             mark(Mark::TimerPutOff);
-            self.arm_timer(idx, true);
+            self.restart_timer(idx);
         } else if is_election {
             if self.leadership.timers[idx].state != ElectionState::Due {
                 self.leadership.timers[idx].state = ElectionState::Due;
@@ -194,7 +203,7 @@ impl Shard {
             }
             self.step_replica(idx, &[], |replica, out| replica.timeout(out));
             if self.leadership.timers[idx].timer.deadline_ns.is_none() {
-                self.arm_timer(idx, true);
+                self.restart_timer(idx);
             }
         }
     }
@@ -230,7 +239,7 @@ impl Shard {
                 || self.leadership.is_leaving()
             {
                 mark(Mark::ElectionPutOff);
-                self.arm_timer(idx, true);
+                self.restart_timer(idx);
                 continue;
             }
             self.leadership.timers[idx].state = ElectionState::Running;
@@ -240,7 +249,7 @@ impl Shard {
             group.replica.campaign_above(group.apply.epoch());
             self.step_replica(idx, &[], |replica, out| replica.timeout(out));
             if self.leadership.timers[idx].timer.is_expired_election() {
-                self.arm_timer(idx, true);
+                self.restart_timer(idx);
             }
         }
     }

@@ -8,7 +8,7 @@ use crate::state::group_idx::GroupIdx;
 
 /// Arms the group's election timer, and lets it fire.
 fn time_out(shard: &mut Shard, idx: GroupIdx) {
-    shard.arm_timer(idx, true);
+    shard.restart_timer(idx);
     shard.cx.now_ns += 60_000_000_000;
     shard.fire_timers();
 }

@@ -114,7 +114,7 @@ impl Shard {
                 self.leadership.prefer(idx, config.preferred(id));
             }
             if self.cx.started {
-                self.arm_timer(idx, false);
+                self.arm_timer(idx);
                 if self.groups[idx].replica.leads() {
                     self.leadership.track_unpreferred(idx, &self.cx);
                 }

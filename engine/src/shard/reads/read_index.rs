@@ -170,7 +170,8 @@ impl Reads {
     pub(crate) fn start_own_read(
         &mut self,
         idx: GroupIdx,
-        (until_ns, reply): (u64, IndexReadReply),
+        until_ns: u64,
+        reply: IndexReadReply,
         cx: &Context,
         groups: &Groups,
         peers: &mut Peers,
@@ -186,7 +187,7 @@ impl Reads {
     /// A state machine may start ahead of its replica's log, after a power failure or a lost WAL, but not ahead of its group.
     pub(crate) fn audit_machine(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         if let Some(index) = groups[idx].machine_beyond_log() {
-            self.start_own_read(idx, (u64::MAX, IndexReadReply::Audit(index)), cx, groups, peers);
+            self.start_own_read(idx, u64::MAX, IndexReadReply::Audit(index), cx, groups, peers);
         }
     }
 

@@ -26,6 +26,7 @@ use crate::shard::clients::ClientLiveness;
 use crate::shard::clients::replies::{ReadRequest, ReplyTo};
 use crate::shard::context::request_address::RequestAddress;
 use crate::shard::group::apply_job::Query;
+use crate::shard::leadership::leases::{Confirmation, ConfirmationRequest};
 use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
@@ -234,12 +235,18 @@ impl Shard {
         }
         for entry in entries {
             let Some(idx) = groups.find_uid(entry.uid) else { continue };
+            // A learner is in no quorum, so its confirmation does not rule out another leader.
             let is_voter = peers.member_id_of(&groups[idx], peer).learner_peer().is_none();
             if is_voter {
                 let has_promised = entry.number == 1 && header.grant_id > 0;
-                let promised = has_promised.then_some(header.grant_id);
-                let round = (header.number, header.sent_ns);
-                leadership.on_leader_confirmed(&groups[idx], (peer, entry.ballot), round, promised, cx, peers);
+                let confirmation = Confirmation {
+                    peer,
+                    ballot: entry.ballot,
+                    round: header.number,
+                    sent_ns: header.sent_ns,
+                    promised_under: has_promised.then_some(header.grant_id),
+                };
+                leadership.on_leader_confirmed(&groups[idx], confirmation, cx, peers);
             }
         }
     }
@@ -252,10 +259,9 @@ impl Shard {
         }
         let mut confirmed = Vec::new();
         for entry in entries {
-            let wants_promise = entry.number == 1;
+            let request = ConfirmationRequest { peer, ballot: entry.ballot, wants_promise: entry.number == 1 };
             if let Some(idx) = groups.find_uid(entry.uid)
-                && let Some(promised) =
-                    leadership.confirm_leader(&groups[idx], (peer, entry.ballot), wants_promise, cx, peers, storage)
+                && let Some(promised) = leadership.confirm_leader(&groups[idx], request, cx, peers, storage)
             {
                 confirmed.push(ListEntry { number: u64::from(promised), ..entry });
             }

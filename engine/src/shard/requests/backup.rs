@@ -21,7 +21,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
 use crate::shard::writes::batches::{ProposalReply, ProposalRun};
-use crate::shard::writes::forwarding::relay::{Caller, Served};
+use crate::shard::writes::forwarding::relay::{Caller, Served, ServedGroup};
 use crate::state::backup::BackupCommand;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::BatchKind;
@@ -49,7 +49,7 @@ impl Shard {
         caller: Caller,
     ) {
         let id = self.groups[idx].ids.id;
-        let name = (id, self.groups[idx].ids.uid);
+        let name = ServedGroup { id, uid: self.groups[idx].ids.uid };
         let work = self.work_for(idx, call, data.bytes);
         let relay = &mut self.writes.forwarding.relay;
         match work {
@@ -87,7 +87,7 @@ impl Shard {
         entry: Vec<u8>,
         caller: Caller,
     ) {
-        let name = (self.groups[idx].ids.id, self.groups[idx].ids.uid);
+        let name = ServedGroup { id: self.groups[idx].ids.id, uid: self.groups[idx].ids.uid };
         let submitted_ns = self.cx.now_ns;
         let served = move |outcome| Served::Proposal(Operation::Backup(BackupCall::Command(last)), 0, outcome);
         let reply = self.writes.forwarding.relay.on_served(name, caller, served);

@@ -7,11 +7,11 @@ use crate::api::placement::{PlacementCommand, PlacementOutcome};
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::Shard;
-use crate::shard::catalog::handle_commands::{HandleCommand, Step};
+use crate::shard::catalog::handle_commands::{HandleCommand, Leader, Step};
 use crate::shard::clients::replies::{Callback, ReplyTo};
 use crate::shard::context::due::Part;
 use crate::shard::reads::read_index::{IndexReadReply, possible_leaders};
-use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Relayed, Served, Waiter};
+use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Relayed, Served, ServedGroup, Waiter};
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
 use crate::state::varint;
@@ -36,7 +36,7 @@ impl Shard {
         match command.next_step(self.cx.now_ns, self.cx.stopping, self.catalog.is_settled(id, &self.groups)) {
             Step::Wait => {}
             Step::Attempt if self.groups[catalog].epoch().is_some() => {
-                let reply = command.begin_attempt(false);
+                let reply = command.begin_attempt(Leader::Local);
                 self.execute_group_command(command.command().clone(), command.deadline_ns(), reply);
             }
             Step::Attempt => {
@@ -45,9 +45,10 @@ impl Shard {
                 }
             }
             Step::ReadCatalog(on_read) => {
-                let read = (command.deadline_ns(), IndexReadReply::Callback(Box::new(|_| on_read(()))));
+                let deadline_ns = command.deadline_ns();
+                let reply = IndexReadReply::Callback(Box::new(|_| on_read(())));
                 // Without room for the read, the caller gets its result at the deadline.
-                self.reads.start_own_read(catalog, read, &self.cx, &self.groups, &mut self.peers);
+                self.reads.start_own_read(catalog, deadline_ns, reply, &self.cx, &self.groups, &mut self.peers);
             }
             Step::Respond(outcome) => return command.respond(outcome),
         }
@@ -73,7 +74,7 @@ impl Shard {
         }
         let entries = Entries::one(&varint::encode(command.command())).map_err(|_| Rejection::TooLarge)?;
         let peer = if candidates.is_empty() { None } else { Some(candidates[command.attempts() % candidates.len()]) };
-        let reply = command.begin_attempt(true);
+        let reply = command.begin_attempt(Leader::Remote);
         let caller = Caller::Callback(Box::new(move |outcome| reply(decode_outcome(outcome, not_leader))));
         let id = command.command().group();
         let call =
@@ -102,7 +103,7 @@ impl Shard {
         };
         let deadline_ns = request.deadline_ns();
         let served = |outcome: CommandOutcome| Served::Outcome(LogOutcome::Data(varint::encode(&outcome)));
-        let reply = self.writes.forwarding.relay.on_served((id, 0), request.caller, served);
+        let reply = self.writes.forwarding.relay.on_served(ServedGroup { id, uid: 0 }, request.caller, served);
         self.execute_group_command(command, deadline_ns, reply);
     }
 

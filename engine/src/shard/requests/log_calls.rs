@@ -23,7 +23,7 @@ use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::forwarding::fragments::Fragments;
-use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Served};
+use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Served, ServedGroup};
 use crate::shard::writes::forwarding::send_forwarding;
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::apply::ApplyState;
@@ -81,7 +81,7 @@ impl Shard {
             return self.respond_to(caller, outcome);
         }
         let id = group.ids.id;
-        let name = (id, group.ids.uid);
+        let name = ServedGroup { id, uid: group.ids.uid };
         let submitted_ns = self.cx.now_ns;
         let relay = &mut self.writes.forwarding.relay;
         let client = ClientLiveness::default();
@@ -133,7 +133,7 @@ impl Shard {
 
     /// Responds to the calls whose proposals or reads have ended.
     pub(crate) fn finish_log_calls(&mut self) {
-        while let Some(((id, uid), caller, served)) = self.writes.forwarding.relay.next_served() {
+        while let Some((ServedGroup { id, uid }, caller, served)) = self.writes.forwarding.relay.next_served() {
             let group = self.groups.find(id).map(|idx| &self.groups[idx]).filter(|group| group.ids.uid == uid);
             let outcome = match (served, group) {
                 (Served::Read(Ok(read)), _) if send_entries(&caller, &read, &mut self.writes.forwarding.fragments) => {

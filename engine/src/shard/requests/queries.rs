@@ -15,7 +15,7 @@ use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::group::apply_job::AtReadIndex;
 use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
-use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Served};
+use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Served, ServedGroup};
 use crate::state::large::{LargeBudget, LargePermit};
 
 /// The limit on the text of a state machine's error or panic.
@@ -44,7 +44,7 @@ impl Shard {
             Ok(permit) => permit,
             Err(rejection) => return self.respond_to(caller, rejection.into()),
         };
-        let reply = self.writes.forwarding.relay.on_served((id, uid), caller, |served| served);
+        let reply = self.writes.forwarding.relay.on_served(ServedGroup { id, uid }, caller, |served| served);
         let query = move |read: AtReadIndex<'_>| {
             let response = read.map(|(_, machine)| run_query(machine, &entries.bytes));
             drop(permit);

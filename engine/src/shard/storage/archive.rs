@@ -4,6 +4,7 @@ use super::Storage;
 use crate::api::backup::BackupStatus;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
+use crate::shard::group::stored::EndSample;
 use crate::state::backup::Phase;
 
 impl Group {
@@ -46,7 +47,7 @@ impl Group {
 
     /// A lower bound on the age of the oldest entry that is not archived.
     pub(crate) fn archive_lag_ns(&self, cx: &Context) -> u64 {
-        self.retention.archive_lag.map_or(0, |(_, since_ns)| cx.now_ns.saturating_sub(since_ns))
+        self.retention.archive_lag.map_or(0, |sample| cx.now_ns.saturating_sub(sample.taken_ns))
     }
 }
 
@@ -60,10 +61,10 @@ impl Storage {
             return;
         };
         // A sample stays until the archive has reached it.
-        let awaits_sample = group.retention.archive_lag.is_some_and(|(end, _)| claim.next_index < end);
+        let awaits_sample = group.retention.archive_lag.is_some_and(|sample| claim.next_index < sample.next_index);
         if !awaits_sample {
-            let end = group.apply.next_index;
-            group.retention.archive_lag = if claim.next_index < end { Some((end, cx.now_ns)) } else { None };
+            let sample = EndSample { next_index: group.apply.next_index, taken_ns: cx.now_ns };
+            group.retention.archive_lag = if claim.next_index < sample.next_index { Some(sample) } else { None };
         }
         self.enable_full_cache(cx);
     }

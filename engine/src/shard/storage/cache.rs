@@ -15,6 +15,7 @@ use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
+use crate::shard::group::stored::Reappended;
 use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::{FAR, PrefetchFor};
 use crate::state::group_idx::GroupIdx;
@@ -216,9 +217,11 @@ impl Storage {
     fn evict_value(&self, group: &mut Group, slot: Slot) {
         debug_assert!(slot <= group.apply.slot, "only applied values are evicted");
         // The index locates a re-appended value in its new frame, which cannot be read before it is durable.
-        let is_readable =
-            group.records.reappended.is_none_or(|(lowest, frame)| slot < lowest || self.is_durable(frame));
-        group.records.reappended.take_if(|(lowest, _)| is_readable && slot >= *lowest);
+        let is_readable = group
+            .records
+            .reappended
+            .is_none_or(|Reappended { lowest, last_frame }| slot < lowest || self.is_durable(last_frame));
+        group.records.reappended.take_if(|reappended| is_readable && slot >= reappended.lowest);
         if is_readable && slot > group.replica.log().floor() {
             group.replica.release(slot);
         }

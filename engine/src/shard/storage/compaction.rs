@@ -30,7 +30,7 @@ use super::records::{split_record, split_value_record};
 use super::retention::RetentionWindow;
 use super::space::Pressure;
 use crate::codec::persist::{base_of, base_record, kept_header};
-use crate::codec::wire::value_with;
+use crate::codec::wire::{packed_ballot, record_slot, value_with};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -462,7 +462,7 @@ impl Storage {
         record: Option<&[u8]>,
     ) -> Result<Option<u64>, String> {
         let value_record = |slot: Slot| match record.and_then(split_value_record) {
-            Some((header, body)) if header.uid == uid && header.numbers[0] == slot.0 => Ok((header, body)),
+            Some((header, body)) if header.uid == uid && record_slot(&header) == slot => Ok((header, body)),
             _ => Err(format!("the record of slot {slot} does not match the WAL index")),
         };
         let (header, body, tracked) = match item {
@@ -500,7 +500,7 @@ impl Storage {
             }
             CopyItem::Value { slot, first_index } => {
                 let (header, body) = value_record(slot)?;
-                let ballot = Ballot::unpack(header.numbers[1]);
+                let ballot = Ballot::unpack(packed_ballot(&header));
                 (kept_header(&header, first_index), body.to_vec(), TrackedRecord::Copy { slot, ballot })
             }
         };

@@ -15,10 +15,10 @@ use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, PendingSe
 use super::position::WalPosition;
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
-use crate::codec::wire::kind;
+use crate::codec::wire::{kind, record_slot};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
-use crate::shard::group::stored::GroupRecords;
+use crate::shard::group::stored::{GroupRecords, Reappended};
 use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch};
 use crate::shard::peers::Peers;
@@ -55,13 +55,14 @@ impl Storage {
     /// Appends a record to the open WAL frame, which from then on holds the record's batch.
     pub(crate) fn persist(
         &mut self,
-        idx: GroupIdx,
-        (seq, chosen): (RecordSeq, Slot),
+        seq: RecordSeq,
+        chosen: Slot,
         record: &Record<Payload>,
         received: &[u8],
         cx: &mut Context,
         group: &mut Group,
     ) {
+        let idx = group.idx;
         let last = LastRecord { group: idx, seq, is_awaited: group.replica.awaits_durable() };
         if let Record::Installed { .. } = record {
             self.guard_state(&group.apply, cx);
@@ -115,11 +116,11 @@ impl Storage {
     ) -> (Payload, RecordSpan) {
         self.guard_value(records, header, body, cx);
         let (open, span) = self.frames.push(header, body);
-        let slot = Slot(header.numbers[0]);
+        let slot = record_slot(header);
         open.values.push(records.on_value(last.group, header, span));
         if slot <= records.last_recorded {
-            let lowest = records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot));
-            records.reappended = Some((lowest, open.id));
+            let lowest = records.reappended.map_or(slot, |earlier| earlier.lowest.min(slot));
+            records.reappended = Some(Reappended { lowest, last_frame: open.id });
         } else {
             records.last_recorded = slot;
         }
@@ -150,6 +151,8 @@ impl Storage {
         let Message::Accept { slot, ballot, first, value, .. } = &message else {
             unreachable!("it takes only Accepts")
         };
+        // The record in the frame may be from an earlier ballot, so it is sent only if its slot, ballot, origin and
+        // first slot are those of this Accept.
         let chunk = if let Some(Body::Batch(Payload::Framed(frame, start))) =
             group.replica.log().get(*slot).map(|entry| &entry.value.body)
             && let header = header_at(frame, *start)
@@ -211,7 +214,7 @@ impl Storage {
                 groups.prefetch(PrefetchFor::Record, far.group);
                 self.index.visit_row(far.index_row, fetch);
                 let near = &open.values[step + NEAR];
-                self.index.visit_location(near.index_row, header_of(near).numbers[0], fetch);
+                self.index.visit_location(near.index_row, record_slot(&header_of(near)).0, fetch);
             }
             while let Some(record) = tracked.next_if(|record| record.span.start < value.start) {
                 self.record_location(record, frame_start, sequence, groups);

@@ -28,7 +28,7 @@ use synod_wal::record::RecordHeader;
 use crate::api::groups::name_of;
 use crate::api::roster::Roster;
 use crate::codec::persist::{Summary, base_of, is_interim, page_of, readable_runs, record_header};
-use crate::codec::wire::{RECORD_VERSION, kind, value_with};
+use crate::codec::wire::{RECORD_VERSION, kind, packed_ballot, value_with};
 use crate::config::Config;
 use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
 use crate::state::apply::{ApplyState, Effect};
@@ -135,11 +135,12 @@ impl Recoverer {
         }
         if header.kind == kind::ACCEPT || header.kind == kind::LEARNED {
             let RecordPlace { generation, offset, bytes } = location;
-            let location = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
-            self.index.insert(header.uid, header.numbers[0], location);
+            let [slot, ballot, .., client, _] = header.numbers;
+            let location = SlotLocation { generation, offset, bytes, ballot };
+            self.index.insert(header.uid, slot, location);
             let group = self.groups.get_mut(&header.uid).expect("replay has added the group");
-            if header.numbers[0] > group.counted.0 && has_user_entries(header.flags, header.numbers[5]) {
-                group.counted = Slot(header.numbers[0]);
+            if slot > group.counted.0 && has_user_entries(header.flags, client) {
+                group.counted = Slot(slot);
                 group.written += u64::from(bytes);
                 self.padding.uids.push(header.uid);
             }
@@ -399,11 +400,13 @@ impl RecoveredGroup {
                 self.arriving = false;
             }
             // All earlier records belong to a previous incarnation of the group in this WAL.
-            kind::ARRIVAL if header.numbers[5] > 0 => {
-                *self = Self { incarnation: header.numbers[5], ..Self::default() }
-            }
             kind::ARRIVAL => {
-                *self = Self { migration: header.numbers[0], arrived: true, arriving: true, ..Self::default() };
+                let [migration, .., incarnation, _] = header.numbers;
+                *self = if incarnation > 0 {
+                    Self { incarnation, ..Self::default() }
+                } else {
+                    Self { migration, arrived: true, arriving: true, ..Self::default() }
+                };
             }
             kind::BASE => {
                 let (apply, _) = base_of(header, body)?;
@@ -419,8 +422,8 @@ impl RecoveredGroup {
                     _ => 1,
                 };
                 let RecordPlace { generation, offset, bytes } = location;
-                let location = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
-                let first_index = header.numbers[3];
+                let location = SlotLocation { generation, offset, bytes, ballot: packed_ballot(header) };
+                let [_, _, _, first_index, ..] = header.numbers;
                 self.copies.values.insert(slot, CompactedValue { location, slots, first_index });
                 if slot > self.apply.slot {
                     self.values.insert(slot, AcceptedValue { ballot, value: value()? });
@@ -438,7 +441,7 @@ impl RecoveredGroup {
             }
             // The `ARRIVAL` record was in a reclaimed segment, so a later summary defines the readable range.
             kind::READABLE if !self.arrived => {}
-            kind::READABLE => self.replay_readable(Slot(header.numbers[0]), body)?,
+            kind::READABLE => self.replay_readable(slot, body)?,
             _ => return None,
         }
         // Every record carries a commit index, and a learned value is itself chosen.

@@ -27,7 +27,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
-use crate::shard::group::stored::{GroupRetention, Pins, UnreadEntries};
+use crate::shard::group::stored::{GroupRetention, LostEntries, OldCopy, Pins, UnreadEntries};
 use crate::shard::groups::Groups;
 use crate::state::anchors::{Anchor, LogPosition};
 use crate::state::group_idx::GroupIdx;
@@ -336,15 +336,15 @@ impl Storage {
     fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
         let GroupRetention { reclaimed_to, copied, ref old_copy, .. } = group.retention;
         debug_assert!(reclaimed_to < to && copied.contains(to));
-        if let Some((cached_generation, cached_to, last)) = old_copy.get()
-            && cached_generation == generation
-            && cached_to == to
+        if let Some(cached) = old_copy.get()
+            && cached.generation == generation
+            && cached.to == to
         {
-            return last;
+            return cached.last;
         }
         let is_old = |slot: &u64| !self.has_copy_after(group, Slot(*slot), generation);
         let last = (reclaimed_to.0 + 1..=to.0).rev().find(is_old).map_or(reclaimed_to, Slot);
-        old_copy.set(Some((generation, to, last)));
+        old_copy.set(Some(OldCopy { generation, to, last }));
         last
     }
 
@@ -565,15 +565,15 @@ fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
     let first = first_before.max(group.retention.unread.next).max(group.released_index());
     let end = group.first_index();
     if first < end && is_window && !group.has_machine() {
-        let (unreported_first, unreported_end) = group.retention.unread.lost;
-        let has_unreported = unreported_end > 0;
-        let first = if has_unreported { unreported_first.min(first) } else { first };
-        group.retention.unread.lost = (first, end);
+        let unreported = group.retention.unread.lost;
+        let has_unreported = unreported.end > 0;
+        let first = if has_unreported { unreported.first.min(first) } else { first };
+        group.retention.unread.lost = LostEntries { first, end };
     }
-    let UnreadEntries { lost: (first, end), reported_ns, .. } = group.retention.unread;
+    let UnreadEntries { lost: LostEntries { first, end }, reported_ns, .. } = group.retention.unread;
     let is_report_due = reported_ns == 0 || cx.now_ns >= reported_ns + UNREAD_REPORT_NS;
     if end > 0 && is_report_due {
-        group.retention.unread.lost = (0, 0);
+        group.retention.unread.lost = LostEntries::default();
         group.retention.unread.reported_ns = cx.now_ns;
         assert!(first < end, "the range of unread entries is not empty");
         let id = group.ids.id;

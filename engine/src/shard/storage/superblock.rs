@@ -90,7 +90,7 @@ impl SuperblockUpdates {
 
 impl Storage {
     /// Continues from the superblock that a start has found, for the WAL `log` and this process's `boot`.
-    pub(crate) fn restore_superblock(&mut self, found: &Superblock, (log, boot): (u128, u64), groups: &mut Groups) {
+    pub(crate) fn restore_superblock(&mut self, found: &Superblock, log: u128, boot: u64, groups: &mut Groups) {
         self.superblock.latest = Superblock { log, boot, ..Superblock::default() };
         self.superblock.recorded_oldest = self.oldest_generation().max(1);
         if found.log != log {

@@ -12,7 +12,7 @@ fn open(sessions: &mut Sessions, slot: u64, sessions_max: u64) -> SessionId {
 }
 
 fn append(sessions: &mut Sessions, id: SessionId, sequence: u64, slot: u64) -> SequenceCheck {
-    sessions.append(id, SequenceNumber(sequence), 1, (Slot(slot), slot))
+    sessions.append(id, SequenceNumber(sequence), 1, Slot(slot), slot)
 }
 
 fn recoded(sessions: &Sessions, slot: u64, next_index: u64) -> Option<Sessions> {
@@ -30,14 +30,14 @@ fn recoded(sessions: &Sessions, slot: u64, next_index: u64) -> Option<Sessions> 
 fn a_duplicate_is_answered_with_its_position() {
     let mut sessions = Sessions::default();
     let id = open(&mut sessions, 2, 8);
-    assert_eq!(sessions.append(id, SequenceNumber(1), 3, (Slot(3), 10)), SequenceCheck::Next);
-    assert_eq!(sessions.append(id, SequenceNumber(4), 2, (Slot(5), 20)), SequenceCheck::Next);
-    assert_eq!(sessions.append(id, SequenceNumber(1), 3, (Slot(6), 30)), SequenceCheck::Duplicate(Some((Slot(3), 10))));
-    assert_eq!(sessions.append(id, SequenceNumber(4), 2, (Slot(7), 30)), SequenceCheck::Duplicate(Some((Slot(5), 20))));
-    assert_eq!(sessions.append(id, SequenceNumber(5), 1, (Slot(8), 30)), SequenceCheck::Duplicate(Some((Slot(5), 21))));
+    assert_eq!(sessions.append(id, SequenceNumber(1), 3, Slot(3), 10), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, SequenceNumber(4), 2, Slot(5), 20), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, SequenceNumber(1), 3, Slot(6), 30), SequenceCheck::Duplicate(Some((Slot(3), 10))));
+    assert_eq!(sessions.append(id, SequenceNumber(4), 2, Slot(7), 30), SequenceCheck::Duplicate(Some((Slot(5), 20))));
+    assert_eq!(sessions.append(id, SequenceNumber(5), 1, Slot(8), 30), SequenceCheck::Duplicate(Some((Slot(5), 21))));
     // Ranges that span two batches have no position.
-    assert_eq!(sessions.append(id, SequenceNumber(3), 2, (Slot(9), 30)), SequenceCheck::Duplicate(None));
-    assert_eq!(sessions.append(id, SequenceNumber(6), 1, (Slot(10), 30)), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, SequenceNumber(3), 2, Slot(9), 30), SequenceCheck::Duplicate(None));
+    assert_eq!(sessions.append(id, SequenceNumber(6), 1, Slot(10), 30), SequenceCheck::Next);
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_gap_and_what_overlaps_the_end_are_refused() {
     assert_eq!(append(&mut sessions, id, 2, 2), SequenceCheck::Gap);
     assert_eq!(append(&mut sessions, id, 0, 3), SequenceCheck::Gap);
     assert_eq!(append(&mut sessions, id, 1, 4), SequenceCheck::Next);
-    assert_eq!(sessions.append(id, SequenceNumber(1), 2, (Slot(5), 5)), SequenceCheck::Gap);
+    assert_eq!(sessions.append(id, SequenceNumber(1), 2, Slot(5), 5), SequenceCheck::Gap);
     assert_eq!(append(&mut sessions, id, 3, 6), SequenceCheck::Gap);
     assert_eq!(append(&mut sessions, id, 2, 7), SequenceCheck::Next);
 }
@@ -69,7 +69,7 @@ fn sequences_near_the_end_of_all_numbers_are_refused() {
     let id = open(&mut sessions, 1, 8);
     sessions.get_mut(id).unwrap().last = SequenceNumber(NUMBER_MAX - 1);
     for sequence in [u64::MAX, u64::MAX - 1, NUMBER_MAX + 1] {
-        assert_eq!(sessions.append(id, SequenceNumber(sequence), 2, (Slot(2), 2)), SequenceCheck::Gap);
+        assert_eq!(sessions.append(id, SequenceNumber(sequence), 2, Slot(2), 2), SequenceCheck::Gap);
     }
     assert_eq!(append(&mut sessions, id, NUMBER_MAX, 3), SequenceCheck::Next);
     assert_eq!(append(&mut sessions, id, NUMBER_MAX + 1, 4), SequenceCheck::Gap);
@@ -176,7 +176,7 @@ fn a_full_table_takes_few_bytes_and_never_too_many() {
     for sequence in 0..8 {
         for id in &ids {
             slot += 1;
-            sessions.append(*id, SequenceNumber(1 + 10 * sequence), 10, (Slot(slot), index));
+            sessions.append(*id, SequenceNumber(1 + 10 * sequence), 10, Slot(slot), index);
             index += 10;
         }
     }
@@ -195,7 +195,8 @@ fn a_full_table_takes_few_bytes_and_never_too_many() {
             SessionId(far + slot % 1024),
             SequenceNumber(far + 1 + slot / 1024),
             1,
-            (Slot(far + 2000 + slot), far),
+            Slot(far + 2000 + slot),
+            far,
         );
     }
     assert!(size(&worst, NUMBER_MAX, NUMBER_MAX) <= SESSIONS_BYTES_MAX + 16 + 8);
@@ -238,7 +239,7 @@ proptest! {
                 _ => {
                     let last = sessions.get_mut(id).map_or(0, |session| session.last.0);
                     let sequence = if what < 10 { last + 1 } else { sequence };
-                    if sessions.append(id, SequenceNumber(sequence), entries, (Slot(slot), index)) == SequenceCheck::Next {
+                    if sessions.append(id, SequenceNumber(sequence), entries, Slot(slot), index) == SequenceCheck::Next {
                         index += u64::from(entries);
                     }
                 }

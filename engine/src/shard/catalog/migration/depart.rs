@@ -7,6 +7,7 @@ use synod_wal::record::RecordHeader;
 use super::{MigrationBody, RECORDS_BYTES_MAX, migration_message};
 use crate::api::outcome::GroupId;
 use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, page_record, readable_record};
+use crate::codec::wire::record_slot;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
@@ -163,7 +164,7 @@ impl Catalog {
                 continue;
             }
             let found =
-                split_value_record(&record).filter(|(header, _)| header.uid == uid && header.numbers[0] == next.0);
+                split_value_record(&record).filter(|(header, _)| header.uid == uid && record_slot(header) == next);
             let Some((header, body)) = found else {
                 return self.request_abort(id, format!("the record of slot {next} does not match the WAL index"), cx);
             };

@@ -30,6 +30,7 @@ use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::checkpoints::GroupCheckpoints;
+use crate::shard::group::stored::LogExtent;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::peers::identity::Identity;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
@@ -293,7 +294,7 @@ impl Shard {
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), checkpoint);
         let replica_id = replica.0;
         let replica = factory.replica(replica_in(replica, incarnation), genesis, state);
-        let log = (indexes, reclaimed_to);
+        let log = LogExtent { indexes, reclaimed_to };
         let mut group = Group::new(ids, replica, apply, log, machine, checkpoints, machine_next - 1);
         let kind = creation.as_ref().map_or(GroupKind::Static, |(slot, _)| GroupKind::Dynamic(*slot));
         group.kind = kind;
@@ -325,7 +326,7 @@ impl Shard {
             self.peers.send_replica_id(peer, uid, replica_id);
         }
         self.connect_group(idx);
-        self.arm_timer(idx, true);
+        self.restart_timer(idx);
         self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
         self.cx.emit_event(Event::GroupMoved { group: id, shard: self.cx.shard });
     }
@@ -388,13 +389,13 @@ impl Shard {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             self.groups[idx].replica.disconnected(member);
         }
-        self.groups.set_frozen(idx, true);
+        self.groups.freeze(idx);
     }
 
     fn unfreeze_group(&mut self, idx: GroupIdx) {
-        self.groups.set_frozen(idx, false);
+        self.groups.thaw(idx);
         self.connect_group(idx);
-        self.arm_timer(idx, true);
+        self.restart_timer(idx);
         self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
     }
 

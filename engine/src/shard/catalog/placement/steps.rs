@@ -296,7 +296,8 @@ impl Shard {
     /// The index of the catalog of group `key`, if it accepts a command on this node now.
     fn led_catalog_idx(&self, key: GroupId) -> Result<GroupIdx, Rejection> {
         let (idx, _) = self.groups.catalog_of(key).ok_or(Rejection::UnknownGroup)?;
-        self.writes.admit_command(&self.groups[idx], false, &self.cx, &self.peers, &self.storage)?;
+        let releases_entries = false;
+        self.writes.admit_command(&self.groups[idx], releases_entries, &self.cx, &self.peers, &self.storage)?;
         if self.catalog.placing.commands.pending.len() >= GROUP_ORDERS_MAX {
             return Err(Overload::Group.rejection());
         }

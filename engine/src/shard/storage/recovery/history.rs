@@ -11,7 +11,7 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::RecoveredGroup;
 use crate::codec::persist::base_of;
-use crate::codec::wire::{kind, value_with};
+use crate::codec::wire::{kind, packed_ballot, record_slot, value_with};
 use crate::shard::storage::position::WalPosition;
 use crate::shard::storage::repair::damage::{GroupDamage, LostStart};
 use crate::state::anchors::Anchor;
@@ -117,7 +117,8 @@ impl History {
             recorded.base = anchor;
         } else {
             recorded.summary = anchor;
-            self.has_migrated |= header.numbers[2] > 0;
+            let [_, _, migration, ..] = header.numbers;
+            self.has_migrated |= migration > 0;
             // The state may be a peer's, installed in place of values that were never chosen.
             self.unchosen = self.unchosen.split_off(&slot.next());
         }
@@ -126,7 +127,7 @@ impl History {
     /// Takes a record from inside a gap, after all others. It may be a leftover from the file's previous use: a value is
     /// doubtful, whereas every recorded state is true for its slot.
     pub(super) fn record_inside_gap(&mut self, location: RecordPlace, header: &RecordHeader, body: &[u8]) {
-        let slot = Slot(header.numbers[0]);
+        let slot = record_slot(header);
         let RecordPlace { generation, offset, bytes } = location;
         match header.kind {
             kind::SUMMARY | kind::BASE if !self.states.contains_key(&slot) => {
@@ -137,7 +138,7 @@ impl History {
             }
             kind::ACCEPT | kind::LEARNED | kind::KEPT if !self.candidates.contains_key(&slot) => {
                 let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
-                let location = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
+                let location = SlotLocation { generation, offset, bytes, ballot: packed_ballot(header) };
                 self.candidates.insert(slot, Candidate { value, location, is_chosen: false });
             }
             _ => {}

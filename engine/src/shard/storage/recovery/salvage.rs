@@ -21,7 +21,7 @@ use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::GroupId;
 use crate::api::shard_table::ShardTable;
 use crate::codec::persist::{Summary, is_interim};
-use crate::codec::wire::kind;
+use crate::codec::wire::{kind, packed_ballot, record_slot};
 use crate::config::Config;
 use crate::shard::storage::position::WalPosition;
 use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage, OwnedRecord};
@@ -90,7 +90,7 @@ impl Salvager {
         is_intact: bool,
         recoverer: &mut Recoverer,
     ) {
-        let slot = Slot(header.numbers[0]);
+        let slot = record_slot(header);
         let group = self.groups.entry(header.uid).or_default();
         let is_first = !recoverer.groups.contains_key(&header.uid);
         let recovered = recoverer.groups.entry(header.uid).or_default();
@@ -121,7 +121,7 @@ impl Salvager {
                 } else {
                     None
                 };
-                group.damaged.insert(slot, DamagedValue { location, ballot: header.numbers[1], remains });
+                group.damaged.insert(slot, DamagedValue { location, ballot: packed_ballot(header), remains });
             }
         } else if group.needs_summary
             && let Some(summary) = Summary::decode(header, body)
@@ -170,14 +170,16 @@ impl Salvager {
     pub(crate) fn check_votes(
         &self,
         recoverer: &Recoverer,
-        (config, shard): (&Config, usize),
+        config: &Config,
+        shard: usize,
         mut groups: Vec<(GroupId, Slot)>,
         shard_table: &ShardTable,
     ) -> Result<(), String> {
         let mut catalogs = HashMap::new();
         for number in config.shard_map().catalogs(shard) {
             let uid = config.catalog_uid(number);
-            self.check_replica(recoverer, catalog_group(number), uid, 0, true)?;
+            let predates_gap = true;
+            self.check_replica(recoverer, catalog_group(number), uid, 0, predates_gap)?;
             if let Some(recovered) = recoverer.group(uid)
                 && let Some(salvaged) = self.groups.get(&uid)
             {
@@ -246,7 +248,8 @@ impl Salvager {
         uid: u128,
         recovered: &mut RecoveredGroup,
         index: &mut Index,
-        (oldest_generation, is_witness): (u64, bool),
+        oldest_generation: u64,
+        is_witness: bool,
     ) -> GroupDamage {
         let SalvagedGroup { mut damaged, history, .. } = self.groups.remove(&uid).unwrap_or_default();
         let replacements: Vec<_> = damaged.keys().filter_map(|slot| Some((*slot, history.newest(*slot)?))).collect();

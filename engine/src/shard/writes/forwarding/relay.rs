@@ -82,8 +82,14 @@ pub(crate) enum Served {
     },
 }
 
-/// With the group's id and uid.
-type ServedCall = ((GroupId, u128), Caller, Served);
+/// The group that serves a call. The uid tells it from a later group with the same id.
+#[derive(Clone, Copy)]
+pub(crate) struct ServedGroup {
+    pub(crate) id: GroupId,
+    pub(crate) uid: u128,
+}
+
+type ServedCall = (ServedGroup, Caller, Served);
 
 pub(crate) struct Relay {
     number: u64,
@@ -145,7 +151,7 @@ impl Relay {
     /// A callback that queues a call's result for [`Self::next_served`].
     pub(crate) fn on_served<T: 'static>(
         &self,
-        group: (GroupId, u128),
+        group: ServedGroup,
         caller: Caller,
         served: impl FnOnce(T) -> Served + Send + 'static,
     ) -> Callback<T> {

@@ -279,6 +279,7 @@ impl SessionSubmitter {
         for submission in &batch.submissions {
             entries.append(&submission.entries);
         }
+        // Every attempt has the sequence numbers that the batch got when it was formed, so at most one takes effect.
         Some((Attempt { number, epoch: route.epoch, kind_fields: batch.kind_fields }, entries))
     }
 

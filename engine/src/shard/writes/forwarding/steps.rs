@@ -92,7 +92,7 @@ impl Shard {
         };
         if !has_route && groups.is_listed(group) {
             // The new group's replica starts once its predecessor is deleted and its state machine is open.
-            submitter.on_no_route(false);
+            submitter.on_no_leader();
             return submitter.expire(now_ns);
         }
         if !has_route {
@@ -137,14 +137,14 @@ impl Shard {
             None if self.cx.stopping => return submitter.give_up(Rejection::Stopping.into()),
             None => {
                 let is_stranded = local.is_some_and(|local| local.is_stranded(&self.cx, &self.peers));
-                return submitter.on_no_route(is_stranded);
+                return if is_stranded { submitter.on_stranded() } else { submitter.on_no_leader() };
             }
         };
         if self.withholds_attempts(idx, route.peer.map(|leader| leader.peer)) {
             return if self.cx.stopping {
                 submitter.give_up(Rejection::Stopping.into())
             } else {
-                submitter.on_no_route(false)
+                submitter.on_no_leader()
             };
         }
         let outdated =

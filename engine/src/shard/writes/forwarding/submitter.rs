@@ -134,9 +134,17 @@ impl Submitter {
         }
     }
 
-    /// Records that no leader is reachable, perhaps because the group `lacks_state`.
-    pub(super) fn on_no_route(&mut self, lacks_state: bool) {
-        let reason = if lacks_state { Overload::Machine.rejection() } else { Rejection::NotLeader { leader: None } };
+    /// Records that no leader is reachable.
+    pub(super) fn on_no_leader(&mut self) {
+        self.on_no_route(Rejection::NotLeader { leader: None });
+    }
+
+    /// Records that no leader is reachable, while this replica lacks the state to lead.
+    pub(super) fn on_stranded(&mut self) {
+        self.on_no_route(Overload::Machine.rejection());
+    }
+
+    fn on_no_route(&mut self, reason: Rejection) {
         match &mut self.machine {
             Machine::Session(session) => session.on_no_route(reason.into()),
             Machine::Requests(requests) => requests.on_no_route(reason.into()),

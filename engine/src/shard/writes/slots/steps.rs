@@ -47,7 +47,8 @@ impl Shard {
                 Step::Wait => return,
                 Step::SendAhead { takes_bulk } => self.close_batches(takes_bulk).slots > 0,
                 Step::Fill { overtakes } => {
-                    let pass = self.close_batches(true);
+                    let takes_bulk = true;
+                    let pass = self.close_batches(takes_bulk);
                     overtakes && pass.light_slots > 0
                 }
                 Step::Write => false,
