@@ -199,7 +199,11 @@ impl Shared {
         // Pairs with the fence in `Mailbox::may_sleep`: at least one of the two sees what the other has written.
         fence(Ordering::SeqCst);
         let sleep = self.sleep.load(Ordering::Acquire);
-        let is_due = from <= sleep || sleep == ASLEEP_COUNTING && self.awaited.fetch_sub(1, Ordering::Relaxed) == 1;
+        let mut is_due = from <= sleep;
+        if !is_due && sleep == ASLEEP_COUNTING {
+            is_due = self.awaited.fetch_sub(1, Ordering::Relaxed) == 1;
+        }
+        // Of several senders, only the one whose swap ends the sleep raises the signal.
         if is_due && self.sleep.swap(AWAKE, Ordering::SeqCst) != AWAKE {
             self.signal.raise();
         }
@@ -279,6 +283,7 @@ impl MailSender {
             Posted::Mail(mail) => Box::new(mail),
             Posted::Calls => unreachable!("the channel returns the message that it refuses"),
         });
+        // A later call must not join a batch that is ahead of this message in the channel.
         self.shared.calls.close();
         self.notify(wakes_from);
         sent
@@ -389,6 +394,7 @@ impl Mailbox {
             ProposalsWake::After(count) => (ASLEEP_COUNTING, count.get()),
             ProposalsWake::Never => (ASLEEP_BATCHING, 0),
         };
+        // Stored before the sleep state, so that a sender which sees that state counts down from this number.
         self.shared.awaited.store(awaited, Ordering::Relaxed);
         self.shared.sleep.store(sleep, Ordering::SeqCst);
         // A message may have arrived before senders could see the new sleep state.
@@ -405,9 +411,15 @@ impl Mailbox {
         self.shared.sleep.store(AWAKE, Ordering::Relaxed);
     }
 
-    /// Records that the thread yields to the executor's other tasks, or resumes.
-    pub(crate) fn lend(&self, is_lent: bool) {
-        debug_assert_eq!(self.shared.lent.load(Ordering::Relaxed) % 2, u64::from(!is_lent));
+    /// Records that the thread yields to the executor's other tasks.
+    pub(crate) fn lend_thread(&self) {
+        debug_assert_eq!(self.shared.lent.load(Ordering::Relaxed) % 2, 0);
+        self.shared.lent.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Records that the shard's task has resumed after [`Mailbox::lend_thread`].
+    pub(crate) fn reclaim_thread(&self) {
+        debug_assert_eq!(self.shared.lent.load(Ordering::Relaxed) % 2, 1);
         self.shared.lent.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -645,13 +657,13 @@ mod tests {
         let woken = || woken.0.load(Ordering::Relaxed);
         let turn = (0..3).fold(0, |turn, _| sender.rescue(turn));
         assert_eq!(woken(), 0, "it has its thread");
-        mailbox.lend(true);
+        mailbox.lend_thread();
         let turn = sender.rescue(turn);
         assert_eq!(woken(), 0, "the others have only begun");
         let turn = sender.rescue(turn);
         assert_eq!(woken(), 1);
-        mailbox.lend(false);
-        mailbox.lend(true);
+        mailbox.reclaim_thread();
+        mailbox.lend_thread();
         sender.rescue(turn);
         assert_eq!(woken(), 1, "it had its thread in between");
     }

@@ -118,114 +118,149 @@ async fn serve(
     mut embedder_tasks: Option<EmbedderTasks>,
 ) -> Result<(), String> {
     let Some(setup) = setup.take() else { return Ok(()) };
-    let Setup { build, logs, mailbox, spin, senders, udp, tls, peers, registrar, pins, jobs, ready } = setup;
-    let Built { mut shard, disk, spares, store } = match build() {
-        Ok(built) => built,
-        Err(error) => {
-            let _ = ready.send(Err(error));
-            return Ok(());
+    let Some(thread) = ShardThread::open(setup, install_reactor) else { return Ok(()) };
+    let mut tasks = thread.spawn_tasks();
+    thread.run_until_end(&mut tasks, &mut embedder_tasks).await;
+    thread.shut_down(tasks)
+}
+
+/// The state of a shard's thread, from the opening of its WAL to its end.
+struct ShardThread {
+    driver: Rc<Driver>,
+    reactor: Rc<Reactor>,
+    mailbox: Mailbox,
+    /// How long to busy-poll before sleeping.
+    spin: Duration,
+}
+
+impl ShardThread {
+    /// Builds and starts the shard, with its reactor and its helper threads. A failure goes to [`Setup::ready`].
+    fn open(setup: Setup, install_reactor: fn() -> std::io::Result<Rc<Reactor>>) -> Option<Self> {
+        let Setup { build, logs, mailbox, spin, senders, udp, tls, peers, registrar, pins, jobs, ready } = setup;
+        let Built { mut shard, disk, spares, store } = or_report(build(), &ready)?;
+        let reactor = install_reactor().map_err(|error| format!("the shard's reactor cannot start: {error}"));
+        let reactor = or_report(reactor, &ready)?;
+        let udp = or_report(udp.map(HeartbeatSocket::open).transpose(), &ready)?.map(Rc::new);
+        if let Some(udp) = &udp {
+            shard.open_udp(udp.port(), Box::new(random_u128));
         }
-    };
-    let reactor = match install_reactor() {
-        Ok(reactor) => reactor,
-        Err(error) => {
-            let _ = ready.send(Err(format!("the shard's reactor cannot start: {error}")));
-            return Ok(());
+        shard.set_apply_scheduler(if jobs.is_some() {
+            ApplyScheduler::on_threads(shard.config())
+        } else {
+            ApplyScheduler::on_shard(SlowApplies::with_clock(coarse_ns))
+        });
+
+        let number = shard.number();
+        senders[number].shard().claim_this_thread();
+        // A restore may reopen a database, which starts threads.
+        let checkpoint_thread = cpus::unpinned(|| CheckpointThread::start(number, store, senders[number].clone()));
+        let syncs = shard.config().sync == Durability::Durable;
+        let superblock_thread = SuperblockThread::start(&logs, number, syncs, senders[number].clone());
+
+        let driver = Rc::new(Driver {
+            shard: RefCell::new(shard),
+            disk: RefCell::new(Some(disk)),
+            checkpoint_thread,
+            jobs: RefCell::new(jobs),
+            superblock_thread: RefCell::new(Some(superblock_thread)),
+            logs,
+            turn: Signal::default(),
+            tasks_have_run: Signal::default(),
+            spawner: Spawner::default(),
+            wake: Cell::new(Wake { at_ns: 0, proposals: ProposalsWake::AtOnce }),
+            outputs: RefCell::default(),
+            may_have_embedder_tasks: Cell::new(false),
+            streams: Cell::new(0),
+            end: RefCell::new(None),
+            links: RefCell::new(FxHashMap::default()),
+            next_link: Cell::new(1),
+            stop_by_ns: Cell::new(None),
+            senders,
+            udp: RefCell::new(udp),
+            tls,
+            peers,
+            registrar,
+            pins,
+            ready: Cell::new(Some(ready)),
+            migration_messages: RefCell::new(VecDeque::new()),
+        });
+        driver.event(|shard| shard.start(spares));
+        Some(Self { driver, reactor, mailbox, spin })
+    }
+
+    /// Spawns the tasks that live as long as the shard, and returns their scheduler.
+    fn spawn_tasks(&self) -> Tasks {
+        let Self { driver, reactor, spin, .. } = self;
+        driver.spawner.spawn(Rc::clone(driver).turns());
+        driver.spawner.spawn(Rc::clone(driver).reap_disk(Rc::clone(reactor)));
+        if let Some(udp) = &*driver.udp.borrow() {
+            driver.spawner.spawn(Rc::clone(driver).receive_datagrams(Rc::clone(udp)));
         }
-    };
-    let udp = match udp.map(HeartbeatSocket::open).transpose() {
-        Ok(udp) => udp.map(Rc::new),
+        let number = driver.shard.borrow().number();
+        Tasks::new(Rc::clone(reactor), driver.senders[number].clone(), *spin)
+    }
+
+    /// Takes the mail, runs the ready tasks and sleeps, until the shard stops or fails.
+    async fn run_until_end(&self, tasks: &mut Tasks, embedder_tasks: &mut Option<EmbedderTasks>) {
+        let Self { driver, reactor, mailbox, .. } = self;
+        poll_fn(|context| {
+            mailbox.set_waker(context.waker().clone());
+            Poll::Ready(())
+        })
+        .await;
+        let mail = Event::new(reactor, mailbox.signal());
+        let mut chains = ChainTimeouts::on_this_thread();
+        while !driver.has_ended() {
+            if !mailbox.is_empty() {
+                driver.drain_mailbox(mailbox);
+            }
+            tasks.run(&driver.spawner);
+            driver.tasks_have_run.set_if_awaited();
+            if let Some(embedder_tasks) = embedder_tasks {
+                embedder_tasks.run(mailbox, driver.may_have_embedder_tasks.take()).await;
+            }
+            let mut until_ns = driver.wake_if_due();
+            if let Some(embedder_tasks) = embedder_tasks {
+                until_ns = until_ns.min(embedder_tasks.due_ns());
+            }
+            let now_ns = now_ns();
+            until_ns = until_ns.min(chains.step(now_ns));
+            let timeout = Duration::from_nanos(until_ns.saturating_sub(now_ns));
+            if !driver.has_ended()
+                && let Err(error) = tasks.wait(mailbox, &mail, timeout, driver.wake.get().proposals)
+            {
+                driver.finish(Err(format!("the shard's reactor: {error}")));
+            }
+        }
+        drop(mail);
+        drop(chains);
+    }
+
+    /// Closes the shard's mailbox, connections and files, and drops its tasks. Returns how the shard ended.
+    fn shut_down(&self, tasks: Tasks) -> Result<(), String> {
+        let Self { driver, mailbox, .. } = self;
+        // Close the mailbox first: no other thread may wake a task once its executor is gone.
+        mailbox.close();
+        driver.close();
+        driver.checkpoint_thread.stop();
+        driver.jobs.take();
+        drop(tasks);
+        driver.spawner.clear();
+        Reactor::uninstall();
+        driver.shard.borrow_mut().abandon();
+        driver.end.take().unwrap_or(Ok(()))
+    }
+}
+
+/// The result of a step of a shard's start, or `None` after passing its error to the caller of `Node::start`.
+fn or_report<T>(result: Result<T, String>, ready: &mpsc::Sender<Result<(), String>>) -> Option<T> {
+    match result {
+        Ok(value) => Some(value),
         Err(reason) => {
             let _ = ready.send(Err(reason));
-            return Ok(());
-        }
-    };
-    if let Some(udp) = &udp {
-        shard.open_udp(udp.port(), Box::new(random_u128));
-    }
-    shard.set_apply_scheduler(if jobs.is_some() {
-        ApplyScheduler::on_threads(shard.config())
-    } else {
-        ApplyScheduler::on_shard(SlowApplies::with_clock(coarse_ns))
-    });
-    let number = shard.number();
-    senders[number].shard().claim_this_thread();
-    // A restore may reopen a database, which starts threads.
-    let checkpoint_thread = cpus::unpinned(|| CheckpointThread::start(number, store, senders[number].clone()));
-    let syncs = shard.config().sync == Durability::Durable;
-    let superblock_thread = SuperblockThread::start(&logs, number, syncs, senders[number].clone());
-    let driver = Rc::new(Driver {
-        shard: RefCell::new(shard),
-        disk: RefCell::new(Some(disk)),
-        checkpoint_thread,
-        jobs: RefCell::new(jobs),
-        superblock_thread: RefCell::new(Some(superblock_thread)),
-        logs,
-        turn: Signal::default(),
-        tasks_have_run: Signal::default(),
-        spawner: Spawner::default(),
-        wake: Cell::new(Wake { at_ns: 0, proposals: ProposalsWake::AtOnce }),
-        outputs: RefCell::default(),
-        may_have_embedder_tasks: Cell::new(false),
-        streams: Cell::new(0),
-        end: RefCell::new(None),
-        links: RefCell::new(FxHashMap::default()),
-        next_link: Cell::new(1),
-        stop_by_ns: Cell::new(0),
-        senders,
-        udp: RefCell::new(udp.clone()),
-        tls,
-        peers,
-        registrar,
-        pins,
-        ready: Cell::new(Some(ready)),
-        migration_messages: RefCell::new(VecDeque::new()),
-    });
-    driver.event(|shard| shard.start(spares));
-    driver.spawner.spawn(Rc::clone(&driver).turns());
-    driver.spawner.spawn(Rc::clone(&driver).reap_disk(Rc::clone(&reactor)));
-    if let Some(udp) = udp {
-        driver.spawner.spawn(Rc::clone(&driver).receive_datagrams(udp));
-    }
-    let mut tasks = Tasks::new(Rc::clone(&reactor), driver.senders[number].clone(), spin);
-    poll_fn(|context| {
-        mailbox.set_waker(context.waker().clone());
-        Poll::Ready(())
-    })
-    .await;
-    let mail = Event::new(&reactor, mailbox.signal());
-    let mut chains = ChainTimeouts::on_this_thread();
-    while driver.end.borrow().is_none() {
-        if !mailbox.is_empty() {
-            driver.drain_mailbox(&mailbox);
-        }
-        tasks.run(&driver.spawner);
-        driver.tasks_have_run.set_if_awaited();
-        if let Some(embedder_tasks) = &mut embedder_tasks {
-            embedder_tasks.run(&mailbox, driver.may_have_embedder_tasks.take()).await;
-        }
-        let until_ns = driver.wake_if_due().min(embedder_tasks.as_ref().map_or(u64::MAX, EmbedderTasks::due_ns));
-        let now_ns = now_ns();
-        let time = Duration::from_nanos(until_ns.min(chains.step(now_ns)).saturating_sub(now_ns));
-        if driver.end.borrow().is_none()
-            && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.wake.get().proposals)
-        {
-            driver.finish(Err(format!("the shard's reactor: {error}")));
+            None
         }
     }
-    drop(mail);
-    drop(chains);
-    // Close the mailbox first: no other thread may wake a task once its executor is gone.
-    mailbox.close();
-    driver.close();
-    driver.checkpoint_thread.stop();
-    driver.jobs.take();
-    drop(tasks);
-    driver.spawner.clear();
-    Reactor::uninstall();
-    driver.shard.borrow_mut().abandon();
-    let end = driver.end.borrow_mut().take();
-    end.unwrap_or(Ok(()))
 }
 
 struct Driver {
@@ -252,8 +287,8 @@ struct Driver {
     end: RefCell<Option<Result<(), String>>>,
     links: RefCell<FxHashMap<u64, Rc<Link>>>,
     next_link: Cell<u64>,
-    /// When a stopping shard gives up on its pending requests; 0 until `Mail::Stop` arrives.
-    stop_by_ns: Cell<u64>,
+    /// When a stopping shard gives up on its pending requests; `None` until `Mail::Stop` arrives.
+    stop_by_ns: Cell<Option<u64>>,
     senders: Vec<MailSender>,
     /// The UDP heartbeat socket, until the shard is closed.
     udp: RefCell<Option<Rc<HeartbeatSocket>>>,
@@ -280,6 +315,11 @@ impl Driver {
         RefMut::map(self.disk.borrow_mut(), |disk| disk.as_mut().expect("tasks leave a closed shard alone"))
     }
 
+    fn has_ended(&self) -> bool {
+        self.end.borrow().is_some()
+    }
+
+    /// Ends the thread's loop. Only the first call decides the result.
     fn finish(&self, end: Result<(), String>) {
         let end = match (self.ready.take(), end) {
             // During startup, the error goes to the caller of `Node::start`.

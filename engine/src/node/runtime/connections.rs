@@ -82,7 +82,8 @@ impl Driver {
                 return;
             }
         };
-        let id = self.next_link.replace(self.next_link.get() + 1);
+        let id = self.next_link.get();
+        self.next_link.set(id + 1);
         let link = Rc::new(Link {
             connection,
             peer: peer.as_ref().map(|(node, hello)| RemoteShard { node: *node, shard: hello.shard }),
@@ -123,7 +124,10 @@ impl Driver {
 
     pub(super) fn close_if_revoked(&self, id: u64) {
         let proof = self.links.borrow().get(&id).and_then(|link| link.proof.clone());
-        if self.tls.as_ref().zip(proof).is_some_and(|(tls, proof)| tls.is_revoked(&proof)) {
+        if let Some(tls) = &self.tls
+            && let Some(proof) = proof
+            && tls.is_revoked(&proof)
+        {
             self.close_link(id, "its certificate is revoked");
         }
     }
@@ -171,7 +175,7 @@ impl Driver {
             }
             if reserved.is_some() && !has_frame {
                 self.shard.borrow_mut().on_receive_progress(id);
-            } else if link.peer.is_none() && reserved.or(decoder.long_buffer_bytes()).is_some() {
+            } else if link.peer.is_none() && (reserved.is_some() || decoder.long_buffer_bytes().is_some()) {
                 reserved = decoder.long_buffer_bytes();
                 self.reserve_buffer(id, &link, &mut decoder).await;
                 if link.closed.get() {

@@ -50,7 +50,7 @@ impl Driver {
                 }
             }
             Mail::Stop => {
-                self.stop_by_ns.set(now_ns() + crate::shard::SHUTDOWN_TIMEOUT_NS);
+                self.stop_by_ns.set(Some(now_ns() + crate::shard::SHUTDOWN_TIMEOUT_NS));
                 self.event(Shard::stop);
             }
             Mail::Run(_) => {

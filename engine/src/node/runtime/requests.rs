@@ -29,7 +29,7 @@ impl Driver {
         let target = shard.target_of(&request);
         let own = self.senders[shard.number()].clone();
         let to = &self.senders[shard.shard_for(target)];
-        let budget = request.is_read().then(|| shard.send_budget());
+        let budget = if request.is_read() { Some(shard.send_budget()) } else { None };
         let respond = move |response: Response| {
             let charge = budget.and_then(|budget| budget.charge(response.entry_bytes()));
             let mut reply = Mail::Reply { address, response };
@@ -110,8 +110,9 @@ impl Driver {
     fn store_reader(&self, group: GroupId, uid: Option<u128>, name: String, index: Option<u64>, reply: LogCallback) {
         let binding = uid.map_or_else(Binding::on_first_use, Binding::to);
         self.on_request(Target::Group(group), ShardRequest::Bind(binding.clone()));
-        let reply = Box::new(|stored: Result<(), Error>| {
-            reply(Ok(stored.map_or_else(|error| LogReply::Failed { text: error.to_string() }, |()| LogReply::Done)));
+        let reply = Box::new(|stored: Result<(), Error>| match stored {
+            Ok(()) => reply(Ok(LogReply::Done)),
+            Err(error) => reply(Ok(LogReply::Failed { text: error.to_string() })),
         });
         self.pins.queue_update(CursorUpdate { group, binding, name, index, is_from_client: true, reply });
     }

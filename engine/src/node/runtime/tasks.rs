@@ -87,6 +87,7 @@ impl Wake for Woken {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
+        // The flag comes first: a thread that is not yet marked as asleep gets no signal, but checks the flag again.
         self.is_woken.store(true, Ordering::SeqCst);
         self.sender.wake_thread();
     }
@@ -111,6 +112,7 @@ impl Tasks {
 
     /// Runs every task that is ready, once or twice.
     pub(super) fn run(&mut self, spawner: &Spawner) {
+        // Cleared before the tasks are polled, so that a wake-up during the polls prevents the next sleep.
         self.woken.is_woken.store(false, Ordering::SeqCst);
         if !spawner.0.borrow().is_empty() {
             self.running.extend(spawner.0.take());
@@ -143,7 +145,7 @@ impl Tasks {
             time = if self.reactor.is_ready() { Duration::ZERO } else { time.saturating_sub(begin.elapsed()) };
         }
         // After `Mailbox::may_sleep`, senders and wakers raise the signal. It may still be raised from an earlier
-        // sleep.
+        // sleep. The second `is_idle` sees a wake-up that came too early to raise the signal.
         let may_sleep = is_idle()
             && mailbox.may_sleep(proposals)
             && mail.poll(&Context::from_waker(&self.waker)).is_pending()
@@ -188,7 +190,7 @@ impl EmbedderTasks {
         if now_ns < self.polled_ns + every_ns && !may_be_new {
             return;
         }
-        mailbox.lend(true);
+        mailbox.lend_thread();
         // Tasks that run after this one are counted only at the next yield, so detecting a new task takes two.
         let yields = if may_be_new { 2 } else { 1 };
         for _ in 0..yields {
@@ -196,7 +198,7 @@ impl EmbedderTasks {
                 self.seen_ns = Some(now_ns);
             }
         }
-        mailbox.lend(false);
+        mailbox.reclaim_thread();
         self.polled_ns = now_ns;
     }
 }

@@ -1,6 +1,7 @@
 //! The turn: one iteration of a shard's event loop, and the I/O that results.
 
 use std::rc::Rc;
+use std::sync::mpsc;
 
 use synod_wal::ops::{DiskDone, DiskOp};
 
@@ -84,11 +85,7 @@ impl Driver {
                 && let Some(ready) = self.ready.take()
             {
                 // Before the first WAL frame, and so before any vote.
-                if let Err(error) = meta::mark_opened(&self.logs, shard.number()) {
-                    self.ready.set(Some(ready));
-                    return Err(format!("cannot persist that the log is open: {error}"));
-                }
-                let _ = ready.send(Ok(()));
+                self.report_open_wal(shard.number(), ready)?;
             }
             if !outputs.datagrams.is_empty() {
                 self.send_datagrams(&shard, &mut outputs.datagrams);
@@ -109,15 +106,13 @@ impl Driver {
             writes += 1;
         }
         self.wake.set(shard.next_wake());
-        let stop_by = self.stop_by_ns.get();
-        if stop_by > 0 && (shard.is_drained() || now_ns() >= stop_by) {
-            shard.resign_all();
-            shard.complete()?;
-            shard.flush(now_ns());
-            self.send_all(&mut shard);
-            self.finish(Ok(()));
+        if let Some(stop_by_ns) = self.stop_by_ns.get()
+            && (shard.is_drained() || now_ns() >= stop_by_ns)
+        {
+            self.resign_and_finish(&mut shard)?;
         }
         drop(disk);
+        // `on_notice` borrows the shard again.
         drop(shard);
         if !outputs.notices.is_empty() {
             for notice in outputs.notices.drain(..) {
@@ -126,6 +121,27 @@ impl Driver {
         }
         self.send_migration_messages();
         Ok(writes == WRITES_PER_TURN_MAX)
+    }
+
+    /// Persists that the shard's WAL is open, and then tells the caller of `Node::start`.
+    fn report_open_wal(&self, shard: usize, ready: mpsc::Sender<Result<(), String>>) -> Result<(), String> {
+        if let Err(error) = meta::mark_opened(&self.logs, shard) {
+            // `finish` passes the error to that caller.
+            self.ready.set(Some(ready));
+            return Err(format!("cannot persist that the log is open: {error}"));
+        }
+        let _ = ready.send(Ok(()));
+        Ok(())
+    }
+
+    /// Gives up a stopping shard's leaderships, sends its last messages, and ends the thread's loop.
+    fn resign_and_finish(&self, shard: &mut Shard) -> Result<(), String> {
+        shard.resign_all();
+        shard.complete()?;
+        shard.flush(now_ns());
+        self.send_all(shard);
+        self.finish(Ok(()));
+        Ok(())
     }
 
     fn on_notice(&self, notice: Notice) {
