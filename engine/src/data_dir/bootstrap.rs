@@ -155,7 +155,10 @@ impl Inquirer {
         } else {
             ("phase_2", self.identity.phase_2.into(), facts.phase_2.into())
         };
-        (own != theirs).then(|| format!("`{key}` is {own} here, but {theirs} on node {}: correct it", reply.node))
+        if own == theirs {
+            return None;
+        }
+        Some(format!("`{key}` is {own} here, but {theirs} on node {}: correct it", reply.node))
     }
 
     /// Interprets a peer's reply to a bootstrap inquiry; `None` if the peer is busy or the two configs conflict.

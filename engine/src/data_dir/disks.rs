@@ -54,11 +54,13 @@ pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<Fil
     let mut locks = Vec::new();
     for (path, disk) in wanted(config, shard, log) {
         let Some(target) = own_target(&path) else { continue };
-        if let Some(found) = disk.zip(target.file_name()).map(|(disk, name)| disk.join(name))
-            && found.is_dir()
-            && !target.exists()
+        if let Some(disk) = disk
+            && let Some(name) = target.file_name()
         {
-            relink(&path, &found).map_err(io_error(&path))?;
+            let found = disk.join(name);
+            if found.is_dir() && !target.exists() {
+                relink(&path, &found).map_err(io_error(&path))?;
+            }
         }
         match File::open(&path).map(|file| FileLock::acquire(file, LOCK_TIMEOUT)) {
             Ok(Ok(lock)) => locks.push(lock),
@@ -67,7 +69,8 @@ pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<Fil
             _ => {}
         }
     }
-    check_mounts(log).map(|()| locks)
+    check_mounts(log)?;
+    Ok(locks)
 }
 
 /// Creates a shard's directories where the config says, or moves them there. They must not be in use.
@@ -134,19 +137,29 @@ fn place(path: &Path, disk: Option<&Path>) -> io::Result<()> {
     if current.as_deref().and_then(Path::parent) == disk {
         return create_dir_durably(path);
     }
-    let switch = || if path.try_exists()? { exchange(&staging, path) } else { fs::rename(&staging, path) };
-    let moved = stage(path, &staging, disk).and_then(|()| switch()).map_err(|error| {
+    let moved = stage_and_switch(path, &staging, disk).map_err(|error| {
         let to = disk.or(path.parent()).unwrap_or(path).display();
         io::Error::new(error.kind(), format!("cannot be moved to {to}, and stays where it was: {error}"))
     });
-    moved.and(discard(&staging))
+    // `staging` now has the old files or, after a failure, the unfinished copy.
+    let discarded = discard(&staging);
+    moved?;
+    discarded
+}
+
+fn stage_and_switch(path: &Path, staging: &Path, disk: Option<&Path>) -> io::Result<()> {
+    // The copy is durable before the switch, so that `path` has all files after any crash.
+    stage(path, staging, disk)?;
+    if path.try_exists()? { exchange(staging, path) } else { fs::rename(staging, path) }
 }
 
 /// Makes `staging` a durable copy of `path` on `disk`.
 fn stage(path: &Path, staging: &Path, disk: Option<&Path>) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().display();
-    let target =
-        disk.map_or(staging.to_owned(), |disk| disk.join(format!("{PREFIX}{name}-{:0RANDOM_DIGITS$x}", random_u128())));
+    let target = match disk {
+        Some(disk) => disk.join(format!("{PREFIX}{name}-{:0RANDOM_DIGITS$x}", random_u128())),
+        None => staging.to_owned(),
+    };
     if disk.is_some() {
         // The link comes first, so that the next start finds an unfinished copy.
         symlink(&target, staging)
@@ -174,7 +187,8 @@ fn copy_tree(from: &Path, to: &Path, copies: &mut HashMap<(u64, u64), PathBuf>) 
             fs::create_dir(&to)?;
             copy_tree(&from, &to, copies)?;
         } else {
-            link_or_copy(&copies.insert((found.dev(), found.ino()), to.clone()).unwrap_or(from), &to)?;
+            let earlier_copy = copies.insert((found.dev(), found.ino()), to.clone());
+            link_or_copy(&earlier_copy.unwrap_or(from), &to)?;
             if copies.len().is_multiple_of(16) {
                 tracing::info!(files = copies.len(), "still moving files");
             }
@@ -201,7 +215,10 @@ fn discard(path: &Path) -> io::Result<()> {
     }
     // An exchange must be durable before files are deleted on another disk.
     sync_parent(path)?;
-    own_target(path).map_or(Ok(()), |target| ignore_absent(fs::remove_dir_all(target)))?;
+    // The link goes last, so that a repeated call still finds the files.
+    if let Some(target) = own_target(path) {
+        ignore_absent(fs::remove_dir_all(target))?;
+    }
     fs::remove_dir_all(path)
 }
 
@@ -221,13 +238,18 @@ pub(crate) fn remove_all(path: &Path) -> io::Result<()> {
         return fs::remove_file(path);
     }
     if path.is_dir() {
-        fs::read_dir(path)?.try_for_each(|entry| remove_all(&entry?.path()))?;
+        for entry in fs::read_dir(path)? {
+            remove_all(&entry?.path())?;
+        }
     }
     discard(path)
 }
 
 fn ignore_absent(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ pub(super) fn fingerprint(id: u128) -> u32 {
 
 /// Makes the data directory with this incarnation its cluster's only founder, as after a repair.
 pub(crate) fn init_alone(dir: &Path, incarnation: u128) -> io::Result<()> {
-    sealed::replace(dir, FOUNDERS, &encode(&Founders::new([fingerprint(incarnation)], true)))
+    sealed::replace(dir, FOUNDERS, &encode(&settled([fingerprint(incarnation)])))
 }
 
 /// The founders that a node has learned from its peers.
@@ -70,13 +70,17 @@ impl LearnedFounders {
     }
 }
 
+fn settled(fingerprints: impl IntoIterator<Item = u32>) -> Founders {
+    Founders::new(fingerprints, true)
+}
+
 fn encode(founders: &Founders) -> Vec<u8> {
     sealed::seal(MAGIC, FORMAT, &varint::encode(&founders.fingerprints().to_vec()))
 }
 
 fn decode(bytes: &[u8]) -> Option<Founders> {
     let fingerprints: Vec<u32> = varint::decode(&sealed::unseal(MAGIC, FORMAT, bytes).ok()?)?;
-    Some(Founders::new(fingerprints, true))
+    Some(settled(fingerprints))
 }
 
 #[cfg(test)]

@@ -32,6 +32,13 @@ pub(crate) struct IntroductionsFile {
     known: Mutex<Introductions>,
 }
 
+/// The outcome of [`IntroductionsFile::change`].
+pub(crate) struct Change<R> {
+    pub(crate) result: R,
+    /// Whether the registrations differ from those before the call.
+    pub(crate) has_changed: bool,
+}
+
 impl IntroductionsFile {
     /// Loads the node registrations. A missing file means none; if it was lost, the other nodes resend them.
     pub(crate) fn open(dir: &Path, owner: u128) -> Result<Self, DataDirError> {
@@ -55,20 +62,21 @@ impl IntroductionsFile {
         self.known().clone()
     }
 
-    /// Applies `change` to the node registrations and persists them. Returns its result, and whether anything changed.
+    /// Applies `change` to the node registrations and persists them.
     ///
     /// # Errors
     /// When the write fails; nothing has changed then.
-    pub(crate) fn change<R>(&self, change: impl FnOnce(&mut Introductions) -> R) -> io::Result<(R, bool)> {
+    pub(crate) fn change<R>(&self, change: impl FnOnce(&mut Introductions) -> R) -> io::Result<Change<R>> {
         let mut known = self.known();
         let mut next = known.clone();
         let result = change(&mut next);
-        let changed = next != *known;
-        if changed {
+        let has_changed = next != *known;
+        if has_changed {
+            // The file comes first, so that no peer hears of a registration that a crash would lose.
             sealed::replace(&self.dir, REGISTRATIONS_FILE, &encode(self.owner, next.list()))?;
             *known = next;
         }
-        Ok((result, changed))
+        Ok(Change { result, has_changed })
     }
 
     fn known(&self) -> MutexGuard<'_, Introductions> {
@@ -111,9 +119,9 @@ mod tests {
         let address = |node: u64| format!("127.0.0.1:{}", 7000 + node).parse().unwrap();
         let config = Config::new(7, 1, "", vec![Member { node: 1, address: address(1) }]);
         let member = Member { node, address: address(node) };
-        let (outcome, changed) = introduced.change(|known| known.introduce(&config, member, false)).unwrap();
-        assert_eq!(outcome.unwrap().node, node);
-        changed
+        let change = introduced.change(|known| known.introduce(&config, member, false)).unwrap();
+        assert_eq!(change.result.unwrap().node, node);
+        change.has_changed
     }
 
     #[test]

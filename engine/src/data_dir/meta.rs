@@ -37,14 +37,14 @@ use paths::LOCK;
 pub(crate) use encoding::FORMAT;
 #[cfg(feature = "simulation")]
 pub(crate) use encoding::decode_meta;
-pub(crate) use encoding::{encode_meta, write_meta};
+pub(crate) use encoding::{encode_meta, read_meta, write_meta};
 pub(crate) use markers::{mark_opened, mark_repaired, mark_suspect, suspect_reason, was_opened};
 pub(crate) use migrations::{
     MigratedGroup, MigrationUpdate, apply_migration_update, migrated_dynamic_groups, named_on,
 };
 #[cfg(feature = "simulation")]
 pub(crate) use migrations::{groups_on, places, renew_migrated_groups};
-pub(crate) use opening::{DataDirLock, is_initialised, open_stopped, peek};
+pub(crate) use opening::{DataDirLock, is_in_use, is_initialised, open_stopped};
 pub(super) use paths::{META, era_of};
 pub(crate) use paths::{aside_advice, aside_dir, aside_dirs, era_dir, is_of_volume, log_dir};
 pub(crate) use stored::{MetaV8, NewDataDir};

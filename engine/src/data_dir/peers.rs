@@ -157,7 +157,9 @@ impl PeersV2 {
             known.replica = claimed.replica;
         }
         let founders = me.founder && claimed.founder && known.replica == claimed.replica;
-        known.mutual |= founders && claimed.knows == me.replica;
+        if founders && claimed.knows == me.replica {
+            known.mutual = true;
+        }
         *known
     }
 

@@ -178,11 +178,16 @@ impl Pins {
             for (group, uid, name, index) in cursors {
                 let at = stored.iter().position(|(of, _)| (of.group, &*of.name) == (group, name));
                 let cursor = index.map(|index| StoredPin::cursor(group, uid, name, index));
-                changed |= at.map(|at| &stored[at].0) != cursor.as_ref();
+                let old = at.map(|at| &stored[at].0);
+                if old != cursor.as_ref() {
+                    changed = true;
+                }
                 if let Some(at) = at {
                     stored.swap_remove(at);
                 }
-                stored.extend(cursor.map(|cursor| (cursor, u64::MAX)));
+                if let Some(cursor) = cursor {
+                    stored.push((cursor, u64::MAX));
+                }
             }
             changed
         })
@@ -220,15 +225,13 @@ impl Pins {
     pub(crate) fn queue_update(&self, mut update: CursorUpdate) {
         update.index = update.index.map(|index| index.max(1));
         let mut waiting = self.waiting();
-        let refusal = match &*waiting {
-            UpdateQueue { stopping: true, .. } => Error::new(ErrorKind::Stopping, "the node is stopping"),
-            UpdateQueue { updates, .. } if updates.len() == QUEUE_MAX => {
-                Error::new(ErrorKind::Overloaded, "too many cursor updates are queued")
-            }
-            _ => {
-                waiting.updates.push(update);
-                return self.woken.notify_all();
-            }
+        let refusal = if waiting.stopping {
+            Error::new(ErrorKind::Stopping, "the node is stopping")
+        } else if waiting.updates.len() == QUEUE_MAX {
+            Error::new(ErrorKind::Overloaded, "too many cursor updates are queued")
+        } else {
+            waiting.updates.push(update);
+            return self.woken.notify_all();
         };
         drop(waiting);
         (update.reply)(Err(refusal));
@@ -242,7 +245,7 @@ impl Pins {
         let rested = self.woken.wait_timeout_while(waiting, rest, |waiting| !waiting.stopping);
         let (mut waiting, _) = rested.unwrap_or_else(PoisonError::into_inner);
         waiting.last_batch_at = Some(Instant::now());
-        (!waiting.is_empty()).then(|| std::mem::take(&mut waiting.updates))
+        if waiting.is_empty() { None } else { Some(std::mem::take(&mut waiting.updates)) }
     }
 
     /// Stops the writer thread once it has drained the queue.

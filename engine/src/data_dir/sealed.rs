@@ -107,6 +107,7 @@ fn write_temporary(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<PathBuf> 
     };
     new.write_all(bytes)?;
     new.set_len(bytes.len() as u64)?;
+    // The content is durable before the file gets its name, so that a crash never leaves that name on a partial file.
     new.sync_all()?;
     Ok(temporary)
 }
@@ -129,7 +130,10 @@ pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let missing = dir.ancestors().take_while(|ancestor| !ancestor.exists()).count();
     fs::create_dir_all(&dir)?;
-    dir.ancestors().skip(1).take(missing).try_for_each(sync_dir)
+    for parent in dir.ancestors().skip(1).take(missing) {
+        sync_dir(parent)?;
+    }
+    Ok(())
 }
 
 /// Makes a directory's entries durable.

@@ -11,8 +11,16 @@ use serde::{Deserialize, Serialize};
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 
-/// By peer node: the peer's shards, each with its WAL id and watermark, most recently seen last.
-type WatermarkTable = FxHashMap<NodeId, Vec<(ShardOf, u128, u64)>>;
+/// By peer node: the WALs of the peer's shards, most recently seen last.
+type WatermarkTable = FxHashMap<NodeId, Vec<SeenLog>>;
+
+/// The WAL of a peer's shard, and its watermark.
+#[derive(Debug)]
+struct SeenLog {
+    peer: ShardOf,
+    log: u128,
+    sequence: u64,
+}
 
 /// The watermark of one of a peer's WALs, as a superblock stores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -34,29 +42,34 @@ pub(crate) struct PeerWatermarks {
 
 impl PeerWatermarks {
     /// Records that the shard received a vote that depends on this sequence number of a peer's WAL.
-    pub(crate) fn record(&self, (node, peer): (NodeId, ShardOf), log: u128, sequence: u64) {
+    pub(crate) fn record(&self, node: NodeId, peer: ShardOf, log: u128, mut sequence: u64) {
         let mut highest = self.highest();
         let all = highest.entry(node).or_default();
-        let before = all.iter().position(|(of, ..)| *of == peer).map(|at| all.remove(at));
-        // A new WAL restarts its sequence numbers.
-        let before = before.filter(|(_, of, _)| *of == log).map_or(0, |(.., sequence)| sequence);
-        all.push((peer, log, before.max(sequence)));
+        if let Some(at) = all.iter().position(|seen| seen.peer == peer) {
+            let before = all.remove(at);
+            // A new WAL restarts its sequence numbers.
+            if before.log == log {
+                sequence = sequence.max(before.sequence);
+            }
+        }
+        all.push(SeenLog { peer, log, sequence });
     }
 
     /// The id of the peer WAL that the shard saw last, and its highest sequence number seen. If the peer has resharded
     /// since, this is a WAL that its current one was copied from.
-    pub(crate) fn of(&self, (node, peer): (NodeId, ShardOf)) -> Option<(u128, u64)> {
+    pub(crate) fn of(&self, node: NodeId, peer: ShardOf) -> Option<(u128, u64)> {
         let highest = self.highest();
-        let (_, log, sequence) = highest.get(&node)?.iter().rfind(|(of, ..)| of.overlaps(peer))?;
-        Some((*log, *sequence))
+        let seen = highest.get(&node)?.iter().rfind(|seen| seen.peer.overlaps(peer))?;
+        Some((seen.log, seen.sequence))
     }
 
     /// The watermarks, by node.
     pub(crate) fn list(&self) -> Vec<Watermark> {
         let mut list = Vec::new();
         for (&node, all) in self.highest().iter() {
-            let stored = |&(ShardOf { shard, shards }, log, sequence)| Watermark { node, shard, shards, log, sequence };
-            list.extend(all.iter().map(stored));
+            for &SeenLog { peer, log, sequence } in all {
+                list.push(Watermark { node, shard: peer.shard, shards: peer.shards, log, sequence });
+            }
         }
         list.sort_by_key(|watermark| watermark.node);
         list
@@ -65,7 +78,7 @@ impl PeerWatermarks {
     /// The inverse of [`Self::list`].
     pub(crate) fn restore(&self, list: &[Watermark]) {
         for &Watermark { node, shard, shards, log, sequence } in list {
-            self.record((node, ShardOf { shard, shards }), log, sequence);
+            self.record(node, ShardOf { shard, shards }, log, sequence);
         }
     }
 
@@ -79,27 +92,27 @@ impl PeerWatermarks {
 mod tests {
     use super::*;
 
-    fn peer(shard: usize, shards: usize) -> (NodeId, ShardOf) {
-        (1, ShardOf { shard, shards })
+    fn peer(shard: usize, shards: usize) -> ShardOf {
+        ShardOf { shard, shards }
     }
 
     #[test]
     fn the_highest_sequence_of_the_latest_log_is_kept() {
         let (seen, one) = (PeerWatermarks::default(), peer(0, 1));
-        assert_eq!(seen.of(one), None);
-        seen.record(one, 7, 5);
-        seen.record(one, 7, 3);
-        assert_eq!(seen.of(one), Some((7, 5)));
-        seen.record(one, 8, 2);
-        assert_eq!(seen.of(one), Some((8, 2)));
-        assert_eq!(seen.of((2, one.1)), None);
+        assert_eq!(seen.of(1, one), None);
+        seen.record(1, one, 7, 5);
+        seen.record(1, one, 7, 3);
+        assert_eq!(seen.of(1, one), Some((7, 5)));
+        seen.record(1, one, 8, 2);
+        assert_eq!(seen.of(1, one), Some((8, 2)));
+        assert_eq!(seen.of(2, one), None);
     }
 
     #[test]
     fn a_copied_log_is_told_to_each_shard_that_has_a_part_of_it_until_that_votes() {
         let seen = PeerWatermarks::default();
-        seen.record(peer(0, 2), 7, 5);
-        seen.record(peer(2, 4), 8, 1);
-        assert_eq!([0, 1, 2].map(|shard| seen.of(peer(shard, 4))), [Some((7, 5)), None, Some((8, 1))]);
+        seen.record(1, peer(0, 2), 7, 5);
+        seen.record(1, peer(2, 4), 8, 1);
+        assert_eq!([0, 1, 2].map(|shard| seen.of(1, peer(shard, 4))), [Some((7, 5)), None, Some((8, 1))]);
     }
 }

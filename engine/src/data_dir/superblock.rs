@@ -91,9 +91,14 @@ impl SuperblockFile {
             opened => opened.map_err(|error| format!("{}: {error}", self.path.display()))?,
         };
         let mut copy = vec![0; COPY_BYTES];
-        let read = |offset| file.read_exact_at(&mut copy, offset).ok().and_then(|()| Superblock::decode(&copy));
-        let intact = [0, COPY_BYTES as u64].into_iter().find_map(read);
-        intact.ok_or_else(|| format!("{} is damaged: the node's next start replaces it", self.path.display()))
+        for offset in [0, COPY_BYTES as u64] {
+            if file.read_exact_at(&mut copy, offset).is_ok()
+                && let Some(intact) = Superblock::decode(&copy)
+            {
+                return Ok(intact);
+            }
+        }
+        Err(format!("{} is damaged: the node's next start replaces it", self.path.display()))
     }
 
     /// The recorded extent, for tools that read the WAL `log` without starting it.
@@ -108,10 +113,14 @@ impl SuperblockFile {
         let Some(file) = File::options().write(true).open(&self.path).ok().filter(is_complete) else {
             return self.create(copy);
         };
-        [0, COPY_BYTES as u64].into_iter().try_for_each(|offset| {
+        for offset in [0, COPY_BYTES as u64] {
             file.write_all_at(&copy, offset)?;
-            if syncs { file.sync_data() } else { Ok(()) }
-        })
+            // One copy is durable before the other is overwritten, so that a crash tears at most one.
+            if syncs {
+                file.sync_data()?;
+            }
+        }
+        Ok(())
     }
 
     /// Makes sure that updates need no free space, also after the data directory was copied. No update may be running.
@@ -148,7 +157,8 @@ impl SuperblockFile {
     pub(crate) fn remove(&self) -> io::Result<()> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| sealed::sync_dir(&self.logs)),
+            Err(error) => Err(error),
+            Ok(()) => sealed::sync_dir(&self.logs),
         }
     }
 }

@@ -23,7 +23,8 @@ pub(crate) fn init(dir: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(
 
 /// Creates `dir` if it is missing, and keeps other processes from initializing it.
 pub(crate) fn create_and_lock(dir: &Path) -> Result<Option<FileLock>, DataDirError> {
-    let opened = sealed::create_dir_durably(dir).and_then(|()| File::open(dir)).map_err(io_error(dir))?;
+    sealed::create_dir_durably(dir).map_err(io_error(dir))?;
+    let opened = File::open(dir).map_err(io_error(dir))?;
     lock_directory(dir, opened, LOCK_TIMEOUT)
 }
 

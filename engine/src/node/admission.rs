@@ -147,7 +147,8 @@ impl Shared {
         let members: Vec<NodeId> = self.members().iter().map(|member| member.node).collect();
         let identity = self.identity(&members);
         if hello.role != Role::Peer {
-            return judge(hello, &identity, None).map(|()| None);
+            judge(hello, &identity, None)?;
+            return Ok(None);
         }
         if !members.contains(&hello.node) && self.introduced.now().is_forgotten(hello.node) {
             let text = format!("the cluster has forgotten node {}: stop it, and delete its directory", hello.node);
@@ -192,7 +193,7 @@ impl Shared {
         sought_at: Option<SocketAddr>,
     ) -> HelloReply {
         let me = self.me(shard);
-        let (seen_replica, wal_sequence_seen) = self.seen[shard].of((node, peer)).unwrap_or_default();
+        let (seen_replica, wal_sequence_seen) = self.seen[shard].of(node, peer).unwrap_or_default();
         HelloReply {
             status: verdict.status,
             node: self.config.node,

@@ -143,6 +143,27 @@ enum Obstacle {
     Undecided(String),
 }
 
+/// Explains an undecided round. `silent` names the members that did not respond, and `empty` those with empty volumes.
+fn reason_to_wait(undecided: Undecided, silent: &[String], empty: &[String]) -> String {
+    match undecided {
+        Undecided::Unanswered => {
+            format!(
+                "the volume is empty, and all members must respond to tell whether this node is new: waiting for \
+                 {}",
+                silent.join(", ")
+            )
+        }
+        Undecided::NoMajority => {
+            let missing: String = silent.iter().chain(empty).map(|member| format!("; waiting for {member}")).collect();
+            format!(
+                "this node's volume is lost, and replacing it takes a majority of running members{missing}. Remove a \
+                 member that is gone for good with `synod member forget`. If no majority is left, \
+                 restore a lost volume, or see `synod help repair`"
+            )
+        }
+    }
+}
+
 /// When another process was first and last seen to run as this node.
 #[derive(Default)]
 struct Twin(Option<RangeInclusive<Instant>>);
@@ -150,7 +171,11 @@ struct Twin(Option<RangeInclusive<Instant>>);
 impl Twin {
     fn seen(&mut self) {
         let now = Instant::now();
-        self.0 = Some(self.0.as_ref().map_or(now, |seen| *seen.start())..=now);
+        let first = match &self.0 {
+            Some(seen) => *seen.start(),
+            None => now,
+        };
+        self.0 = Some(first..=now);
     }
 
     /// A process counts as restarting for as long as it was seen to run. A dead one is seen only until its peers
@@ -242,7 +267,9 @@ impl<'a> Survey<'a> {
     /// wait.
     fn round(&self) -> Result<(Origin, Option<usize>), Obstacle> {
         // The certificate may be renewed during a long wait.
-        self.tls.as_deref().map(Tls::reload);
+        if let Some(tls) = &self.tls {
+            tls.reload();
+        }
         let Config { node, members, .. } = self.config;
         let mut replies = self.inquire_all(members.iter().copied());
         let known = registrations_in(replies.iter().flat_map(|(_, reply)| reply));
@@ -287,25 +314,8 @@ impl<'a> Survey<'a> {
             }
             answers.push(answer.ok().map(|(answer, _)| answer));
         }
-        let describe = |undecided| match undecided {
-            Undecided::Unanswered => {
-                format!(
-                    "the volume is empty, and all members must respond to tell whether this node is new: waiting for \
-                     {}",
-                    silent.join(", ")
-                )
-            }
-            Undecided::NoMajority => {
-                let missing: String =
-                    silent.iter().chain(&empty).map(|member| format!("; waiting for {member}")).collect();
-                format!(
-                    "this node's volume is lost, and replacing it takes a majority of running members{missing}. Remove a \
-                     member that is gone for good with `synod member forget`. If no majority is left, \
-                     restore a lost volume, or see `synod help repair`"
-                )
-            }
-        };
-        let origin = decide(&answers).map_err(|undecided| Obstacle::Undecided(describe(undecided)))?;
+        let origin =
+            decide(&answers).map_err(|undecided| Obstacle::Undecided(reason_to_wait(undecided, &silent, &empty)))?;
         Ok((origin, first_shards))
     }
 

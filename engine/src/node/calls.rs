@@ -175,7 +175,9 @@ impl Calls {
             Err(error) => (error.clone(), error),
         };
         let mut links = self.links();
-        links.outgoing.entry(node).and_modify(|link| *link = Outgoing::Failed(of_link));
+        if let Some(link) = links.outgoing.get_mut(&node) {
+            *link = Outgoing::Failed(of_link);
+        }
         let tags = self.in_flight.tags_for(node);
         drop(links);
         for tag in tags {
@@ -212,7 +214,11 @@ impl Calls {
         };
         let outbox = Arc::clone(outbox);
         let respond = move |response: Option<Vec<u8>>| {
-            if !response.is_some_and(|body| outbox.push(Message { kind: KIND_RESPONSE, tag, body })) {
+            let is_queued = match response {
+                Some(body) => outbox.push(Message { kind: KIND_RESPONSE, tag, body }),
+                None => false,
+            };
+            if !is_queued {
                 outbox.push(empty(KIND_NO_RESPONSE));
             }
         };

@@ -81,6 +81,24 @@ impl Links {
         }
     }
 
+    /// Records the result of a dial. After a failure, schedules the next one.
+    fn on_dialed(&mut self, pair: Pair, result: Result<(), DialFailure>, watch: &mut Watch) {
+        match result {
+            Ok(()) => self.connected(pair, now_ns()),
+            Err(DialFailure::ShardCountDiffers(shards)) => {
+                // Avoid a tight loop if the peer reports a different shard count each time.
+                self.backoff.reset();
+                self.pause(now_ns());
+                self.shards = shards;
+            }
+            Err(failure) => {
+                self.pause(now_ns());
+                let is_refused = matches!(failure, DialFailure::Refused(_));
+                watch.failed(failure.to_string(), is_refused);
+            }
+        }
+    }
+
     /// Schedules the next dial one backoff interval after `from_ns`.
     fn pause(&mut self, from_ns: u64) {
         self.dial_ns = from_ns + 1000 * self.backoff.next_pause_us();
@@ -107,7 +125,7 @@ impl Shared {
         };
         let mut checked = String::new();
         loop {
-            let dial_ns = links.down().map(|_| links.dial_ns);
+            let dial_ns = if links.down().is_some() { Some(links.dial_ns) } else { None };
             let due_ns = dial_ns.into_iter().chain(watch.due_ns()).min();
             let event = match due_ns {
                 Some(due_ns) => events.recv_timeout(Duration::from_nanos(due_ns.saturating_sub(now_ns()))),
@@ -147,19 +165,8 @@ impl Shared {
                     if let Some(pair) = links.down()
                         && links.dial_ns <= now_ns()
                     {
-                        match self.connect(node, address, pair, senders) {
-                            Ok(()) => links.connected(pair, now_ns()),
-                            Err(DialFailure::ShardCountDiffers(shards)) => {
-                                // Avoid a tight loop if the peer reports a different shard count each time.
-                                links.backoff.reset();
-                                links.pause(now_ns());
-                                links.shards = shards;
-                            }
-                            Err(failure) => {
-                                links.pause(now_ns());
-                                watch.failed(failure.to_string(), matches!(failure, DialFailure::Refused(_)));
-                            }
-                        }
+                        let result = self.connect(node, address, pair, senders);
+                        links.on_dialed(pair, result, &mut watch);
                     }
                 }
             }
@@ -395,7 +402,7 @@ impl Shared {
 
     fn hello(&self, node: NodeId, Pair { own: shard, peer }: Pair) -> Hello {
         let me = self.me(shard);
-        let (seen_replica, wal_sequence_seen) = self.seen[shard].of((node, peer)).unwrap_or_default();
+        let (seen_replica, wal_sequence_seen) = self.seen[shard].of(node, peer).unwrap_or_default();
         Hello {
             role: Role::Peer,
             version_min: PROTOCOL_VERSION_MIN,
@@ -446,8 +453,13 @@ impl Network for Shared {
     }
 
     fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool {
-        self.address_of(node).is_some()
-            && !self.tls.as_ref().zip(proof).is_some_and(|(tls, proof)| tls.is_revoked(proof))
+        if self.address_of(node).is_none() {
+            return false;
+        }
+        match (&self.tls, proof) {
+            (Some(tls), Some(proof)) => !tls.is_revoked(proof),
+            _ => true,
+        }
     }
 }
 

@@ -23,15 +23,22 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// fill.
 pub(super) type Overdue = Vec<(usize, Receiver<ShardMetrics>)>;
 
+/// Whether the shards report each group's metrics too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    Totals,
+    EachGroup,
+}
+
 impl Node {
     /// The node's current metrics. Blocks for up to half a second on the shards: never call it on a shard's thread.
     pub fn metrics(&self) -> Metrics {
-        self.shared.metrics(&self.senders, false).with(&self.handle.reports)
+        self.shared.metrics(&self.senders, Detail::Totals).with(&self.handle.reports)
     }
 
     /// Like [`Node::metrics`], with per-group metrics.
     pub fn group_metrics(&self) -> Metrics {
-        self.shared.metrics(&self.senders, true).with(&self.handle.reports)
+        self.shared.metrics(&self.senders, Detail::EachGroup).with(&self.handle.reports)
     }
 
     /// Starts the metrics server. If that fails, the node runs without it.
@@ -42,7 +49,8 @@ impl Node {
         let bound = Arc::clone(&self.shared.metrics_address);
         let reports = Arc::clone(&self.handle.reports);
         let server = Server::start(config.listen, descriptors::metrics_connections_max(), bound, move |each_group| {
-            shared.metrics(&senders, each_group).with(&reports)
+            let detail = if each_group { Detail::EachGroup } else { Detail::Totals };
+            shared.metrics(&senders, detail).with(&reports)
         });
         self.server = match server {
             Ok(server) => Some(server),
@@ -56,16 +64,21 @@ impl Node {
 
 impl Shared {
     fn stage(&self) -> Stage {
-        match [&self.leaving, &self.stopping, &self.started].map(|flag| flag.load(Ordering::Relaxed)) {
-            [true, ..] | [_, true, _] => Stage::Stopping,
-            [.., true] => Stage::Running,
-            _ => Stage::Starting,
+        let is_leaving = self.leaving.load(Ordering::Relaxed);
+        let is_stopping = self.stopping.load(Ordering::Relaxed);
+        let has_started = self.started.load(Ordering::Relaxed);
+        if is_leaving || is_stopping {
+            Stage::Stopping
+        } else if has_started {
+            Stage::Running
+        } else {
+            Stage::Starting
         }
     }
 
-    fn metrics(&self, senders: &[MailSender], each_group: bool) -> Metrics {
+    fn metrics(&self, senders: &[MailSender], detail: Detail) -> Metrics {
         let queried = if self.stage() == Stage::Running { senders } else { &[] };
-        let (mut shards, mut stuck_shards) = self.query_shards(queried, each_group);
+        let (mut shards, mut stuck_shards) = self.query_shards(queried, detail);
         if let Some(full) = shards.iter_mut().find(|shard| shard.lacks_room == Some(Overload::Disk)) {
             // A WAL that was set aside goes before any entry.
             let aside = Vec::from_iter((0..senders.len()).flat_map(|shard| aside_advice(&self.config.dir, shard)));
@@ -115,7 +128,8 @@ impl Shared {
     }
 
     /// Returns the shards' metrics, and the shards that did not respond.
-    fn query_shards(&self, senders: &[MailSender], each_group: bool) -> (Vec<ShardMetrics>, Vec<usize>) {
+    fn query_shards(&self, senders: &[MailSender], detail: Detail) -> (Vec<ShardMetrics>, Vec<usize>) {
+        let each_group = detail == Detail::EachGroup;
         let deadline = Instant::now() + TIMEOUT;
         let overdue = || self.overdue.lock().unwrap_or_else(PoisonError::into_inner);
         overdue().retain(|(_, rx)| matches!(rx.try_recv(), Err(TryRecvError::Empty)));
@@ -153,7 +167,7 @@ impl Shared {
     }
 
     pub(super) fn health(&self, senders: &[MailSender], reports: &Reports, lone_write: &str) -> NodeHealth {
-        let metrics = self.metrics(senders, false).with(reports);
+        let metrics = self.metrics(senders, Detail::Totals).with(reports);
         NodeHealth {
             version: env!("CARGO_PKG_VERSION").into(),
             lone_write: lone_write.into(),

@@ -149,19 +149,19 @@ impl Shared {
         }
         let named = member.address;
         let member = hosts::resolve_member(member, DNS_TIMEOUT).map_err(|_| RegisterError::NoAddress(named))?;
-        let changed = self.introduced.change(|known| known.introduce(&self.config, member, witness));
-        let (outcome, changed) = changed.map_err(|error| RegisterError::NotKept(error.to_string()))?;
-        if changed {
+        let change = self.introduced.change(|known| known.introduce(&self.config, member, witness));
+        let change = change.map_err(|error| RegisterError::NotKept(error.to_string()))?;
+        if change.has_changed {
             self.update_members(senders, dialers);
         }
-        outcome
+        change.result
     }
 
     /// Merges the registrations gossiped by a peer.
     fn merge_gossip(self: &Arc<Self>, list: &[NodeRegistration], senders: &[MailSender], dialers: &Dialers) {
         match self.introduced.change(|known| known.merge(list)) {
-            Ok(((), true)) => self.update_members(senders, dialers),
-            Ok(((), false)) => {}
+            Ok(change) if change.has_changed => self.update_members(senders, dialers),
+            Ok(_) => {}
             Err(error) => tracing::error!(%error, "cannot persist the node registrations received from a peer"),
         }
     }

@@ -81,7 +81,9 @@ impl ShardReader<'_> {
         let mut read = pin!(self.connection.read(buf));
         poll_fn(|context| {
             let polled = read.as_mut().poll(context);
-            *self.is_busy &= polled.is_ready();
+            if polled.is_pending() {
+                *self.is_busy = false;
+            }
             polled
         })
         .await

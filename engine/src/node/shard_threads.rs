@@ -56,7 +56,7 @@ impl Node {
                 mailbox,
                 spin: Duration::from_micros(self.shared.config.spin_us),
                 senders: self.senders.clone(),
-                udp: self.shared.config.udp_lane.then_some(listening),
+                udp: if self.shared.config.udp_lane { Some(listening) } else { None },
                 tls: self.shared.tls.clone(),
                 peers: Box::new(move |node, news| dialers.notify(node, news)),
                 registrar: self.registrar.clone(),

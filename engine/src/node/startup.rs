@@ -49,7 +49,8 @@ impl Node {
         let large = LargeBudget::new(config.large_bytes());
         let (registrar, registrar_queue) = Registrar::new();
         // The apply threads run the embedder's code, so they keep its CPUs.
-        let apply_threads = (options.apply_threads > 0).then(|| ApplyThreads::start(options.apply_threads, &senders));
+        let apply_threads =
+            if options.apply_threads > 0 { Some(ApplyThreads::start(options.apply_threads, &senders)) } else { None };
         let pinning = Pinning::for_node(config);
         let _starting_helpers = pinning.clone().map(Pinning::start_helpers);
         let mut node = Self {
@@ -191,7 +192,7 @@ fn open_peers(config: &mut Config, directory: &DataDir) -> Result<Peers, StartEr
         node: config.node,
         incarnation: directory.incarnation(),
         shards: first.len(),
-        founders: (!directory.is_replacement()).then_some(first),
+        founders: if directory.is_replacement() { None } else { Some(first) },
     };
     Ok(Peers::open(&config.dir, owner)?)
 }

@@ -77,10 +77,15 @@ impl Worker {
                     if self.newest != latest.newest {
                         self.newest = latest.newest;
                         self.newest_inode = inode(&self.segment(latest.newest));
-                        self.has_files |= self.newest_inode.is_some();
+                        if self.newest_inode.is_some() {
+                            self.has_files = true;
+                        }
                     }
-                    let result = self.write(&latest);
-                    self.mailbox.send_wait(result.map_or_else(Mail::Failed, |()| Mail::SuperblockWritten));
+                    let mail = match self.write(&latest) {
+                        Ok(()) => Mail::SuperblockWritten,
+                        Err(reason) => Mail::Failed(reason),
+                    };
+                    self.mailbox.send_wait(mail);
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,

@@ -24,11 +24,18 @@ pub(super) fn check(config: &Config, peers: usize, apply_threads: usize) -> Resu
     scope(|scope| {
         let closed = gate.write();
         let mut threads = Vec::new();
-        let trial: io::Result<()> = (0..needed).try_for_each(|_| {
+        let mut trial: io::Result<()> = Ok(());
+        for _ in 0..needed {
             let builder = Builder::new().name("synod-trial".into()).stack_size(TRIAL_STACK_BYTES);
-            threads.push(with_signals_blocked(|| builder.spawn_scoped(scope, || drop(gate.read())))?);
-            Ok(())
-        });
+            // Each thread waits at the gate, so that all count against the limit at once.
+            match with_signals_blocked(|| builder.spawn_scoped(scope, || drop(gate.read()))) {
+                Ok(thread) => threads.push(thread),
+                Err(error) => {
+                    trial = Err(error);
+                    break;
+                }
+            }
+        }
         let started = threads.len();
         drop(closed);
         // The scope alone would not wait until the threads have exited.

@@ -81,7 +81,8 @@ impl Inspector {
     /// # Errors
     /// If `path` is not a data directory, or the file is damaged.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
-        meta::peek(path).map(|(meta, is_running)| Self { path: path.to_owned(), meta, is_running })
+        let meta = meta::read_meta(path)?;
+        Ok(Self { path: path.to_owned(), meta, is_running: meta::is_in_use(path) })
     }
 
     /// The shard count.
@@ -197,13 +198,16 @@ impl Inspector {
                 Some(format!("{file} has a torn tail at byte {offset}, as after a crash: a start cuts it off"));
         }
         let is_lost = recovery.segments.is_empty() && meta::was_opened(&self.logs(), shard).unwrap_or(true);
-        survey.damage = meta::suspect_reason(&self.logs(), shard)
-            .unwrap_or_else(|error| Some(error.to_string()))
-            .or(is_lost.then(|| "its log is lost: it was opened once, and has no segments now".into()))
-            .or(recoverer.malformed.map(|(at, _)| {
-                format!("this release cannot read the record at byte {} of segment {}", at.offset, at.generation)
-            }))
-            .or(hole);
+        let suspect = meta::suspect_reason(&self.logs(), shard).unwrap_or_else(|error| Some(error.to_string()));
+        survey.damage = if suspect.is_some() {
+            suspect
+        } else if is_lost {
+            Some("its log is lost: it was opened once, and has no segments now".into())
+        } else if let Some((at, _)) = recoverer.malformed {
+            Some(format!("this release cannot read the record at byte {} of segment {}", at.offset, at.generation))
+        } else {
+            hole
+        };
         (survey, None)
     }
 
@@ -231,10 +235,13 @@ impl Inspector {
                 );
                 // Ignore the leftover records of a group that is now on another shard or node.
                 let moved = meta.moved.iter().find(|moved| moved.group == group);
-                if moved.map_or_else(|| config.shard_map().shard(group), |moved| moved.shard as usize) == survey.shard
-                    && !absent.contains(&uid)
+                let shard = moved.map_or_else(|| config.shard_map().shard(group), |moved| moved.shard as usize);
+                let is_here = shard == survey.shard && !absent.contains(&uid);
+                if is_here
+                    && missing.is_none()
+                    && let Some(slot) = hole
                 {
-                    missing = missing.or(hole.map(|slot| format!("slot {slot} of {} is missing", name_of(group))));
+                    missing = Some(format!("slot {slot} of {} is missing", name_of(group)));
                 }
             }
         }

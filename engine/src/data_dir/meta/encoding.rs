@@ -39,10 +39,12 @@ struct MetaV10 {
 impl MetaV8 {
     /// The format version to write.
     pub(crate) fn file_format(&self) -> u32 {
-        match (self.formats.is_empty(), self.roster.is_empty()) {
-            (true, true) => FORMAT,
-            (false, true) => FORMAT_MARKED,
-            (_, false) => FORMAT_ROSTER,
+        if !self.roster.is_empty() {
+            FORMAT_ROSTER
+        } else if !self.formats.is_empty() {
+            FORMAT_MARKED
+        } else {
+            FORMAT
         }
     }
 }
@@ -80,7 +82,7 @@ pub(crate) fn encode_meta(meta: &MetaV8) -> Vec<u8> {
     sealed::seal(MAGIC, meta.file_format(), &archive.expect("plain numbers always have an archive"))
 }
 
-pub(super) fn read_meta(path: &Path) -> Result<MetaV8, DataDirError> {
+pub(crate) fn read_meta(path: &Path) -> Result<MetaV8, DataDirError> {
     let file = path.join(META);
     let bytes = sealed::read(&file).map_err(io_error(&file))?;
     decode_meta(&bytes).map_err(|broken| DataDirError::broken(file, broken))

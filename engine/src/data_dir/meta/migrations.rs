@@ -97,7 +97,7 @@ pub(crate) fn places(moved: &[MigratedGroup], config: &Config) -> Vec<(GroupId, 
 }
 
 /// The static groups on a shard, sorted, given `groups` static groups.
-pub(crate) fn groups_on(moved: &[MigratedGroup], groups: u64, (shard, shards): (usize, usize)) -> Vec<GroupId> {
+pub(crate) fn groups_on(moved: &[MigratedGroup], groups: u64, shard: usize, shards: usize) -> Vec<GroupId> {
     let is_static = |moved: &&MigratedGroup| moved.made.is_none() && moved.group <= groups;
     let is_moved = |group: &GroupId| moved.iter().filter(is_static).any(|moved| moved.group == *group);
     let at_home = (1..=groups).filter(|group| group % shards as u64 == shard as u64 && !is_moved(group));

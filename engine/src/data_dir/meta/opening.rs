@@ -74,6 +74,7 @@ impl DataDir {
         }
         meta.boot += 1;
         make_room_for_start(path, &logs, meta.logs.len());
+        // The boot count is durable before any peer hears it, so that no two starts share a count.
         write_meta(path, &meta)?;
         for name in [peers::PEERS, pins::PINS, cursors::CURSORS] {
             sealed::reserve(path, name);
@@ -137,13 +138,10 @@ pub(crate) fn open_stopped(
     Ok((meta, lock))
 }
 
-/// Reads `meta` and whether a node is running, without changing anything or keeping the lock.
-pub(crate) fn peek(path: &Path) -> Result<(MetaV8, bool), DataDirError> {
-    let meta = read_meta(path)?;
+/// Whether a node is running on the data directory. Changes nothing, and does not keep the lock.
+pub(crate) fn is_in_use(path: &Path) -> bool {
     // A node that is starting right now retries until this lock is released.
-    let is_held =
-        File::open(path.join(LOCK)).is_ok_and(|lock| flock(&lock, FlockOperation::NonBlockingLockShared).is_err());
-    Ok((meta, is_held))
+    File::open(path.join(LOCK)).is_ok_and(|lock| flock(&lock, FlockOperation::NonBlockingLockShared).is_err())
 }
 
 pub(crate) fn is_initialised(path: &Path) -> Result<bool, DataDirError> {

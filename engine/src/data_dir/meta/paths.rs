@@ -34,7 +34,7 @@ pub(in crate::data_dir) fn era_of(name: &str) -> Option<u64> {
         .into_iter()
         .find_map(|suffix| rest.strip_suffix(suffix))
         .unwrap_or(rest);
-    shard.parse::<usize>().ok().map(|_| 0)
+    if shard.parse::<usize>().is_ok() { Some(0) } else { None }
 }
 
 /// The directory of a shard's WAL; `path` is the result of [`era_dir`].

@@ -232,7 +232,7 @@ impl MetaV8 {
 
     /// The static groups on a shard, sorted.
     pub(crate) fn groups_of(&self, config: &Config, shard: usize) -> Vec<GroupId> {
-        groups_on(&self.moved, config.groups, (shard, self.logs.len()))
+        groups_on(&self.moved, config.groups, shard, self.logs.len())
     }
 
     /// The groups that have migrated away from their default shard, each with its current shard.

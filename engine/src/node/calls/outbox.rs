@@ -35,6 +35,7 @@ impl Outbox {
         }
         queue.bytes += MESSAGE_BYTES + message.body.len();
         queue.messages.push(message);
+        // The sending thread waits only while the queue is empty.
         if queue.messages.len() == 1 {
             self.changed.notify_one();
         }

@@ -112,7 +112,9 @@ fn scan() {
         let mut is_idle = true;
         for mut alarms in stripes.iter().map(Stripe::lock) {
             due.extend(alarms.pending.extract_if(|_, alarm| alarm.deadline_ns <= now_ns).map(|(_, alarm)| alarm.waker));
-            is_idle &= alarms.pending.is_empty();
+            if !alarms.pending.is_empty() {
+                is_idle = false;
+            }
         }
         for waker in due {
             waker.wake();

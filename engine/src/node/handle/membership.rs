@@ -49,17 +49,14 @@ impl Handle {
     /// may get the same version, and then the greater address wins.
     #[doc(alias = "introduce")]
     pub fn register_node(&self, member: Member) -> Pending<RegisterOutcome> {
-        self.register(member, false)
+        let request = |reply| ShardRequest::Introduce { member, witness: false, reply };
+        self.request_or_reject(Target::Shard(0), RegisterError::Unknown, request)
     }
 
     /// Like [`Handle::register_node`], for a node that is configured as a witness.
     #[doc(alias = "introduce_witness")]
     pub fn register_witness(&self, member: Member) -> Pending<RegisterOutcome> {
-        self.register(member, true)
-    }
-
-    fn register(&self, member: Member, witness: bool) -> Pending<RegisterOutcome> {
-        let request = |reply| ShardRequest::Introduce { member, witness, reply };
+        let request = |reply| ShardRequest::Introduce { member, witness: true, reply };
         self.request_or_reject(Target::Shard(0), RegisterError::Unknown, request)
     }
 

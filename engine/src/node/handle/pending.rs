@@ -149,7 +149,10 @@ impl<T> Pending<T> {
             if left.is_zero() {
                 return Err(self);
             }
-            std::thread::park_timeout(self.until_expiry().map_or(left, |until| until.min(left)));
+            match self.until_expiry() {
+                Some(until) => std::thread::park_timeout(until.min(left)),
+                None => std::thread::park_timeout(left),
+            }
         }
     }
 }

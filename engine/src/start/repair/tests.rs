@@ -388,7 +388,7 @@ fn another_survivor_adds_what_it_has() {
     assert!(!finding.quorum);
     room.carry_out(repair, 6, 3);
     assert!(other.dir.join("repaired").exists());
-    assert!(meta::peek(&room.into.dir).unwrap().0.formats.contains(COMPRESSION), "the records keep their formats");
+    assert!(meta::read_meta(&room.into.dir).unwrap().formats.contains(COMPRESSION), "the records keep their formats");
 }
 
 #[test]
