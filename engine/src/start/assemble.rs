@@ -11,7 +11,6 @@ use crate::api::groups::catalog_group;
 use crate::api::limits::MIB;
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::{GroupId, NodeId};
-use crate::api::roster::RosterEntry;
 use crate::api::shard_map::ReplicaIds;
 use crate::api::shard_table::ShardTable;
 use crate::checkpoint::CheckpointInfo;
@@ -74,6 +73,32 @@ pub(crate) struct ShardSpec {
 }
 
 impl ShardSpec {
+    /// The name of a group in messages. Only the shard's static groups are known by their uids.
+    fn group_name(&self, config: &Config, uid: u128) -> String {
+        match self.groups.iter().find(|id| config.group_uid(**id) == uid) {
+            Some(id) => format!("group {id}"),
+            None => "an unknown group".into(),
+        }
+    }
+
+    fn writer_config(&self, config: &Config) -> WriterConfig {
+        WriterConfig {
+            segment_bytes: self.segment_bytes,
+            bytes_max: config.wal_mib_max * MIB,
+            ..WriterConfig::new(self.shard as u32, self.log)
+        }
+    }
+
+    /// Tells the shard the initial members, as far as the data directory knows them.
+    fn pass_initial_members(&self, shard: &mut Shard) {
+        if !self.is_initial_member {
+            shard.learn_initial_members();
+        }
+        for (first_shard, genesis) in &self.initial_members {
+            shard.set_initial_members(*first_shard, genesis);
+        }
+    }
+
     /// The migration record of a group on this shard, if it ever migrated.
     fn moved_here(&self, id: GroupId, kind: GroupKind) -> Option<&MigratedGroup> {
         let made = match kind {
@@ -300,7 +325,10 @@ impl GroupBuilder<'_> {
         let number = moved.map_or(0, |moved| moved.number);
         // A later replica incarnation begins empty, on the shard that the earlier one had migrated to.
         let entry = moved.and_then(|moved| self.spec.shard_table.roster_entry((id, moved.made())));
-        let needs_copy = entry.map_or(incarnation == 0 && !is_absent, RosterEntry::has_migrated);
+        let needs_copy = match entry {
+            Some(entry) => entry.has_migrated(),
+            None => incarnation == 0 && !is_absent,
+        };
         let found = self.recoverer.group(uid).map_or(0, |group| group.migration);
         // If the WAL was replaced by an empty one, it has no record of the group's migration to this shard.
         let may_lack_record = moved.is_some_and(|moved| moved.renewed) && found == 0;
@@ -348,6 +376,10 @@ fn remove_stale_checkpoints(store: &mut Store, groups: &[Group], config: &Config
     store.remove_groups(is_stale).map_err(|error| AssembleError::Refused(format!("the checkpoints: {error}")))
 }
 
+fn catch_up_limit(config: &Config) -> Option<RateLimit> {
+    if config.learn_mib_per_second > 0 { Some(RateLimit::new(config.learn_mib_per_second * MIB)) } else { None }
+}
+
 /// Recovers a shard's WAL and builds its groups. The recovered data may not be durable yet: sync it before the shard
 /// starts.
 ///
@@ -360,12 +392,7 @@ pub(crate) fn assemble(
     store: &mut Store,
     machines: Option<&MachineFactory>,
 ) -> Result<(Shard, Recovery), AssembleError> {
-    let name = |uid: u128| {
-        spec.groups
-            .iter()
-            .find(|id| config.group_uid(**id) == uid)
-            .map_or("an unknown group".into(), |id| format!("group {id}"))
-    };
+    let name = |uid: u128| spec.group_name(config, uid);
     let Replayed { mut recoverer, mut salvager, recovery } = replay(config, spec, source, name)?;
     if let Some((record, uid)) = recoverer.malformed {
         return Err(AssembleError::Refused(format!(
@@ -403,11 +430,6 @@ pub(crate) fn assemble(
     recoverer.discard_unfinished();
     remove_stale_checkpoints(store, &groups, config)?;
 
-    let writer_config = WriterConfig {
-        segment_bytes: spec.segment_bytes,
-        bytes_max: config.wal_mib_max * MIB,
-        ..WriterConfig::new(spec.shard as u32, spec.log)
-    };
     let mut shard = Shard::new(ShardParts {
         config: config.clone(),
         peers,
@@ -415,7 +437,7 @@ pub(crate) fn assemble(
         clock_drift_percent: config.clock_drift_percent,
         groups,
         factory,
-        writer: Writer::new(writer_config, &recovery),
+        writer: Writer::new(spec.writer_config(config), &recovery),
         index: recoverer.index,
         seed: spec.seed,
         memory: spec.memory,
@@ -425,7 +447,7 @@ pub(crate) fn assemble(
         expiry: Expiry::new(config),
         admission: Admission::new(config.queue_ms_max * 1_000_000, config.batch_entries_max),
         checkpoints: CheckpointPolicy::new(config, spec.pull_bytes),
-        catch_up_limit: (config.learn_mib_per_second > 0).then(|| RateLimit::new(config.learn_mib_per_second * MIB)),
+        catch_up_limit: catch_up_limit(config),
         shard: spec.shard,
         shard_table: Arc::clone(&spec.shard_table),
         migrated: &spec.moved,
@@ -435,11 +457,6 @@ pub(crate) fn assemble(
     if let Some(generation) = salvager.as_ref().and_then(|salvager| salvager.segments().last()) {
         shard.begin_repairs(*generation, damage);
     }
-    if !spec.is_initial_member {
-        shard.learn_initial_members();
-    }
-    for (first_shard, genesis) in &spec.initial_members {
-        shard.set_initial_members(*first_shard, genesis);
-    }
+    spec.pass_initial_members(&mut shard);
     Ok((shard, recovery))
 }

@@ -68,7 +68,9 @@ impl NewLog {
                 let mut events = Vec::new();
                 let taken = self.with_ops(|writer, ops| writer.on_done(done, ops, &mut events));
                 taken.map_err(|error| error.to_string())?;
-                self.rolled |= events.iter().any(|event| matches!(event, WalEvent::Rolled { .. }));
+                if events.iter().any(|event| matches!(event, WalEvent::Rolled { .. })) {
+                    self.rolled = true;
+                }
             }
         }
         Ok(())
@@ -104,7 +106,7 @@ impl NewLog {
             self.flush()?;
         }
         self.frame.push_copy(header, body);
-        self.arriving = (header.kind == kind::ARRIVAL).then_some(header.uid);
+        self.arriving = if header.kind == kind::ARRIVAL { Some(header.uid) } else { None };
         self.bytes += header.record_bytes() as u64;
         Ok(())
     }
@@ -124,7 +126,8 @@ impl NewLog {
     fn write(&mut self) -> Result<(), String> {
         let next = Self::empty_frame(&self.writer);
         let full = std::mem::replace(&mut self.frame, next);
-        self.with_ops(|writer, ops| writer.append(full, false, ops));
+        let alone = false;
+        self.with_ops(|writer, ops| writer.append(full, alone, ops));
         self.wait_durable()
     }
 }

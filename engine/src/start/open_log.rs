@@ -185,7 +185,10 @@ impl Opening<'_> {
             let machine = machines(group)?;
             let known: Vec<Format> =
                 machine.as_ref().map_or_else(Vec::new, |machine| machine.formats().iter().collect());
-            in_use.refusal_by_machine(&path, &known).map_or(Ok(machine), |reason| Err(reason.into()))
+            match in_use.refusal_by_machine(&path, &known) {
+                Some(reason) => Err(reason.into()),
+                None => Ok(machine),
+            }
         })
     }
 

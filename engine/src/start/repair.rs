@@ -204,56 +204,14 @@ impl Repair {
     /// When a data directory is in use, foreign, lost or damaged.
     pub fn examine(config: &Config, options: &RepairOptions) -> Result<Self, RepairError> {
         config.validate()?;
-        let mut survivors = vec![Survivor::read(config, &config.dir, Some(config.node), options.damaged_too)?];
-        for path in &options.with {
-            let other = Survivor::read(config, path, None, options.damaged_too)?;
-            if survivors.iter().any(|known| known.meta.incarnation == other.meta.incarnation) {
-                return Err(RepairError::Refused(format!("{} is given twice", path.display())));
-            }
-            survivors.push(other);
-        }
+        let mut survivors = read_survivors(config, options)?;
         let first_shards = survivors[0].meta.first.len();
-        if let Some(other) = survivors.iter().find(|survivor| survivor.meta.first.len() != first_shards) {
-            return Err(RepairError::Refused(format!(
-                "{} says that the cluster began with a different shard count than {} does",
-                other.path.display(),
-                survivors[0].path.display()
-            )));
-        }
         let config = Config { first_shards: Some(first_shards), ..config.clone() };
-        let mut meta = MetaV8::generate(NewDataDir {
-            cluster: 0,
-            node: config.node,
-            shards: config.shards,
-            first_shards,
-            groups: config.groups,
-            phase_2: config.phase_2,
-            witness: false,
-            replacement: true,
-        });
-        for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
-            meta.formats.insert(name, version);
-        }
+        let mut meta = new_meta(&config, first_shards, &survivors);
         let mut sources = Sources::read(&survivors, &config, options)?;
         // The catalogs list the dynamic groups.
-        let mut made = Vec::new();
-        let mut dropped = BTreeSet::new();
-        let mut directories = Vec::new();
-        let mut placed_elsewhere = BTreeMap::new();
-        for number in 0..first_shards as u64 {
-            let (planned, finding, after) =
-                sources.plan_group(&survivors, &config, &meta, SourceGroup::of(catalog_group(number)))?;
-            made.extend(SourceGroup::all_of(&after.catalog));
-            let placed = after.catalog.placements().into_iter().flat_map(|all| all.groups.keys());
-            dropped.extend(placed.copied().filter(|id| after.catalog.is_dropping(*id)));
-            for (id, assignment) in after.catalog.placements().into_iter().flat_map(|all| &all.groups) {
-                let is_held = survivors.iter().any(|survivor| assignment.incarnation_of(survivor.meta.node).is_some());
-                if !is_held && !dropped.contains(id) {
-                    placed_elsewhere.insert(*id, assignment.nodes());
-                }
-            }
-            directories.push((planned, finding));
-        }
+        let Catalogs { plans: catalog_plans, made, dropped, placed_elsewhere } =
+            Catalogs::plan(&mut sources, &survivors, &config, &meta, first_shards)?;
         let apart = dropped.iter().filter(|id| !config.shard_map().is_with_catalog(**id));
         meta.roster.advance(apart.map(|id| ((*id, synod_core::Slot::ZERO), RosterEntry::removed(0))));
         for survivor in &mut survivors {
@@ -265,19 +223,15 @@ impl Repair {
         let mut readers = BTreeMap::new();
         let mut others = Vec::new();
         for subject in (1..=config.groups).filter(|id| !dropped.contains(id)).map(SourceGroup::of).chain(made) {
-            let ids = (subject.id, subject.uid(&config));
+            let id = subject.id;
+            let uid = subject.uid(&config);
             let (planned, finding, after) = sources.plan_group(&survivors, &config, &meta, subject)?;
             // Without any record of the group, `Self::warnings` reports it.
             if let Some(nodes) = placed_elsewhere.get(&finding.group)
                 && finding.accepted > 0
             {
-                let rest = match after.next_index - 1 {
-                    0 => "it would begin empty".to_owned(),
-                    last => format!("it would have only its old entries up to index {last}"),
-                };
-                sources.warnings.push(format!("{} was moved to the nodes {nodes:?}: {rest}", finding.name()));
+                sources.warnings.push(moved_warning(&finding, nodes, after.next_index));
             }
-            let (id, uid) = ids;
             for (node, before) in found_readers.sole_copies(id, uid).needed() {
                 if survivors.iter().all(|survivor| survivor.meta.node != node) {
                     sources.warnings.push(format!(
@@ -300,7 +254,7 @@ impl Repair {
             }
             others.push((planned, finding));
         }
-        let (groups, findings) = others.into_iter().chain(directories).unzip();
+        let (groups, findings) = others.into_iter().chain(catalog_plans).unzip();
         let Sources { fragments, warnings, .. } = sources;
         let options = options.clone();
         let unretired = OnceLock::new();
@@ -370,7 +324,10 @@ impl Repair {
         self.check(into)?;
         let _lock = volume::create_and_lock(&into.dir)?;
         let first = if self.is_committed(into)? { COMMIT_STEP + 1 } else { 0 };
-        STEPS[..steps].iter().skip(first).try_for_each(|step| step(self, into, note))
+        for step in STEPS[..steps].iter().skip(first) {
+            step(self, into, note)?;
+        }
+        Ok(())
     }
 
     /// Validates `into` as the repaired node's config.
@@ -423,10 +380,11 @@ impl Repair {
             Err(error) if error.kind() == ErrorKind::NotFound => false,
             read => read.map_err(at(&mark))? == self.mark(into),
         };
-        match (meta::is_initialised(&into.dir)?, begun) {
-            (true, false) => Err(DataDirError::NotEmpty(into.dir.clone()).into()),
-            (decided, _) => Ok(decided),
+        let has_meta = meta::is_initialised(&into.dir)?;
+        if has_meta && !begun {
+            return Err(DataDirError::NotEmpty(into.dir.clone()).into());
         }
+        Ok(has_meta)
     }
 
     fn begin(&self, into: &Config, _: &RepairNote) -> Result<(), RepairError> {
@@ -457,16 +415,16 @@ impl Repair {
             let mut writer = ShardWriter::create(&dir, shard, log, into.segment_mib * MIB)?;
             for Planned { subject, plan, merged, .. } in self.groups_on(shard, into) {
                 let old = subject.uid(&self.config);
-                let ids = (subject.id, subject.uid(into));
+                let new = subject.uid(into);
                 if let Some(merged) = merged {
                     let fragments = self.fragments.groups.get(&old);
                     let mut read = self.fragments.reader();
-                    writer.copy(ids, merged, |slot| Some(read(fragments?.record(slot)?)), plan)?;
+                    writer.copy(subject.id, new, merged, |slot| Some(read(fragments?.record(slot)?)), plan)?;
                 } else {
                     let source = self.survivors[plan.base].log_of(old);
                     let mut reader = RecordReader::new(&source.dir);
                     let read = |slot: Slot| Some(reader.read(source.index.get(old, slot.0)?.record()));
-                    writer.copy(ids, source.group(old), read, plan)?;
+                    writer.copy(subject.id, new, source.group(old), read, plan)?;
                 }
             }
             writer.finish()?;
@@ -609,14 +567,104 @@ impl Repair {
     }
 }
 
+/// Locks and reads this node's data directory, and then those of the other survivors.
+fn read_survivors(config: &Config, options: &RepairOptions) -> Result<Vec<Survivor>, RepairError> {
+    let mut survivors = vec![Survivor::read(config, &config.dir, Some(config.node), options.damaged_too)?];
+    for path in &options.with {
+        let other = Survivor::read(config, path, None, options.damaged_too)?;
+        if survivors.iter().any(|known| known.meta.incarnation == other.meta.incarnation) {
+            return Err(RepairError::Refused(format!("{} is given twice", path.display())));
+        }
+        survivors.push(other);
+    }
+    let first_shards = survivors[0].meta.first.len();
+    if let Some(other) = survivors.iter().find(|survivor| survivor.meta.first.len() != first_shards) {
+        return Err(RepairError::Refused(format!(
+            "{} says that the cluster began with a different shard count than {} does",
+            other.path.display(),
+            survivors[0].path.display()
+        )));
+    }
+    Ok(survivors)
+}
+
+/// The repaired node's `meta`, without a cluster id. It lists every format that a survivor's records may use.
+fn new_meta(config: &Config, first_shards: usize, survivors: &[Survivor]) -> MetaV8 {
+    let mut meta = MetaV8::generate(NewDataDir {
+        cluster: 0,
+        node: config.node,
+        shards: config.shards,
+        first_shards,
+        groups: config.groups,
+        phase_2: config.phase_2,
+        witness: false,
+        replacement: true,
+    });
+    for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
+        meta.formats.insert(name, version);
+    }
+    meta
+}
+
+/// The plans for the catalogs, and the groups as the repaired catalogs list them.
+#[derive(Default)]
+struct Catalogs {
+    plans: Vec<(Planned, GroupFinding)>,
+    /// The dynamic groups.
+    made: Vec<SourceGroup>,
+    /// The placed groups that are being dropped.
+    dropped: BTreeSet<GroupId>,
+    /// The nodes of each group that is placed on no survivor.
+    placed_elsewhere: BTreeMap<GroupId, Vec<NodeId>>,
+}
+
+impl Catalogs {
+    fn plan(
+        sources: &mut Sources,
+        survivors: &[Survivor],
+        config: &Config,
+        meta: &MetaV8,
+        count: usize,
+    ) -> Result<Self, RepairError> {
+        let mut catalogs = Self::default();
+        for number in 0..count as u64 {
+            let subject = SourceGroup::of(catalog_group(number));
+            let (planned, finding, after) = sources.plan_group(survivors, config, meta, subject)?;
+            catalogs.made.extend(SourceGroup::all_of(&after.catalog));
+            for (id, assignment) in after.catalog.placements().into_iter().flat_map(|all| &all.groups) {
+                if after.catalog.is_dropping(*id) {
+                    catalogs.dropped.insert(*id);
+                }
+                let is_held = survivors.iter().any(|survivor| assignment.incarnation_of(survivor.meta.node).is_some());
+                if !is_held && !catalogs.dropped.contains(id) {
+                    catalogs.placed_elsewhere.insert(*id, assignment.nodes());
+                }
+            }
+            catalogs.plans.push((planned, finding));
+        }
+        Ok(catalogs)
+    }
+}
+
+/// The warning about a group that has moved to `nodes`, none of which has survived.
+fn moved_warning(finding: &GroupFinding, nodes: &[NodeId], next_index: u64) -> String {
+    let rest = match next_index - 1 {
+        0 => "it would begin empty".to_owned(),
+        last => format!("it would have only its old entries up to index {last}"),
+    };
+    format!("{} was moved to the nodes {nodes:?}: {rest}", finding.name())
+}
+
 /// Canonicalizes the part of `path` that exists.
 fn real(path: &Path) -> PathBuf {
     let there = path.ancestors().find_map(|part| Some((part, fs::canonicalize(part).ok()?)));
-    let absolute = || std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    there.map_or_else(absolute, |(part, real)| match path.strip_prefix(part) {
+    let Some((part, real)) = there else {
+        return std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    };
+    match path.strip_prefix(part) {
         Ok(rest) if !rest.as_os_str().is_empty() => real.join(rest),
         _ => real,
-    })
+    }
 }
 
 fn finding(

@@ -129,11 +129,13 @@ fn reshard_on(
     tracing::warn!(from, to, "the shard count has changed: copying the WALs before the node starts");
     let resharding = Resharding::examine(logs, config, directory, peers).map_err(failed)?;
     let (prepare, commit) = STEPS[..steps].split_at(steps.min(STEPS.len() - 1));
-    if let Err(reason) = prepare.iter().try_for_each(|step| step(&resharding)) {
-        // Leftovers only waste space, and the next start removes any that are files.
-        resharding.forget(&resharding.new_logs(), &resharding.next);
-        let _ = disks::remove_all(&resharding.new_logs());
-        return Err(failed(reason));
+    for step in prepare {
+        if let Err(reason) = step(&resharding) {
+            // Leftovers only waste space, and the next start removes any that are files.
+            resharding.forget(&resharding.new_logs(), &resharding.next);
+            let _ = disks::remove_all(&resharding.new_logs());
+            return Err(failed(reason));
+        }
     }
     if let Some(commit) = commit.first() {
         // On failure keep both the old and the new WALs, which are complete: `meta` may name either set.
@@ -196,7 +198,7 @@ impl<'a> Resharding<'a> {
     }
 
     fn forget(&self, logs: &Path, of: &MetaV8) {
-        for (shard, ids) in (0..).zip(&of.logs) {
+        for (shard, ids) in of.logs.iter().enumerate() {
             self.logs.forget(&self.place(logs, shard, ids.log));
         }
     }
@@ -280,7 +282,9 @@ impl<'a> Resharding<'a> {
             let mut misplaced = false;
             let mut segments = self.logs.segments(&place).map_err(at(dir))?;
             let recovery = recover(&mut *segments, expect(&place), &mut |place, _, header, body| {
-                misplaced |= self.new.shards.get(&header.uid) != Some(&shard);
+                if self.new.shards.get(&header.uid) != Some(&shard) {
+                    misplaced = true;
+                }
                 recoverer.replay_unindexed(place, header, body);
             })
             .map_err(|error| error.to_string())?;

@@ -101,7 +101,9 @@ impl ShardWriter {
         self.push_learned(uid, slot, value)?;
         self.group().state.apply(slot, value);
         // A trim and a new replica can begin the log only at a summary.
-        self.follows_damage |= is_damaged(value);
+        if is_damaged(value) {
+            self.follows_damage = true;
+        }
         if self.follows_damage && self.group().state.entry_boundary() == slot {
             self.follows_damage = false;
             let state = self.group().state.clone();
@@ -134,7 +136,8 @@ impl ShardWriter {
     /// adds.
     pub(crate) fn copy(
         &mut self,
-        (id, uid): (GroupId, u128),
+        id: GroupId,
+        uid: u128,
         found: &FoundGroup,
         read: impl FnMut(Slot) -> Option<Result<(RecordHeader, Vec<u8>), RepairError>>,
         plan: &Plan<Payload>,
@@ -184,7 +187,8 @@ impl ShardWriter {
             }
             let record =
                 read(Slot(slot)).ok_or_else(|| failed(format!("slot {slot} of {} is missing", name_of(id))))?;
-            value_in(record?, Slot(slot))
+            let (header, body) = record?;
+            value_in(&header, &body, Slot(slot))
         };
         let gone = found.evidence.gone;
         let base = &found.base;
@@ -199,7 +203,11 @@ impl ShardWriter {
             self.push_learned(uid, Slot(slot), &value_of(slot)?)?;
         }
         if base.slot > gone {
-            for runs in found.readable.chunks(READABLE_RUNS_MAX).chain(found.readable.is_empty().then_some(&[][..])) {
+            if found.readable.is_empty() {
+                let (header, body) = readable_record(uid, gone, &[]);
+                self.push(&header, &body)?;
+            }
+            for runs in found.readable.chunks(READABLE_RUNS_MAX) {
                 let (header, body) = readable_record(uid, gone, runs);
                 self.push(&header, &body)?;
             }

@@ -30,6 +30,13 @@ pub(super) struct Fragment {
     corrected: Option<Box<(RecordHeader, Vec<u8>)>>,
 }
 
+/// The record from which a slot's value is taken.
+pub(super) struct FoundValue<'a> {
+    pub(super) fragment: &'a Fragment,
+    /// Whether the value is known to be chosen.
+    pub(super) is_chosen: bool,
+}
+
 /// A value in a slot. The slot and the origin identify the value.
 struct Vote {
     ballot: Ballot,
@@ -73,13 +80,13 @@ impl GroupScan {
 
 impl GroupFragments {
     /// The value that is known to be chosen in a slot, or else the one with the highest ballot, if a copy is intact.
-    /// Also returns whether it is known to be chosen.
-    pub(super) fn value(&self, slot: Slot) -> Option<(&Fragment, bool)> {
+    pub(super) fn value(&self, slot: Slot) -> Option<FoundValue<'_>> {
         let chosen = self.chosen.get(&slot);
         let votes = self.votes.get(&slot).into_iter().flatten();
         let origin = chosen.or(votes.clone().max_by_key(|vote| vote.ballot))?.origin;
         let mut copies = chosen.into_iter().chain(votes).filter(|vote| vote.origin == origin);
-        Some((copies.find_map(|vote| vote.fragment.as_ref())?, chosen.is_some()))
+        let fragment = copies.find_map(|vote| vote.fragment.as_ref())?;
+        Some(FoundValue { fragment, is_chosen: chosen.is_some() })
     }
 
     /// The damaged record of a chosen batch. Its header is enough to apply the slot.
@@ -89,15 +96,18 @@ impl GroupFragments {
 
     /// The best record of a slot's value.
     pub(super) fn record(&self, slot: Slot) -> Option<&Fragment> {
-        self.value(slot).map(|(fragment, _)| fragment).or_else(|| self.remains(slot))
+        self.value(slot).map(|value| value.fragment).or_else(|| self.remains(slot))
     }
 
     fn add(&mut self, scan: &mut GroupScan, header: &RecordHeader, body: &[u8], found: Fragment) {
         let is_intact = found.corrected.is_none() || header.check_body(body).is_ok();
-        let (fragment, remains) = match is_intact {
-            true => (Some(found), None),
-            false => (None, matches!(header.flags, BATCH | PART).then_some(found)),
-        };
+        let mut fragment = None;
+        let mut remains = None;
+        if is_intact {
+            fragment = Some(found);
+        } else if matches!(header.flags, BATCH | PART) {
+            remains = Some(found);
+        }
         let [slot, ballot, origin, _, commit, ..] = header.numbers;
         let slot = Slot(slot);
         let ballot = Ballot::unpack(ballot);
@@ -169,11 +179,13 @@ impl Fragments {
         self.logs.push((node, dir.to_owned()));
         let salvaged = salvage(&mut FileSource::new(dir), expect, &mut |found| match found {
             Salvaged::Record { place, header, body, is_intact, .. } => {
-                let corrected = (!is_intact).then(|| {
+                let corrected = if is_intact {
+                    None
+                } else {
                     let mut body = body.to_vec();
                     body.resize(header.body_len as usize, 0);
-                    Box::new((*header, body))
-                });
+                    Some(Box::new((*header, body)))
+                };
                 let found = Fragment { log, place, corrected };
                 groups.entry(header.uid).or_default().add(scans.entry(header.uid).or_default(), header, body, found);
             }
@@ -197,8 +209,9 @@ impl Fragments {
     /// A function that returns a fragment's header and body.
     pub(super) fn reader(&self) -> impl FnMut(&Fragment) -> Result<(RecordHeader, Vec<u8>), RepairError> {
         let mut readers = Vec::from_iter(self.logs.iter().map(|(_, dir)| RecordReader::new(dir)));
-        move |fragment| {
-            fragment.corrected.as_deref().cloned().map_or_else(|| readers[fragment.log].read(fragment.place), Ok)
+        move |fragment| match &fragment.corrected {
+            Some(corrected) => Ok((**corrected).clone()),
+            None => readers[fragment.log].read(fragment.place),
         }
     }
 }

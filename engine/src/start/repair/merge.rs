@@ -11,7 +11,7 @@ use std::ops::{Range, RangeInclusive};
 use synod_core::{Body, Slot};
 
 use super::RepairError;
-use super::fragments::{Fragments, GroupFragments};
+use super::fragments::{FoundValue, Fragments, GroupFragments};
 use super::plan::{MERGED, ReplicaState};
 use super::survey::{FoundCheckpoint, FoundGroup, value_in};
 use crate::api::groups::catalog_number;
@@ -94,18 +94,19 @@ impl Sources<'_> {
         let mut last_damaged = Slot::ZERO;
         loop {
             let slot = state.slot.next();
-            let (fragment, is_chosen) = match (self.group.value(slot), self.group.remains(slot)) {
+            let FoundValue { fragment, is_chosen } = match (self.group.value(slot), self.group.remains(slot)) {
                 (Some(intact), _) => intact,
                 (None, Some(remains)) if self.passes_damage => {
                     last_damaged = slot;
-                    (remains, true)
+                    FoundValue { fragment: remains, is_chosen: true }
                 }
                 (None, _) => break,
             };
             if !is_chosen {
                 confirmed.get_or_insert_with(|| state.clone());
             }
-            let value = value_in(read(fragment)?, slot)?;
+            let (header, body) = read(fragment)?;
+            let value = value_in(&header, &body, slot)?;
             if let (Effect::Entries { first_index }, Body::Batch(batch)) = (state.apply(slot, &value), &value.body) {
                 let slots = batch.header().slots();
                 let first = Slot(slot.0 + 1 - slots);
@@ -192,11 +193,12 @@ pub(super) fn merge(
     let mut accepted = Vec::new();
     for slot in (apply.slot.0 + 1..=last.0).map(Slot) {
         let fragment = group.record(slot).expect("the run has passed this slot");
+        let (header, body) = read(fragment)?;
         // At this ballot the plan prefers the value to every single replica's.
-        accepted.push((group.promised, value_in(read(fragment)?, slot)?));
+        accepted.push((group.promised, value_in(&header, &body, slot)?));
     }
     // A group that has migrated between shards has entries before its first apply state.
-    let is_chosen = |slot| group.value(Slot(slot)).is_some_and(|(_, is_chosen)| is_chosen);
+    let is_chosen = |slot| group.value(Slot(slot)).is_some_and(|value| value.is_chosen);
     let earliest = replicas
         .iter()
         .filter(|replica| replica.base.slot == base.slot && (replica.evidence.gone.0 + 1..=base.slot.0).all(is_chosen))

@@ -83,14 +83,7 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
     let base = (0..evidence.len())
         .min_by_key(|at| (u64::MAX - evidence[*at].chosen.0, evidence[*at].gone.0))
         .expect("there is one");
-    let newest = |configurations: &mut dyn Iterator<Item = &Configuration>| {
-        // Configurations with the same version are identical.
-        configurations.fold(Configuration::default(), |newest, next| {
-            let newer = newest.voters.is_empty() || next.version > newest.version;
-            if newer { next.clone() } else { newest }
-        })
-    };
-    let before = newest(&mut evidence.iter().map(|state| &state.configuration));
+    let before = newest(evidence.iter().map(|state| &state.configuration));
     let votes = |state: &ReplicaState<P>| before.member_of(state.replica).is_some();
 
     // Only the votes of current voters count. The merged log has those that damage hides.
@@ -116,15 +109,15 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
     let dropped = dropped.filter(|(slot, (_, value))| *slot >= first && !is_kept(*slot, value)).count();
     let lost = evidence.iter().map(|state| state.told).max().unwrap_or_default().0.saturating_sub(last.0);
 
-    let last_configuration = newest(&mut [&before].into_iter().chain(kept.iter().filter_map(configuration_of)));
+    let last_configuration = newest([&before].into_iter().chain(kept.iter().filter_map(configuration_of)));
     let rounds = evidence.iter().flat_map(|state| {
         let values = state.accepted.iter().flat_map(|(ballot, value)| [*ballot, value.origin]);
         values.chain([state.promised]).map(|ballot| ballot.round())
     });
     let round = (rounds.max().unwrap_or(0) + ROUNDS_SKIPPED).min(Ballot::ROUND_MAX);
     // If member ids are exhausted, reuse one: the higher round keeps ballots unique.
-    let next = Some(last_configuration.next_member).filter(|next| (1..MemberId::LEARNERS).contains(next));
-    let member = MemberId(next.unwrap_or(1));
+    let next = last_configuration.next_member;
+    let member = if (1..MemberId::LEARNERS).contains(&next) { MemberId(next) } else { MemberId(1) };
     let forced = Configuration {
         version: last_configuration.version + 1,
         next_member: member.0 + 1,
@@ -144,6 +137,17 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
         kept,
         before,
     }
+}
+
+/// The configuration with the highest version. Configurations with the same version are identical.
+fn newest<'a>(configurations: impl Iterator<Item = &'a Configuration>) -> Configuration {
+    let mut newest = Configuration::default();
+    for next in configurations {
+        if newest.voters.is_empty() || next.version > newest.version {
+            newest = next.clone();
+        }
+    }
+    newest
 }
 
 fn configuration_of<P>(value: &Value<P>) -> Option<&Configuration> {

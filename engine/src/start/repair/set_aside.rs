@@ -138,7 +138,10 @@ impl SetAsideLogs {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), RepairError> {
         fs::rename(from, to).map_err(at(from))?;
-        [self.dir.clone(), self.logs()].iter().try_for_each(|dir| sealed::sync_dir(dir).map_err(at(dir)))
+        for dir in [self.dir.clone(), self.logs()] {
+            sealed::sync_dir(&dir).map_err(at(&dir))?;
+        }
+        Ok(())
     }
 }
 
@@ -147,7 +150,9 @@ impl Returning {
         meta.undo_renewal(self.shard, self.log, self.renewed);
         for moved in &mut meta.moved {
             let uid = moved.uid(config);
-            moved.replica = self.moved.iter().find(|(of, _)| *of == uid).map_or(moved.replica, |(_, replica)| *replica);
+            if let Some((_, replica)) = self.moved.iter().find(|(of, _)| *of == uid) {
+                moved.replica = *replica;
+            }
         }
     }
 }
@@ -196,7 +201,7 @@ fn examine_shard(
     if !files.has_truncated_segment {
         return Ok(Err(format!("{} was set aside for another reason than a truncated segment", files.path.display())));
     }
-    let Some((renewed, moved)) = replicas(config, meta, shard, files.log, &read) else {
+    let Some(Replicas { renewed, moved }) = replicas(config, meta, shard, files.log, &read) else {
         return Ok(Err(format!("{} does not show which replica id it voted with", files.path.display())));
     };
     let of_users = read.groups.values().filter(|group| catalog_number(group.id).is_none());
@@ -229,15 +234,25 @@ fn replicas(config: &Config, meta: &MetaV8, shard: usize, log: u128, read: &Shar
         // Only migrated groups have voted. The others keep the new replica id, which has no votes to lose.
         None => Some(meta.logs[shard].log),
     };
-    Some((renewed, moved.into_iter().map(|(group, replica)| (group.uid, replica)).collect()))
+    let moved = moved.into_iter().map(|(group, replica)| (group.uid, replica)).collect();
+    Some(Replicas { renewed, moved })
 }
 
-type Replicas = (Option<u128>, Vec<(u128, u128)>);
+/// The replica ids of a WAL's groups.
+struct Replicas {
+    /// The replica id that a renewal gave the groups which have not migrated, if any did.
+    renewed: Option<u128>,
+    /// The uid and the replica id of each migrated group that has voted.
+    moved: Vec<(u128, u128)>,
+}
 
 /// A shard's active and quarantined WALs that have segments.
 fn all_log_files(dir: &Path, logs: &Path, shard: usize) -> io::Result<Vec<LogFiles>> {
     let mut paths = meta::aside_dirs(dir, shard)?;
-    paths.extend(Some(meta::log_dir(logs, shard)).filter(|place| place.is_dir()));
+    let active = meta::log_dir(logs, shard);
+    if active.is_dir() {
+        paths.push(active);
+    }
     paths.into_iter().filter_map(|path| log_files(path).transpose()).collect()
 }
 
@@ -254,7 +269,9 @@ pub(super) fn log_files(path: PathBuf) -> io::Result<Option<LogFiles>> {
         }
         if let Ok(header) = SegmentHeader::decode(&page) {
             log = Some(header.incarnation);
-            has_truncated_segment |= file.metadata()?.len() < header.segment_bytes;
+            if file.metadata()?.len() < header.segment_bytes {
+                has_truncated_segment = true;
+            }
         }
     }
     Ok(log.map(|log| LogFiles { path, log, has_truncated_segment }))

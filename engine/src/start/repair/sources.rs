@@ -33,6 +33,14 @@ pub(super) struct Planned {
     pub(super) missing_state: Option<String>,
 }
 
+/// A group's checkpoints in all stores.
+struct GroupCheckpoints {
+    /// The newest intact checkpoint in each store.
+    intact: Vec<FoundCheckpoint>,
+    /// Whether any newer checkpoint is unusable.
+    has_lost_checkpoint: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Sources {
     pub(super) fragments: Fragments,
@@ -51,7 +59,9 @@ impl Sources {
             let expect = |shard: usize, incarnation| Expect::new(shard as u32, incarnation, config.segment_mib * MIB);
             for (shard, log) in shards.iter().enumerate().filter(|(_, log)| log.dir.is_dir()) {
                 sources.add(meta, log.dir.clone(), Some(expect(shard, meta.logs[shard].log)))?;
-                sources.damaged.extend(log.damage.as_ref().map(|_| meta.node));
+                if log.damage.is_some() {
+                    sources.damaged.push(meta.node);
+                }
             }
             // The node may have had more shards when it set a WAL aside.
             for shard in 0..meta.past.iter().map(|past| past.shards as usize).fold(shards.len(), usize::max) {
@@ -77,14 +87,16 @@ impl Sources {
     }
 
     fn add(&mut self, meta: &MetaV8, dir: PathBuf, log: Option<Expect>) -> Result<(), RepairError> {
-        log.into_iter().try_for_each(|expect| self.fragments.add_log(meta.node, &dir, expect))?;
+        if let Some(expect) = log {
+            self.fragments.add_log(meta.node, &dir, expect)?;
+        }
         let store = look_at_checkpoints(&dir, meta.cluster)?;
         self.stores.push((meta.node, dir, store));
         Ok(())
     }
 
-    /// The newest intact checkpoint of a group in each store, and whether any newer one is unusable.
-    fn checkpoints(&mut self, subject: &SourceGroup, uid: u128) -> (Vec<FoundCheckpoint>, bool) {
+    /// Checks a group's checkpoints in each store, and warns of the unusable ones.
+    fn checkpoints(&mut self, subject: &SourceGroup, uid: u128) -> GroupCheckpoints {
         let mut intact = Vec::new();
         let warnings = self.warnings.len();
         for (node, dir, store) in &mut self.stores {
@@ -102,7 +114,7 @@ impl Sources {
                 }
             }
         }
-        (intact, self.warnings.len() > warnings)
+        GroupCheckpoints { intact, has_lost_checkpoint: self.warnings.len() > warnings }
     }
 
     /// A group's repair plan, its report, and its apply state after the slots that the plan treats as chosen.
@@ -115,7 +127,7 @@ impl Sources {
     ) -> Result<(Planned, GroupFinding, ApplyState), RepairError> {
         let uid = subject.uid(config);
         let home = subject.home(config);
-        let (checkpoints, has_lost_checkpoint) = self.checkpoints(&subject, uid);
+        let GroupCheckpoints { intact: checkpoints, has_lost_checkpoint } = self.checkpoints(&subject, uid);
         let mut logs = Vec::from_iter(survivors.iter().map(|survivor| survivor.group(uid)));
         // A checkpoint shows that the group has a state machine, which cannot apply a log with holes.
         let has_machine = !checkpoints.is_empty() || has_lost_checkpoint;
@@ -139,7 +151,9 @@ impl Sources {
             finding.votes = evidence.iter().any(|state| plan.before.member_of(state.replica).is_some());
         }
         // A voter's replica id is lost when its WAL is set aside.
-        finding.votes |= finding.accepted > 0 && self.damaged.iter().any(|node| plan.before.voter_on(*node).is_some());
+        if finding.accepted > 0 && self.damaged.iter().any(|node| plan.before.voter_on(*node).is_some()) {
+            finding.votes = true;
+        }
 
         let name = name_of(subject.id);
         let first = base.first_index();
@@ -172,7 +186,7 @@ impl Sources {
         } else {
             None
         };
-        let merged = survivor.is_none().then_some(merged.group);
+        let merged = if survivor.is_none() { Some(merged.group) } else { None };
         Ok((Planned { subject, plan, merged, checkpoint, missing_state }, finding, after))
     }
 }

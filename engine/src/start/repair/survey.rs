@@ -187,7 +187,8 @@ impl Survivor {
             let shard = &mut self.shards[(home % self.meta.logs.len() as u64) as usize];
             let genesis = subject.genesis(&shard.founders[(home % self.meta.first.len() as u64) as usize], 0);
             let replica = ReplicaId(self.meta.replica_at(home));
-            let empty = FoundGroup::empty(subject.id, uid, replica, genesis, shard.damage.is_none());
+            let mut empty = FoundGroup::empty(subject.id, uid, replica, genesis);
+            empty.evidence.sound = shard.damage.is_none();
             shard.groups.insert(uid, empty);
         }
     }
@@ -228,58 +229,11 @@ impl ShardLog {
         meta: &MetaV8,
         shard: usize,
         peers: &Peers,
-        mut damage: Option<String>,
+        damage: Option<String>,
     ) -> Result<Self, RepairError> {
         let extent = SuperblockFile::new(dir.parent().unwrap_or(dir), shard).extent(log, meta.boot);
         let expect = Expect::new(shard as u32, log, config.segment_mib * MIB).with(extent);
-        let at = |error: io::Error| RepairError::Io { path: dir.to_owned(), error };
-        let mut recoverer = Recoverer::default();
-        let mut bases: HashMap<u128, ApplyState> = HashMap::new();
-        // The initial apply states of group logs that start with records copied by compaction.
-        let mut begins: HashMap<(u128, Slot), ApplyState> = HashMap::new();
-        let mut arriving = HashSet::new();
-        let mut torn = None;
-        let mut empty = true;
-        if dir.try_exists().map_err(at)? {
-            let recovered = recover(&mut FileSource::new(dir), expect, &mut |place, _, header, body| {
-                empty = false;
-                recoverer.record(place, header, body);
-                // Keep the last summary that recovery resumed from; a repeated one is identical. A migrated group's
-                // summary is newer than its first values.
-                if header.kind == kind::ARRIVAL {
-                    bases.remove(&header.uid);
-                    arriving.insert(header.uid);
-                } else if header.kind == kind::SUMMARY
-                    && let Some(summary) = Summary::decode(header, body)
-                    && (arriving.remove(&header.uid) || recoverer.reclaimed_to(header.uid) == summary.apply.slot)
-                {
-                    bases.insert(header.uid, summary.apply);
-                } else if header.kind == kind::BASE
-                    && let Some((state, true)) = base_of(header, body)
-                {
-                    begins.insert((header.uid, state.slot), state);
-                }
-            });
-            match recovered {
-                Ok(recovery) => {
-                    empty &= recovery.segments.is_empty();
-                    if let Verdict::TornTail { file, offset } = recovery.verdict {
-                        torn = Some(format!("{file} ends with a torn tail at byte {offset}, which is left out"));
-                    }
-                }
-                Err(error @ RecoverError::Damaged { .. }) => {
-                    empty = false;
-                    damage = Some(error.to_string());
-                }
-                Err(error) => return Err(RepairError::Refused(error.to_string())),
-            }
-        }
-        if recoverer.malformed.is_some() {
-            return Err(RepairError::Refused(format!(
-                "{} holds records that this version cannot read: run the version that wrote them",
-                dir.display()
-            )));
-        }
+        let mut replay = Replay::read(dir, expect, damage)?;
         let founders = |first: usize| {
             let mut founders = peers.genesis(first).unwrap_or_default();
             founders.sort_unstable();
@@ -288,61 +242,28 @@ impl ShardLog {
         };
         let founders: Vec<Configuration> = (0..meta.first.len()).map(founders).collect();
         let mut groups = BTreeMap::new();
-        let absent = recoverer.absent(&Config { node: meta.node, ..config.clone() }, &meta.roster);
+        let absent = replay.recoverer.absent(&Config { node: meta.node, ..config.clone() }, &meta.roster);
         let mut left = subjects(config, meta, shard);
         while let Some(subject) = left.pop_front() {
             let id = subject.id;
             let uid = subject.uid(config);
             let home = subject.home(config);
             if absent.contains(&uid) {
-                groups.insert(uid, FoundGroup::empty(id, uid, ReplicaId(0), Configuration::default(), true));
+                groups.insert(uid, FoundGroup::empty(id, uid, ReplicaId(0), Configuration::default()));
                 continue;
             }
-            let (recovered, found, hole) = recoverer.finish_up_to_hole(uid);
-            if let Some(slot) = hole {
-                damage.get_or_insert(format!("{}: slot {slot} of {} is missing", dir.display(), name_of(id)));
-            }
-            let genesis = || subject.genesis(&founders[(home % meta.first.len() as u64) as usize], meta.phase_2);
             let noted = |uid: u128| meta.moved.iter().find(|moved| moved.uid(config) == uid);
-            let made = SourceGroup::all_of(&found.apply.catalog);
+            let replica = noted(uid).map_or_else(|| meta.replica_at(home), |moved| moved.replica);
+            let genesis = || subject.genesis(&founders[(home % meta.first.len() as u64) as usize], meta.phase_2);
+            let group = replay.take_group(dir, id, uid, replica, genesis);
+            let made = SourceGroup::all_of(&group.apply.catalog);
             left.extend(made.filter(|made| noted(made.uid(config)).is_none_or(|moved| moved.is_on(shard))));
-            let moved = noted(uid);
-            let replica = moved.map_or_else(|| meta.replica_at(home), |moved| moved.replica);
-            let told = found.recorded_chosen().max(recovered.chosen);
-            let evidence = ReplicaState {
-                replica: replica_in(ReplicaId(replica), found.incarnation),
-                sound: true,
-                promised: recovered.promised,
-                configuration: recovered.configuration.unwrap_or_else(genesis),
-                gone: found.reclaimed_to,
-                chosen: recovered.chosen,
-                told,
-                accepted: recovered.entries,
-            };
-            let base = bases.remove(&uid).unwrap_or_default();
-            let base = if found.reclaimed_to < base.slot {
-                begins.remove(&(uid, found.reclaimed_to)).unwrap_or(base)
-            } else {
-                base
-            };
-            let came = found.indexes.iter_from(0).take_while(|(slot, _)| *slot <= base.slot);
-            let readable = came.map(|(slot, index)| (slot, found.indexes.slots(slot), index)).collect();
-            let group = FoundGroup {
-                id,
-                uid,
-                stay: found.incarnation,
-                evidence,
-                base,
-                readable,
-                apply: found.apply,
-                requests: found.requests,
-                holes: Vec::new(),
-            };
             groups.insert(uid, group);
         }
+        let Replay { recoverer, is_empty, damage, torn, .. } = replay;
         Ok(Self {
             dir: dir.to_owned(),
-            is_empty: empty,
+            is_empty,
             is_lost: false,
             damage,
             torn,
@@ -357,12 +278,127 @@ impl ShardLog {
     }
 }
 
+/// A WAL's records up to any damage, replayed.
+#[derive(Default)]
+struct Replay {
+    recoverer: Recoverer,
+    /// The apply state in the summary that each group's recovery resumes from.
+    bases: HashMap<u128, ApplyState>,
+    /// The initial apply states of group logs that start with records copied by compaction.
+    begins: HashMap<(u128, Slot), ApplyState>,
+    /// The uids of the groups that have migrated here, and whose summary is still to come.
+    arriving: HashSet<u128>,
+    is_empty: bool,
+    damage: Option<String>,
+    torn: Option<String>,
+}
+
+impl Replay {
+    /// Replays the WAL in `dir`. `damage` describes damage that is already known.
+    fn read(dir: &Path, expect: Expect, damage: Option<String>) -> Result<Self, RepairError> {
+        let mut replay = Self { is_empty: true, damage, ..Self::default() };
+        if !dir.try_exists().map_err(|error| RepairError::Io { path: dir.to_owned(), error })? {
+            return Ok(replay);
+        }
+        let recovered = recover(&mut FileSource::new(dir), expect, &mut |place, _, header, body| {
+            replay.record(place, header, body);
+        });
+        match recovered {
+            Ok(recovery) => {
+                if !recovery.segments.is_empty() {
+                    replay.is_empty = false;
+                }
+                if let Verdict::TornTail { file, offset } = recovery.verdict {
+                    replay.torn = Some(format!("{file} ends with a torn tail at byte {offset}, which is left out"));
+                }
+            }
+            Err(error @ RecoverError::Damaged { .. }) => {
+                replay.is_empty = false;
+                replay.damage = Some(error.to_string());
+            }
+            Err(error) => return Err(RepairError::Refused(error.to_string())),
+        }
+        if replay.recoverer.malformed.is_some() {
+            return Err(RepairError::Refused(format!(
+                "{} holds records that this version cannot read: run the version that wrote them",
+                dir.display()
+            )));
+        }
+        Ok(replay)
+    }
+
+    fn record(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
+        self.is_empty = false;
+        self.recoverer.record(place, header, body);
+        // Keep the last summary that recovery resumed from; a repeated one is identical. A migrated group's
+        // summary is newer than its first values.
+        if header.kind == kind::ARRIVAL {
+            self.bases.remove(&header.uid);
+            self.arriving.insert(header.uid);
+        } else if header.kind == kind::SUMMARY
+            && let Some(summary) = Summary::decode(header, body)
+            && (self.arriving.remove(&header.uid) || self.recoverer.reclaimed_to(header.uid) == summary.apply.slot)
+        {
+            self.bases.insert(header.uid, summary.apply);
+        } else if header.kind == kind::BASE
+            && let Some((state, true)) = base_of(header, body)
+        {
+            self.begins.insert((header.uid, state.slot), state);
+        }
+    }
+
+    /// Takes a group's state, up to its first missing slot. Such a slot counts as damage to the WAL in `dir`.
+    fn take_group(
+        &mut self,
+        dir: &Path,
+        id: GroupId,
+        uid: u128,
+        replica: u128,
+        genesis: impl FnOnce() -> Configuration,
+    ) -> FoundGroup {
+        let (recovered, found, hole) = self.recoverer.finish_up_to_hole(uid);
+        if let Some(slot) = hole {
+            self.damage.get_or_insert(format!("{}: slot {slot} of {} is missing", dir.display(), name_of(id)));
+        }
+        let told = found.recorded_chosen().max(recovered.chosen);
+        let evidence = ReplicaState {
+            replica: replica_in(ReplicaId(replica), found.incarnation),
+            sound: true,
+            promised: recovered.promised,
+            configuration: recovered.configuration.unwrap_or_else(genesis),
+            gone: found.reclaimed_to,
+            chosen: recovered.chosen,
+            told,
+            accepted: recovered.entries,
+        };
+        let base = self.bases.remove(&uid).unwrap_or_default();
+        let base = if found.reclaimed_to < base.slot {
+            self.begins.remove(&(uid, found.reclaimed_to)).unwrap_or(base)
+        } else {
+            base
+        };
+        let came = found.indexes.iter_from(0).take_while(|(slot, _)| *slot <= base.slot);
+        let readable = came.map(|(slot, index)| (slot, found.indexes.slots(slot), index)).collect();
+        FoundGroup {
+            id,
+            uid,
+            stay: found.incarnation,
+            evidence,
+            base,
+            readable,
+            apply: found.apply,
+            requests: found.requests,
+            holes: Vec::new(),
+        }
+    }
+}
+
 /// Opens the `peers` file of the data directory at `path`.
 pub(crate) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairError> {
     let owner = Owner {
         node: meta.node,
         incarnation: meta.incarnation,
-        founders: (!meta.replacement).then(|| meta.first.clone()),
+        founders: if meta.replacement { None } else { Some(meta.first.clone()) },
         shards: meta.first.len(),
     };
     Ok(Peers::open(path, owner)?)
@@ -380,10 +416,10 @@ fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<SourceGrou
 
 impl FoundGroup {
     /// A group of which this node has no data.
-    fn empty(id: GroupId, uid: u128, replica: ReplicaId, genesis: Configuration, sound: bool) -> Self {
+    fn empty(id: GroupId, uid: u128, replica: ReplicaId, genesis: Configuration) -> Self {
         let evidence = ReplicaState {
             replica,
-            sound,
+            sound: true,
             promised: Ballot::ZERO,
             configuration: genesis,
             gone: Slot::ZERO,
@@ -404,9 +440,9 @@ impl FoundGroup {
 }
 
 /// The value in a record of `slot`.
-pub(super) fn value_in((header, body): (RecordHeader, Vec<u8>), slot: Slot) -> Result<Value<Payload>, RepairError> {
+pub(super) fn value_in(header: &RecordHeader, body: &[u8], slot: Slot) -> Result<Value<Payload>, RepairError> {
     let holds_value = matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT) && header.numbers[0] == slot.0;
-    let value = value_with(&header, &body, PayloadLocation::Owned(body.clone().into()));
+    let value = value_with(header, body, PayloadLocation::Owned(body.to_vec().into()));
     match value {
         Ok(value) if holds_value => Ok(value),
         _ => Err(RepairError::Refused(format!(

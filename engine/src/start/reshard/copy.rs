@@ -64,6 +64,9 @@ impl<'a> Copier<'a> {
 
     /// Makes everything durable.
     pub(crate) fn finish(self) -> Result<(), String> {
-        self.targets.into_iter().try_for_each(|target| target.log.finish())
+        for target in self.targets {
+            target.log.finish()?;
+        }
+        Ok(())
     }
 }
