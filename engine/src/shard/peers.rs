@@ -194,7 +194,7 @@ impl Peers {
         if let Some(shard) = peer.shard
             && peer.process.advance_log_end(log_end)
         {
-            self.seen.record((peer.node, shard), peer.process.log(), log_end);
+            self.seen.record(peer.node, shard, peer.process.log(), log_end);
         }
     }
 

@@ -96,7 +96,7 @@ impl SimShard {
             boot: superblock.boot + 1,
             superblock,
             shard_table: Arc::clone(&moves.shard_table),
-            groups: groups_on(&moved, config.groups, (shard, config.shards)),
+            groups: groups_on(&moved, config.groups, shard, config.shards),
             moved,
             shard,
             log,
