@@ -218,9 +218,9 @@ impl Shard {
         }
         while let Some(idx) = self.leadership.elections.due.front().copied() {
             let group = &mut self.groups[idx];
-            if !self.leadership.timers[idx].timer.is_expired_election() {
-                // Stale entry: the replica has since heard from a leader or a candidate. A leadership transfer can leave
-                // a group with two entries, and the first may have started an election.
+            if !group.is_live() || !self.leadership.timers[idx].timer.is_expired_election() {
+                // Stale entry: the group was removed or frozen, or its replica has heard from a leader or a candidate. A
+                // leadership transfer can leave a group with two entries, and the first may have started an election.
                 self.leadership.elections.due.pop_front();
                 if self.leadership.timers[idx].state == ElectionState::Due {
                     self.leadership.timers[idx].state = ElectionState::None;

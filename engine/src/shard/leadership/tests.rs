@@ -32,3 +32,19 @@ fn a_transfer_that_interrupts_a_queued_election_leaks_no_place_in_the_limit() {
     shard.leadership.cancel_election(idx);
     assert_eq!(shard.leadership.elections.running, 0);
 }
+
+#[test]
+fn a_group_that_is_frozen_while_its_election_is_queued_does_not_campaign() {
+    let (mut shard, idx) = (started_with(1), GroupIdx::new(0));
+    shard.leadership.cancel_election(GroupIdx::new(1));
+    shard.leadership.elections.max = 0;
+    time_out(&mut shard, idx);
+    assert_eq!(shard.leadership.elections.due, [idx]);
+    shard.leadership.cancel_election(idx);
+    shard.groups.set_frozen(idx, true);
+
+    shard.leadership.elections.max = 1;
+    shard.fire_timers();
+    assert_eq!(shard.leadership.elections.running, 0);
+    assert!(shard.leadership.elections.due.is_empty());
+}
