@@ -156,12 +156,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
             let replicas = on.replicas().expect("one of the flags must be given");
-            let stays = |node| match &replicas {
-                Replicas::Nodes(nodes) => nodes.contains(&node),
-                // The catalog chooses the nodes. If it drops a sole copy's node, the move does not complete.
-                _ => true,
-            };
-            SoleCopies::find(&mut client)?.check(target.group, stays)?;
+            SoleCopies::find(&mut client)?.check_move(&mut client, target.group, &replicas)?;
             let order = PlacementCommand::Place { group: target.group, replicas: replicas.clone(), force: *force };
             let version = loop {
                 match retry_unknown(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place_replicas(&order))?

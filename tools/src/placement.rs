@@ -72,7 +72,6 @@ pub(crate) fn wait(
 pub(crate) fn still_moving(group: GroupId) -> ToolError {
     ToolError::Failed(format!(
         "group {group} is still moving; the move continues in the background while a quorum of its voters and all its \
-         new \
-         nodes are up: see `synod status --placement`"
+         new nodes are up: see `synod status --placement`"
     ))
 }

@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use synod::client::{Client, ClientError};
+use synod::placement::{NodeLayout, Replicas};
 use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
+use crate::placement;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -59,6 +61,21 @@ impl SoleCopies {
         self.0.keys().try_for_each(|group| self.check(*group, |node| node != leaving))
     }
 
+    /// Fails if a move to `replicas` may take a group off the node with its sole copy.
+    pub(crate) fn check_move(&self, client: &mut Client, group: GroupId, replicas: &Replicas) -> Result<(), ToolError> {
+        if let Replicas::Nodes(nodes) = replicas {
+            return self.check(group, |node| nodes.contains(&node));
+        }
+        let Some(copy) = self.0.get(&group) else { return Ok(()) };
+        let mut holders = client.current_layout()?.nodes;
+        if let Some(layout) = placement::placed(client, group) {
+            holders.retain(|holder| layout.nodes.contains(&holder.node));
+        }
+        self.check(group, |node| is_chosen_again(node, &holders, replicas)).map_err(|error| {
+            ToolError::Failed(format!("{error}. To keep the replica on node {}, list that node in --nodes", copy.node))
+        })
+    }
+
     /// Fails unless a group's sole copy, if it has one, is on a node that `stays`.
     pub(crate) fn check(&self, group: GroupId, stays: impl Fn(NodeId) -> bool) -> Result<(), ToolError> {
         let Some(SoleCopy { node, others_begin }) = self.0.get(&group).filter(|copy| !stays(copy.node)) else {
@@ -72,6 +89,22 @@ impl SoleCopies {
             ),
         };
         Err(ToolError::Failed(format!("group {group} cannot leave node {node}: {text}")))
+    }
+}
+
+/// Whether the catalog is sure to choose `node` again. It prefers the `holders` of a group's replicas to other nodes, but
+/// may drop any holder that it has no room for.
+fn is_chosen_again(node: NodeId, holders: &[NodeLayout], replicas: &Replicas) -> bool {
+    let Some(holder) = holders.iter().find(|holder| holder.node == node && holder.obstacle().is_none()) else {
+        return false;
+    };
+    let holders_in_zone = holders.iter().filter(|other| other.shares_zone(holder)).count();
+    match replicas {
+        Replicas::Copies(copies) => holders_in_zone == 1 && holders.len() <= *copies,
+        Replicas::Zones(zones) => {
+            holders_in_zone <= zones.iter().filter(|zone| holder.zone.as_ref() == Some(zone)).count()
+        }
+        _ => false,
     }
 }
 

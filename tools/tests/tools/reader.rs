@@ -403,3 +403,14 @@ fn a_new_reader_does_not_skip_to_the_cursor_of_a_node_that_missed_the_drop() {
     cluster.serve(3);
     check_lines(&cluster.tail(3, 1, &["--reader", "billing"]), 3..=10);
 }
+
+#[test]
+fn a_reader_warns_when_only_a_minority_knows_its_cursor() {
+    let mut cluster = TestCluster::start(3, 1, 1);
+    cluster.append_all(1, &lines(1..=10)).success();
+    check_lines(&cluster.tail(1, 1, &["--reader", "billing"]), 1..=10);
+    cluster.kill(2);
+    cluster.kill(3);
+    let mut tail = Running::start(&args(&cluster, "tail", "--node 1 --group 1 --reader billing"));
+    tail.wait_stderr("most nodes do not respond, so reader \"billing\" continues at index 11");
+}

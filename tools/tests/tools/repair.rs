@@ -9,7 +9,7 @@ use synod::{Config, new_cluster_id};
 
 use crate::cluster::TestCluster;
 use crate::damage::find_in_segments;
-use crate::process::{Finished, Running, arg, check, run, run_with_input};
+use crate::process::{Finished, Running, arg, check, run, run_with_input, wait_for};
 
 /// All files below a directory.
 pub(crate) fn bytes(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -189,6 +189,38 @@ fn a_repair_keeps_the_entries_on_both_sides_of_damage_and_the_readers() {
         check(&place, &["cannot leave node 2", "First place the group on node 2"]);
         check(&["member", "forget", "--cluster", arg(&file), "--node", "2"], &["cannot leave node 2"]);
     }
+}
+
+#[test]
+fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
+    let cluster = survivor_with_damage(|bytes, at| bytes[at] ^= 1);
+    let (_, _damaged_node, file) = repair_node_2(&cluster, &[]);
+    let command = |line: &str| run(&Vec::from_iter(line.split(' ').chain(["--cluster", arg(&file)])));
+    let text = |finished: Finished| String::from_utf8_lossy(&finished.stdout).into_owned() + &finished.stderr;
+    let cluster_id = Config::read(&file.with_file_name("new-2.toml")).unwrap().cluster;
+    let new_1 = write_new(&cluster, 1, u128::from_str_radix(&cluster_id, 16).unwrap());
+    run(&["init", "--replace", "--config", arg(&new_1)]).success();
+    let new_node = serve(&new_1);
+    command("member add --group 1 --node 1").success();
+
+    let remedy = wait_for("the sole copy in the status", || {
+        let status = text(command("status"));
+        let (_, advice) = status.split_once("only node 2 has the entries of group 1")?;
+        let (_, remedy) = advice.split_once("`synod trim").unwrap();
+        Some(format!("trim{}", remedy.split('`').next().unwrap()))
+    });
+    assert!(text(command("tail --node 1 --group 1 --until-end")).contains("are only on node 2"));
+    command("export --group 1").check_failure(&["only node 2 has the entries", "synod trim"]);
+    let archive = format!("archive run --once --to {}", arg(&file.with_file_name("archive")));
+    assert!(text(command(&archive)).contains("only one damaged replica has"));
+    command("group place --group 1 --nodes 1").check_failure(&["cannot leave node 2", &remedy]);
+    command("group place --group 1 --copies 1").check_failure(&["cannot leave node 2", "--nodes"]);
+
+    command("reader drop --group 1 billing").success();
+    command(&remedy).success();
+    wait_for("the end of the sole copy", || (!text(command("status")).contains("only node 2 has")).then_some(()));
+    wait_for("the move", || command("group place --group 1 --nodes 1").status.success().then_some(()));
+    drop(new_node);
 }
 
 #[test]
