@@ -20,6 +20,11 @@ impl Stored {
     pub fn value(&self) -> Option<(u128, u64)> {
         matches!(self.header.kind, 1 | 3 | 9).then_some((self.header.uid, self.header.numbers[0]))
     }
+
+    /// Whether the record is a summary.
+    pub fn is_summary(&self) -> bool {
+        self.header.kind == 5
+    }
 }
 
 /// The intact records of a WAL, in order.

@@ -81,7 +81,7 @@ pub(super) fn drains_in_one_turn_take_turns() {
     world.order(drain(4, &[4])).expect("it is a retry");
 }
 
-pub(super) fn a_fenced_node_gets_no_vote() {
+pub(super) fn a_banned_node_gets_no_vote() {
     let mut world = World::new(4, 1, false, |_| ());
     world.settle();
     let add = |world: &mut World| {

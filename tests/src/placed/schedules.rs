@@ -3,7 +3,7 @@
 use synod::placement::{PlacementCommand, Replicas};
 
 use super::admin::{
-    a_fenced_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
+    a_banned_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
     one_of_two_creates_wins_whenever_the_leader_dies,
 };
 use super::sharded::{
@@ -33,7 +33,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_log_is_given_up_only_for_what_a_restart_finds shows AppliedCountsAsDurable,
     one_of_two_creates_wins_whenever_the_leader_dies shows RivalGroupsCountAsOwn,
     drains_in_one_turn_take_turns shows DrainsInFlightAreIgnored,
-    a_fenced_node_gets_no_vote shows FencedNodesGetVotes,
+    a_banned_node_gets_no_vote shows BannedNodesGetVotes,
     a_lagging_replica_turns_to_the_follower_that_can_take_a_checkpoint shows LearnersAskOnlyTheLeader,
     a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,

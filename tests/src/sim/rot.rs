@@ -15,8 +15,6 @@ use crate::disk::harm::{Harm, Stored, records};
 
 /// How many records of a WAL are tried for one that the budget allows.
 const TRIES: usize = 3;
-/// The kind of a summary's record.
-const SUMMARY: u8 = 5;
 
 /// Identifies a value: uid, slot and origin.
 fn value_of(record: &Stored) -> Option<((u128, u64), u64)> {
@@ -52,7 +50,7 @@ impl World {
                     && self.harm(node, *shard, &target)
                 {
                     good[node].retain(|value| !hit.contains(value));
-                    if records.iter().filter(is_hit).any(|record| record.header.kind == SUMMARY) {
+                    if records.iter().filter(is_hit).any(|record| record.is_summary()) {
                         let newest = &mut self.nodes[node].logs[*shard].rotten_summary_in;
                         *newest = Some(target.place.generation).max(*newest);
                     }

@@ -139,7 +139,7 @@ tests! {
     a_node_gets_no_more_groups_than_its_segments_hold,
     one_of_two_creates_wins_whenever_the_leader_dies,
     drains_in_one_turn_take_turns,
-    a_fenced_node_gets_no_vote,
+    a_banned_node_gets_no_vote,
     a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,
     what_cannot_be_placed_is_refused_with_what_can,

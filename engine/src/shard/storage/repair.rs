@@ -53,13 +53,11 @@ pub(crate) enum RepairState {
 }
 
 impl Group {
-    /// The first index from `index` on at which the log can begin after damage. Compaction cannot replay a damaged
-    /// record, so that takes an anchor, or the end of the log.
-    fn first_start_from(&self, index: u64) -> u64 {
-        // The slot of the last damaged entry.
-        let slot = self.last_slot_before(index - 1).next();
-        let anchor = self.retention.anchors.first_durable_from(slot, u64::MAX);
-        anchor.map_or(self.apply.next_index, |anchor| anchor.next_index).max(index)
+    /// The first index at which the log can begin after a damaged slot. Compaction cannot replay a damaged record, so
+    /// that takes an anchor, or the end of the log.
+    fn first_start_after(&self, damaged: Slot) -> u64 {
+        let anchor = self.retention.anchors.first_durable_from(damaged, u64::MAX);
+        anchor.map_or(self.apply.next_index, |anchor| anchor.next_index)
     }
 }
 
@@ -255,10 +253,11 @@ impl Storage {
             }
             RepairState::Failed => {
                 let intact = self.next_intact_index(group, index);
+                let last_damaged = group.last_slot_before(intact - 1).next();
+                let start = group.first_start_after(last_damaged).max(intact);
                 format!(
                     "{damage}, and {NO_GOOD_COPY}. The next intact entry has index {intact}. Restore the segment file \
-                     from a backup, or save the intact entries, and trim the log before index {}",
-                    group.first_start_from(intact)
+                     from a backup, or save the intact entries, and trim the log before index {start}"
                 )
             }
         };
@@ -285,8 +284,7 @@ impl Storage {
                 && let Some(slot) = damage.next_lacking(Slot::ZERO)
             {
                 let group = &groups[*idx];
-                let anchor = group.retention.anchors.first_durable_from(slot, u64::MAX);
-                return Some((group, anchor.map_or(group.apply.next_index, |anchor| anchor.next_index)));
+                return Some((group, group.first_start_after(slot)));
             }
         }
         None
