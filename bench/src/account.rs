@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::conditions::Load;
 use crate::histogram::LatencyHistogram;
 use crate::report::LatencyUs;
+use crate::trace::{CallTimes, Sampled};
 
 const NS_PER_SECOND: u64 = 1_000_000_000;
 
@@ -65,6 +66,12 @@ impl Scope {
     /// Whether a time lies in the measured time.
     pub(crate) fn contains(&self, time_ns: u64) -> bool {
         (self.start_ns..self.end_ns).contains(&time_ns)
+    }
+
+    /// Whether an operation that was due at `due_ns` and ends at `now_ns` belongs to the measurement.
+    #[inline]
+    pub(crate) const fn measures(&self, due_ns: u64, now_ns: u64) -> bool {
+        self.start_ns <= if self.is_closed_loop { now_ns } else { due_ns }
     }
 
     /// The second of the timeline for an operation that ends at `now_ns`. The last one takes all that end later.
@@ -121,6 +128,8 @@ pub struct Ledger {
     /// How long the failed and the refused operations had waited. Most ledgers have none, and a histogram is large.
     error_waits: Option<LatencyHistogram>,
     periods: Vec<Period>,
+    /// A sample of the measurement's calls.
+    pub(crate) calls: Sampled<CallTimes>,
 }
 
 impl Ledger {
@@ -145,7 +154,7 @@ impl Ledger {
         // A shard reads its clock once per turn, so its time can lag a little behind a due time.
         let now_ns = due_ns + wait_ns;
         let is_warm_up = now_ns < scope.start_ns;
-        let is_measured = if scope.is_closed_loop { !is_warm_up } else { scope.start_ns <= due_ns };
+        let is_measured = scope.measures(due_ns, now_ns);
 
         let period = self.period(scope.second(now_ns));
         if ending == Ending::Committed && now_ns < scope.end_ns {
@@ -203,6 +212,7 @@ impl Ledger {
         for period in &other.periods {
             self.period(period.second).merge(period);
         }
+        self.calls.merge(&other.calls);
     }
 
     /// The sum of all periods, with the warm-up.
@@ -218,7 +228,7 @@ impl Ledger {
 /// The sum of a run's ledgers for one kind of operation. Its size does not grow with the length of the run.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
-    /// Has no periods.
+    /// Has no periods and no calls.
     counts: Ledger,
     /// The sum of the periods of the measured time.
     measured: Period,
@@ -228,6 +238,7 @@ impl Totals {
     /// Adds a ledger, and returns its periods.
     pub(crate) fn add(&mut self, mut ledger: Ledger) -> Vec<Period> {
         let periods = std::mem::take(&mut ledger.periods);
+        ledger.calls = Sampled::default();
         self.counts.merge(&ledger);
         for period in periods.iter().filter(|period| period.second.is_some()) {
             self.measured.merge(period);

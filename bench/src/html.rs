@@ -13,7 +13,9 @@ use std::fmt::Write as _;
 use crate::conditions::Disk;
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, seconds};
 use crate::histogram::LatencyHistogram;
-use crate::report::{Phase, Report, account_line, event_lines, heading, latency_rows, setting, stalls, verdict_lines};
+use crate::report::{
+    PhaseRow, Report, account_line, event_lines, heading, latency_rows, setting, stalls, verdict_lines,
+};
 
 const EVENTS_LISTED_MAX: usize = 20;
 
@@ -64,8 +66,7 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
     out += &percentiles(report, latencies)?;
     out += &figure(
         "Where the time goes",
-        "As the leader sees it: callers wait longer. wal and remote run in parallel within quorum; remote_wal and \
-         network make up remote.",
+        "The top-level phases, from the caller to the leader and back. The table below has their parts.",
         &series_legend(&["mean", "p50 to p99"]),
         plot::phases(report)?,
     );
@@ -167,22 +168,15 @@ fn cards(report: &Report, latency_rows: &[[String; 7]]) -> String {
 fn phases(report: &Report) -> String {
     let mut out =
         "<section>\n<h2>Phases</h2>\n<table class=\"numbers\">\n<thead><tr><th>phase, \u{b5}s</th><th>p50</th>\
-        <th>p99</th><th>mean</th><th>of total</th></tr></thead>\n<tbody>\n"
+        <th>p99</th><th>mean</th><th>share</th></tr></thead>\n<tbody>\n"
             .to_owned();
-    for phase in Phase::ALL {
-        let us = report.phases_us[phase];
-        let share = report.phases_us.share_percent(phase);
-        let share = share.map_or_else(|| ABSENT.to_owned(), |share| format!("{share:.0}%"));
+    for row in report.phase_rows() {
+        let PhaseRow { label, meaning, depth, .. } = row;
+        let [p50, p99, mean, share] = row.cells(report);
         writeln!(
             out,
-            "<tr><th class=\"depth{}\" title=\"{}\">{}<small>{}</small></th><td>{}</td><td>{}</td><td>{}</td><td>{share}</td></tr>",
-            phase.depth(),
-            phase.meaning(),
-            phase.name(),
-            phase.meaning(),
-            micros(us.p50),
-            micros(us.p99),
-            micros(us.mean),
+            "<tr><th class=\"depth{depth}\">{label}<small>{meaning}</small></th>\
+             <td>{p50}</td><td>{p99}</td><td>{mean}</td><td>{share}</td></tr>",
         )
         .expect("a String takes any text");
     }

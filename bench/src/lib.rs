@@ -1,7 +1,7 @@
 //! Synod's benchmark: drives a cluster, verifies its logs, and reports throughput and latency.
 //!
 //! The engine-independent half parses the command line ([`args`]) into [`conditions`], paces entries ([`pace`],
-//! [`stream`]), keeps their [`account`], records latencies ([`histogram`]) and host [`stalls`], checks the replicas ([`verify`]), and writes the results
+//! [`stream`]), keeps their [`account`], records latencies ([`histogram`], [`trace`]) and host [`stalls`], checks the replicas ([`verify`]), and writes the results
 //! ([`report`], [`live`], [`hgrm`], [`html`]) to a run directory ([`files`]).
 //!
 //! In the other half, [`local`] is the controller, and exchanges [`messages`] with its child processes. These are
@@ -46,6 +46,7 @@ pub mod runs;
 pub mod stalls;
 pub mod stream;
 pub mod task_load;
+pub mod trace;
 pub mod upkeep;
 pub mod verify;
 pub mod watch;

@@ -321,6 +321,7 @@ impl FromIterator<(String, LatencyHistogram)> for PhasesUs {
             apply: phase("apply"),
             complete: phase("complete"),
             total: phase("total"),
+            ..Self::default()
         }
     }
 }

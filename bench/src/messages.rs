@@ -13,6 +13,7 @@ use crate::conditions::{Client, Load};
 use crate::histogram::LatencyHistogram;
 use crate::load_results::ReaderResults;
 use crate::stream::Payloads;
+use crate::trace::Sampled;
 use crate::verify::{Acknowledged, Observer};
 use crate::workload::Workload;
 
@@ -121,6 +122,8 @@ pub struct Sample {
     pub entries: Ledger,
     /// The entries of each [`Class`](crate::workload::Class).
     pub classes: Vec<Ledger>,
+    /// When a replica applied the sampled entries.
+    pub applies: Sampled<u64>,
     /// The linearizable reads. Only the [`generator`](crate::generator) sets this and the following fields.
     pub reads: Ledger,
     /// Reads that missed an entry that was acknowledged before they began.
@@ -159,6 +162,7 @@ impl Sample {
         for (class, other) in self.classes.iter_mut().zip(&other.classes) {
             class.merge(other);
         }
+        self.applies.merge(&other.applies);
         self.reads.merge(&other.reads);
         self.stale_reads += other.stale_reads;
         self.bytes += other.bytes;

@@ -68,8 +68,8 @@ pub(crate) struct GroupSchedule {
 }
 
 impl GroupSchedule {
-    fn due_ns(&self, position: u64) -> u64 {
-        self.all.due_ns(position * self.all.groups + self.offset).expect("only entries that are due can end")
+    pub(crate) fn due_ns(&self, position: u64) -> u64 {
+        self.all.due_ns(position * self.all.groups + self.offset).expect("the entry is due")
     }
 
     fn count_before(&self, time_ns: u64) -> u64 {
@@ -134,6 +134,17 @@ impl Window {
 
     pub(crate) fn oldest_due_ns(&self) -> Option<u64> {
         self.chunks.front().map(|chunk| chunk.due_ns)
+    }
+
+    /// The due time of the entry that has `younger` entries after it.
+    pub(crate) fn due_ns_from_back(&self, mut younger: u64) -> u64 {
+        for chunk in self.chunks.iter().rev() {
+            if younger < chunk.count {
+                return chunk.due_ns;
+            }
+            younger -= chunk.count;
+        }
+        unreachable!("the entry is in the window")
     }
 
     /// Adds entries that the account already has as due.

@@ -161,13 +161,19 @@ impl Replica {
                 }
                 Response::Done
             }
-            Request::Sample => Response::Sample(Sample::of_loads(self.loads.iter().map(Load::sample)).into()),
-            Request::Close => Response::Sample(Sample::of_loads(self.loads.iter().map(Load::close)).into()),
+            Request::Sample => self.sample(Load::sample),
+            Request::Close => self.sample(Load::close),
             Request::Outcomes => Response::Outcomes(self.loads.iter().flat_map(Load::outcomes).collect()),
             Request::Phases => Response::Phases(self.phases()),
             Request::Status => Response::Status(self.status()),
             Request::Evidence => Response::Evidence(self.evidence()),
         })
+    }
+
+    fn sample(&self, of_load: fn(&Load) -> Sample) -> Response {
+        let mut sample = Sample::of_loads(self.loads.iter().map(of_load));
+        sample.applies = self.observers.take_apply_times();
+        Response::Sample(sample.into())
     }
 
     fn elections_won(&self) -> u64 {

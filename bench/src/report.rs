@@ -4,11 +4,14 @@
 
 mod findings;
 mod hlog;
+mod phases;
 mod text;
 
 pub use findings::{Finding, FindingKind};
+pub use phases::{Phase, PhaseUs, PhasesUs};
 
 pub(crate) use findings::heading;
+pub(crate) use phases::PhaseRow;
 pub(crate) use text::{account_line, event_lines, latency_rows, setting, stalls, verdict_lines};
 
 use std::time::Duration;
@@ -66,6 +69,9 @@ pub struct Report {
     pub account: Option<Account>,
     /// The commit latency, broken down by phase.
     pub phases_us: PhasesUs,
+    /// The mean latency minus the means of the top-level phases, in microseconds. May be negative.
+    #[serde(default)]
+    pub other_us: Option<f64>,
     /// Proposals that were rejected, and so never took effect.
     pub refused: Option<u64>,
     /// The verification results for the whole run, including the warm-up, as flat keys.
@@ -125,6 +131,7 @@ impl Report {
             all_due_us: LatencyUs::default(),
             account: None,
             phases_us: PhasesUs::default(),
+            other_us: None,
             refused: None,
             verification: Verification::default(),
             elections: None,
@@ -214,152 +221,6 @@ impl From<&LatencyHistogram> for LatencyUs {
             max: histogram.max_us(),
             mean: histogram.mean_us(),
         }
-    }
-}
-
-/// One phase of a commit, in microseconds, weighted by entries.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct PhaseUs {
-    /// The median.
-    pub p50: Option<f64>,
-    /// The 99th percentile.
-    pub p99: Option<f64>,
-    /// The mean.
-    pub mean: Option<f64>,
-}
-
-impl From<&LatencyHistogram> for PhaseUs {
-    fn from(histogram: &LatencyHistogram) -> Self {
-        Self { p50: histogram.quantile_us(0.5), p99: histogram.quantile_us(0.99), mean: histogram.mean_us() }
-    }
-}
-
-/// The phases of a commit. The serial ones add up to `total`; `wal` and `remote` run in parallel within `quorum`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct PhasesUs {
-    /// From the proposal until the shard dequeues it.
-    pub queue: PhaseUs,
-    /// From dequeuing the proposal until its batch is closed.
-    pub batch: PhaseUs,
-    /// From closing the batch until the leader's own WAL record is durable.
-    pub wal: PhaseUs,
-    /// From sending the batch to the followers until the acknowledgement that completes the quorum.
-    pub remote: PhaseUs,
-    /// The part of `remote` that the follower spent on its disk.
-    pub remote_wal: PhaseUs,
-    /// The part of `remote` that the follower did not spend on its disk.
-    pub network: PhaseUs,
-    /// From closing the batch until its slot is chosen.
-    pub quorum: PhaseUs,
-    /// From the slot being chosen until the entry is applied.
-    pub apply: PhaseUs,
-    /// From applying the entry until the proposer is notified.
-    pub complete: PhaseUs,
-    /// From the proposal to its completion.
-    pub total: PhaseUs,
-}
-
-/// A phase of the commit latency.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each is explained at the field of PhasesUs that bears its name")]
-pub enum Phase {
-    Queue,
-    Batch,
-    Wal,
-    Remote,
-    RemoteWal,
-    Network,
-    Quorum,
-    Apply,
-    Complete,
-    Total,
-}
-
-impl Phase {
-    /// All phases in reading order: a phase that is part of another follows it.
-    pub const ALL: [Self; 10] = [
-        Self::Queue,
-        Self::Batch,
-        Self::Quorum,
-        Self::Wal,
-        Self::Remote,
-        Self::RemoteWal,
-        Self::Network,
-        Self::Apply,
-        Self::Complete,
-        Self::Total,
-    ];
-
-    /// The phase's JSON key.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Queue => "queue",
-            Self::Batch => "batch",
-            Self::Wal => "wal",
-            Self::Remote => "remote",
-            Self::RemoteWal => "remote_wal",
-            Self::Network => "network",
-            Self::Quorum => "quorum",
-            Self::Apply => "apply",
-            Self::Complete => "complete",
-            Self::Total => "total",
-        }
-    }
-
-    /// A short description of the phase.
-    #[must_use]
-    pub const fn meaning(self) -> &'static str {
-        match self {
-            Self::Queue => "waiting for the shard's turn",
-            Self::Batch => "waiting for the batch to close",
-            Self::Quorum => "until a quorum has accepted",
-            Self::Wal => "the leader's own disk",
-            Self::Remote => "the peers, in parallel with wal",
-            Self::RemoteWal => "the peers' disks",
-            Self::Network => "the rest of remote",
-            Self::Apply => "applying the entry",
-            Self::Complete => "notifying the proposer",
-            Self::Total => "from proposal to completion",
-        }
-    }
-
-    /// How deeply this phase is nested in other phases.
-    #[must_use]
-    pub const fn depth(self) -> usize {
-        match self {
-            Self::Wal | Self::Remote => 1,
-            Self::RemoteWal | Self::Network => 2,
-            _ => 0,
-        }
-    }
-}
-
-impl std::ops::Index<Phase> for PhasesUs {
-    type Output = PhaseUs;
-
-    fn index(&self, phase: Phase) -> &PhaseUs {
-        match phase {
-            Phase::Queue => &self.queue,
-            Phase::Batch => &self.batch,
-            Phase::Wal => &self.wal,
-            Phase::Remote => &self.remote,
-            Phase::RemoteWal => &self.remote_wal,
-            Phase::Network => &self.network,
-            Phase::Quorum => &self.quorum,
-            Phase::Apply => &self.apply,
-            Phase::Complete => &self.complete,
-            Phase::Total => &self.total,
-        }
-    }
-}
-
-impl PhasesUs {
-    /// The share of `phase` in the mean of `total`, in percent.
-    #[must_use]
-    pub fn share_percent(&self, phase: Phase) -> Option<f64> {
-        let (part, total) = (self[phase].mean?, self.total.mean?);
-        (0.0 < total).then(|| 100.0 * part / total)
     }
 }
 

@@ -168,11 +168,12 @@ async fn repeat<F: Future<Output = Outcome>>(calls: &Mutex<Calls>, id: CallId, m
     loop {
         let outcome = {
             let mut calls = lock(calls);
+            let now_ns = now_ns();
             // Recorded here, so that a task takes the lock once per entry.
             if let Some(outcome) = committed.take() {
-                calls.complete(id, outcome, now_ns());
+                calls.complete(id, outcome, now_ns);
             }
-            let Some(call) = calls.begin(id) else { return };
+            let Some(call) = calls.begin(id, now_ns) else { return };
             make(call)
         };
         let outcome = outcome.await;
@@ -202,7 +203,7 @@ fn follow<F>(
         std::thread::sleep(Duration::from_nanos(due_ns.saturating_sub(now_ns())));
         let mut calls = lock(shared);
         let id = calls.add_scheduled(idx, due_ns);
-        let Some(call) = calls.begin(id) else { return };
+        let Some(call) = calls.begin(id, now_ns()) else { return };
         let outcome = make(call);
         drop(calls);
         let shared = Arc::clone(shared);

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use synod::{CommittedBatch, GroupId, Handle, MachineFactory, StateMachine};
 
+use crate::trace::{ApplyTimes, EntryId, Sampled};
 use crate::verify::Observer;
 
 thread_local! {
@@ -35,15 +36,20 @@ impl ObservedGroup {
     }
 }
 
-struct Machine(Arc<ObservedGroup>);
+struct Machine {
+    observed: Arc<ObservedGroup>,
+    apply_times: Arc<ApplyTimes>,
+}
 
 impl StateMachine for Machine {
     fn durable_index(&self) -> u64 {
-        self.0.saved.load(Ordering::Relaxed)
+        self.observed.saved.load(Ordering::Relaxed)
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let mut observer = self.0.observer();
+        let first = EntryId { group: self.observed.group, index: batch.first_index };
+        self.apply_times.on_applied(first, batch.entries.len() as u64);
+        let mut observer = self.observed.observer();
         if batch.first_index != observer.entries() + 1 {
             let (found, expected) = (batch.first_index, observer.entries() + 1);
             return Err(format!("the engine delivers index {found}, but {expected} comes next").into());
@@ -76,13 +82,19 @@ fn failed(path: &Path) -> impl FnOnce(&dyn std::fmt::Display) -> SaveError + '_ 
 pub struct Observers {
     dir: PathBuf,
     shards: u64,
+    apply_times: Arc<ApplyTimes>,
 }
 
 impl Observers {
     /// Keeps the records in `dir`, in one file for each of `shards` shards.
     #[must_use]
     pub fn new(dir: &Path, shards: usize) -> Self {
-        Self { dir: dir.to_owned(), shards: shards as u64 }
+        Self { dir: dir.to_owned(), shards: shards as u64, apply_times: Arc::default() }
+    }
+
+    /// When the sampled entries were applied, since the last call.
+    pub(crate) fn take_apply_times(&self) -> Sampled<u64> {
+        self.apply_times.take()
     }
 
     fn path(&self, shard: u64) -> PathBuf {
@@ -105,12 +117,13 @@ impl Observers {
             let save: SavedShard = serde_json::from_slice(&text).map_err(|error| failed(&path)(&error))?;
             saved.extend(save.groups);
         }
+        let apply_times = Arc::clone(&self.apply_times);
         Ok(Arc::new(move |group| {
             let observer = saved.get(&group).cloned().unwrap_or_default();
             let saved = AtomicU64::new(observer.entries());
             let watch = Arc::new(ObservedGroup { group, observer: Mutex::new(observer), saved });
             GROUPS.with_borrow_mut(|watches| watches.push(Arc::clone(&watch)));
-            Ok(Some(Box::new(Machine(watch))))
+            Ok(Some(Box::new(Machine { observed: watch, apply_times: Arc::clone(&apply_times) })))
         }))
     }
 

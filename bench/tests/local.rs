@@ -1,5 +1,6 @@
 //! End-to-end tests of `synod-bench local` on real processes, disks and sockets. No test asserts on timing.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -41,6 +42,33 @@ fn check_account(report: &Value, stdout: &str) {
     }
 }
 
+/// The top-level rows of the table of phases are those that apply to the client, and add up to the mean latency.
+fn check_phases(report: &Value, stdout: &str) {
+    let table = stdout.lines().skip_while(|line| !line.contains("where the time goes")).skip(1);
+    let top_level = table.take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "));
+    let mut means = BTreeMap::new();
+    for line in top_level {
+        let words = Vec::from_iter(line.split_whitespace());
+        means.insert(words[0], words[words.len() - 2].replace(',', "").parse::<f64>().unwrap());
+    }
+    let latency = means.remove("latency").unwrap();
+    assert!((latency / report["latency_us"]["mean"].as_f64().unwrap() - 1.0).abs() < 0.01, "{stdout}");
+    let rounding = 0.005 * means.values().map(|mean| mean.abs()).sum::<f64>();
+    assert!((means.values().sum::<f64>() - latency).abs() <= rounding + 0.005 * latency, "{stdout}");
+    assert!(means.contains_key("leader"), "{stdout}");
+
+    let client = report["client"].as_str().unwrap();
+    let has_classes = report["classes"].as_array().is_some_and(|classes| !classes.is_empty());
+    assert_eq!(means.contains_key("return"), client != "inside", "{stdout}");
+    assert_eq!(report["phases_us"]["inbound"]["mean"].is_null(), has_classes || ["inside", "tasks"].contains(&client));
+    // With every entry in the sample, the result does not depend on the host's timing.
+    let is_exact =
+        report["acked"].as_u64().unwrap() <= 4096 && report["account"]["due"] == report["account"]["committed"];
+    if is_exact && means.contains_key("inbound") {
+        assert!(means["other"].abs() <= 0.05 * latency, "{stdout}");
+    }
+}
+
 /// A run that must succeed: its report, and what it printed.
 fn run(line: &str) -> (Value, Output) {
     let _turn = turn();
@@ -61,6 +89,7 @@ fn run(line: &str) -> (Value, Output) {
     assert!(0 < report["commits"].as_u64().unwrap(), "{stdout}");
     assert!(stdout.contains("verified: "), "{stdout}");
     check_account(&report, &stdout);
+    check_phases(&report, &stdout);
     assert!(stdout.trim_end().ends_with("report.html"), "the report's path comes last: {stdout}");
     assert!(std::fs::read_to_string(dir.join("report.html")).unwrap().starts_with("<!doctype html>"));
     assert!(std::fs::read_to_string(dir.join("report.hgrm")).unwrap().contains("Percentile"));
@@ -78,6 +107,7 @@ fn tasks_propose_at_the_leader_or_submit_at_a_follower() {
 #[test]
 fn tasks_use_request_ids_and_the_async_client() {
     for (client, load) in [
+        ("submit-at-leader", "--rate 500"),
         ("once-at-leader", "--window 8"),
         ("key-at-leader", "--rate 200"),
         ("async-submit", "--window 8 --tls"),

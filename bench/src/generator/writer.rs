@@ -19,6 +19,7 @@ use crate::account::{Ending, Scope};
 use crate::load::OUTCOME_TIMEOUT;
 use crate::messages::Sample;
 use crate::stream::{Completion, Stream};
+use crate::trace::{CallTimes, EntryId};
 use crate::verify::{PAYLOAD_BYTES_MIN, Positions, Stamp};
 use crate::workload::{EntrySource, Piece};
 
@@ -30,7 +31,7 @@ const READ_TIMEOUT_MS: u32 = 10_000;
 /// A request in flight, for the group at position `group`.
 enum Operation {
     /// `due_times` has a time for each entry.
-    Append { group: usize, first: Stamp, bytes: u64, due_times: Vec<u64> },
+    Append { group: usize, first: Stamp, bytes: u64, due_times: Vec<u64>, sent_ns: u64 },
     /// `acknowledged` is the highest index that was acknowledged before the read was sent.
     Read { group: usize, due_ns: u64, acknowledged: u64 },
 }
@@ -172,10 +173,10 @@ impl Writer {
                 backlog.set_due(group);
             }
         }
-        backlog.visit_due(now_ns, |group, waiting| self.send_waiting(group, waiting));
+        backlog.visit_due(now_ns, |group, waiting| self.send_waiting(group, waiting, now_ns));
     }
 
-    fn send_waiting(&mut self, position: usize, waiting: &mut Waiting) {
+    fn send_waiting(&mut self, position: usize, waiting: &mut Waiting, now_ns: u64) {
         let group = &mut self.groups[position];
         if group.is_paused {
             return;
@@ -203,8 +204,13 @@ impl Writer {
             let mut due_times = self.spare_due_times.pop().unwrap_or_default();
             due_times.extend(waiting.appends.range(..count));
             let first = group.stream.issue(count as u64);
-            let (client, request) =
-                link.begin(Operation::Append { group: position, first, bytes: bytes.into(), due_times });
+            let (client, request) = link.begin(Operation::Append {
+                group: position,
+                first,
+                bytes: bytes.into(),
+                due_times,
+                sent_ns: now_ns,
+            });
             client.queue_append(request, id, count, |number, out| {
                 let start = out.len();
                 out.extend_from_slice(self.source.bytes(self.pieces[number]));
@@ -232,11 +238,16 @@ impl Writer {
         };
         request.record(scope, ending, now_ns, sample);
         let (group, count) = match request {
-            Operation::Append { group, first, bytes, mut due_times } => {
+            Operation::Append { group, first, bytes, mut due_times, sent_ns } => {
                 let count = due_times.len();
                 self.groups[group].complete(first, count as u64, response.as_ref());
                 match response {
-                    Some(ReplyV1::Committed { .. }) => {
+                    Some(ReplyV1::Committed { first_index, .. }) => {
+                        if scope.measures(due_times[0], now_ns) {
+                            let entry = EntryId { group: self.groups[group].stream.group, index: first_index };
+                            let times = |offset| CallTimes::of_call(due_times[offset as usize], sent_ns, now_ns);
+                            sample.entries.calls.add(entry, count as u64, times);
+                        }
                         backlog.adapt_spacing(now_ns.saturating_sub(due_times[count - 1]));
                         if scope.contains(now_ns) {
                             sample.bytes += bytes;

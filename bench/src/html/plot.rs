@@ -13,7 +13,7 @@ use self::scale::{Axis, latency_axis, latency_label, linear_axis, nines_label, r
 pub(super) use self::timeline::{heat_map, latency, seconds_per_point, throughput};
 use super::HtmlError;
 use crate::histogram::LatencyHistogram;
-use crate::report::{Phase, Report};
+use crate::report::Report;
 
 const SIZE: (u32, u32) = (960, 560);
 const WIDE: (u32, u32) = (1980, 720);
@@ -159,15 +159,17 @@ fn rows_frame<'a, 'b>(
     frame(root, &linear_axis(most_us), &rows, &latency_label, &name)
 }
 
-/// Plots the commit phases: a bar for each mean latency, and a line from the median to the p99.
+/// Plots the top-level phases: a bar for each mean latency, and a line from the median to the p99.
 pub(super) fn phases(report: &Report) -> Plot {
     const BAR_HALF: f64 = 0.33;
-    let rows: Vec<_> = Phase::ALL.into_iter().map(|phase| (phase, report.phases_us[phase])).collect();
-    let measured = rows.iter().flat_map(|(_, us)| [us.mean, us.p99]).flatten();
+    let mut rows = report.phase_rows();
+    rows.retain(|row| row.depth == 0 && row.us.mean.is_some_and(|mean| 0.0 < mean));
+    let labels = Vec::from_iter(rows.iter().map(|row| row.label));
+    let measured = rows.iter().flat_map(|row| [row.us.mean, row.us.p99]).flatten();
     let Some(most) = measured.reduce(f64::max) else { return Ok(None) };
     draw("phases", SIZE, |root| {
-        let mut chart = rows_frame(root, most, &Phase::ALL.map(Phase::name))?;
-        for (row, (_, us)) in rows.iter().enumerate() {
+        let mut chart = rows_frame(root, most, &labels)?;
+        for (row, us) in rows.iter().map(|row| row.us).enumerate() {
             let at = row as f64;
             if let Some(mean) = us.mean {
                 let bar = [(0.0, at - BAR_HALF), (mean, at + BAR_HALF)];

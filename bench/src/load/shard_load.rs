@@ -16,6 +16,7 @@ use crate::conditions::Load;
 use crate::messages::LoadPlan;
 use crate::pace::{Chunk, GroupSchedule, Schedule, Window};
 use crate::stream::{Completion, Payloads, Stream};
+use crate::trace::{CallTimes, EntryId};
 use crate::verify::{Acknowledged, Stamp};
 
 /// The interval for rechecking the groups that this node does not propose to. It grows with their number, to bound the CPU
@@ -83,6 +84,15 @@ impl Group {
             Entries::Open { schedule, oldest } => {
                 schedule.due_count(now_ns).saturating_sub(oldest + self.stream.in_flight())
             }
+        }
+    }
+
+    /// The due time of the entry at this distance from the oldest of the backlog.
+    fn backlog_due_ns(&self, offset: u64) -> u64 {
+        let older = self.stream.in_flight() + offset;
+        match &self.entries {
+            Entries::Closed(window) => window.due_ns_from_back(window.count() - 1 - older),
+            Entries::Open { schedule, oldest } => schedule.due_ns(oldest + older),
         }
     }
 
@@ -304,6 +314,12 @@ impl ShardLoad {
                 break;
             }
             accepted += 1;
+        }
+        if self.scope.start_ns <= now_ns {
+            // An entry has no index yet. Its tag serves as well, because a producer's times are not joined with others.
+            let first = EntryId { group: group.stream.group, index: tag };
+            let times = |offset| CallTimes::of_producer(group.backlog_due_ns(offset), now_ns);
+            self.ledger.calls.add(first, accepted, times);
         }
         group.stream.issue(accepted);
         // The entries that the shard did not take stay in the backlog, with their due times.

@@ -307,7 +307,10 @@ impl Cluster {
 
     /// The combined results of all loads since the last call, for [`Request::Sample`] or [`Request::Close`].
     pub(super) fn sample(&mut self, request: &Request) -> Result<Sample, ClusterError> {
-        let samples = call_all(&mut self.loads(), request, |response| match response {
+        // A replica without a load still has the times at which it applied entries.
+        let replicas = self.replicas.iter_mut().filter(|replica| !replica.down).map(|replica| &mut replica.process);
+        let mut processes = Vec::from_iter(self.client.iter_mut().chain(replicas));
+        let samples = call_all(&mut processes, request, |response| match response {
             Response::Sample(sample) => Some(sample),
             _ => None,
         })?;

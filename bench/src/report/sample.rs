@@ -39,6 +39,9 @@ pub(crate) fn full() -> Report {
     report.measured(histogram.count(), Duration::from_secs(10));
     report.latency_us = LatencyUs::from(&histogram);
     report.phases_us = PhasesUs {
+        late: phase(0.5, 2.0, 0.7),
+        inbound: PhaseUs { mean: Some(3.2), ..PhaseUs::default() },
+        return_to_caller: phase(2.0, 8.0, 2.5),
         queue: phase(4.0, 31.0, 6.1),
         batch: phase(21.0, 96.0, 27.4),
         wal: phase(118.0, 402.0, 131.9),

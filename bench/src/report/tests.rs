@@ -92,8 +92,8 @@ fn the_text_says_it_all_and_ends_with_the_files() {
 #[test]
 fn tables_are_aligned() {
     let text = sample::full().text(&[]);
-    let rows: Vec<_> = text.lines().skip_while(|line| !line.contains("where the time goes")).take(11).collect();
-    assert_eq!(rows.len(), 11);
+    let rows: Vec<_> = text.lines().skip_while(|line| !line.contains("where the time goes")).take(16).collect();
+    assert!(rows[15].starts_with("  latency "), "{text}");
     assert!(rows.iter().all(|row| row.len() == rows[0].len()), "{text}");
     let latency: Vec<_> = text.lines().skip_while(|line| !line.contains("latency us")).take(2).collect();
     assert_eq!(latency[0].len(), latency[1].len(), "{text}");
@@ -106,7 +106,7 @@ fn text_shows_a_dash_for_what_was_not_measured() {
         let line = text.lines().find(|line| line.contains(part)).expect(part);
         line.replace(part, "").chars().any(|c| c.is_ascii_digit())
     };
-    for part in ["throughput", "elections", "memory", "  total ", "  remote_wal ", "not verified"] {
+    for part in ["throughput", "elections", "memory", "not attributed", "top-level rows", "not verified"] {
         assert!(!digits_in(part), "{part} shows a number in:\n{text}");
     }
 }

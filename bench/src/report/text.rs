@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::{LatencyUs, Phase, Report, heading};
+use super::{LatencyUs, Report, heading};
 use crate::conditions::{Client, Durability, Leaders, Load, Machine, SyncMode};
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, plural, printable, seconds, thousands};
 use crate::stalls::Stalls;
@@ -171,18 +171,11 @@ fn latency(report: &Report) -> String {
 }
 
 fn phases(report: &Report) -> String {
-    let head = ["p50", "p99", "mean", "of total"].map(str::to_owned);
-    let mut rows = vec![(format!("  {:<48}", "where the time goes, us"), head)];
-    for phase in Phase::ALL {
-        let us = report.phases_us[phase];
-        let indent = 2 * phase.depth();
-        let share = report.phases_us.share_percent(phase);
-        let share = share.map_or_else(|| ABSENT.to_owned(), |share| format!("{share:.0}%"));
-        let name = format!("{:indent$}{}", "", phase.name());
-        rows.push((
-            format!("  {name:<16}{}", phase.meaning()),
-            [micros(us.p50), micros(us.p99), micros(us.mean), share],
-        ));
+    let head = ["p50", "p99", "mean", "share"].map(str::to_owned);
+    let mut rows = vec![(format!("  {:<54}", "where the time goes, us"), head)];
+    for row in report.phase_rows() {
+        let label = format!("{}{}", "  ".repeat(row.depth), row.label);
+        rows.push((format!("  {label:<18}{}", row.meaning), row.cells(report)));
     }
     table(rows)
 }

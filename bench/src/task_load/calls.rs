@@ -8,6 +8,7 @@ use crate::account::{Ending, Ledger, Scope};
 use crate::messages::LoadPlan;
 use crate::pace::Schedule;
 use crate::stream::{Completion, Payloads, Stream};
+use crate::trace::{CallTimes, EntryId};
 use crate::verify::{Acknowledged, Order, Stamp};
 
 /// Identifies an entry that is due. In a closed loop, the entry's successor has the same id.
@@ -52,6 +53,7 @@ struct Pending {
     due_ns: u64,
     /// `None` until the entry is in flight.
     stamp: Option<Stamp>,
+    called_ns: u64,
     /// The group's highest acknowledged index when the call began.
     after_index: u64,
 }
@@ -128,13 +130,13 @@ impl Calls {
             self.tasks.push(Task::default());
             CallId(self.tasks.len() - 1)
         });
-        self.tasks[id.0].pending = Some(Pending { idx, due_ns, stamp: None, after_index: 0 });
+        self.tasks[id.0].pending = Some(Pending { idx, due_ns, stamp: None, called_ns: 0, after_index: 0 });
         id
     }
 
     /// Puts an entry in flight. `None` once the load is over.
     #[inline]
-    pub(super) fn begin(&mut self, id: CallId) -> Option<Call<'_>> {
+    pub(super) fn begin(&mut self, id: CallId, now_ns: u64) -> Option<Call<'_>> {
         if self.is_closed {
             return None;
         }
@@ -143,6 +145,7 @@ impl Calls {
         let group = &mut self.groups[pending.idx];
         let stamp = group.stream.issue(1);
         pending.stamp = Some(stamp);
+        pending.called_ns = now_ns;
         pending.after_index = group.acknowledged_index;
         task.calls += 1;
         let entry = self.payloads.entry(stamp);
@@ -152,7 +155,8 @@ impl Calls {
     /// Ends an entry. In a closed loop, its successor is due at once.
     #[inline]
     pub(super) fn complete(&mut self, id: CallId, outcome: Outcome, now_ns: u64) {
-        let Some(Pending { idx, due_ns, stamp: Some(stamp), after_index }) = self.tasks[id.0].pending.take() else {
+        let Some(Pending { idx, due_ns, stamp: Some(stamp), called_ns, after_index }) = self.tasks[id.0].pending.take()
+        else {
             unreachable!("only an entry in flight completes");
         };
         let group = &mut self.groups[idx];
@@ -162,13 +166,17 @@ impl Calls {
                 group.stream.note_order_violation();
             }
             group.acknowledged_index = group.acknowledged_index.max(index);
+            if self.scope.measures(due_ns, now_ns) {
+                let entry = EntryId { group: group.stream.group, index };
+                self.ledger.calls.add(entry, 1, |_| CallTimes::of_call(due_ns, called_ns, now_ns));
+            }
         }
         self.ledger.record(&self.scope, outcome.completion.ending(), due_ns, now_ns, 1);
         if self.schedule.is_some() {
             self.free_ids.push(id);
         } else if now_ns < self.scope.end_ns {
             self.ledger.add_due(&self.scope, now_ns, 1);
-            self.tasks[id.0].pending = Some(Pending { idx, due_ns: now_ns, stamp: None, after_index: 0 });
+            self.tasks[id.0].pending = Some(Pending { idx, due_ns: now_ns, stamp: None, called_ns: 0, after_index: 0 });
         }
     }
 

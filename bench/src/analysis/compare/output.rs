@@ -26,7 +26,7 @@ impl Metric {
     fn title(self) -> String {
         match self {
             Self::Throughput => self.name().to_owned(),
-            Self::Phase(phase) => format!("phase {}, us", phase.name()),
+            Self::Phase(phase) => format!("phase {}, us", phase.label()),
             _ => format!("{}, us", self.name()),
         }
     }
@@ -134,7 +134,7 @@ impl Comparison {
             }
         }
         let means = |phase| self.sides.iter().map(|side| Some(Metric::Phase(phase).repeats(side)?.mean())).collect();
-        let phases: Vec<_> = Phase::ALL.into_iter().map(|phase| (phase.name(), means(phase))).collect();
+        let phases: Vec<_> = Phase::ALL.into_iter().map(|phase| (phase.label(), means(phase))).collect();
         body += "<div class=\"plots\">\n";
         body += &html::figure(
             "Latency by percentile",
@@ -144,7 +144,7 @@ impl Comparison {
         );
         body += &html::figure(
             "Where the time goes",
-            "The mean of each phase. wal and remote run in parallel within quorum; remote_wal and network make up remote.",
+            "The mean of each phase. The rows between leader and return are parts of leader, and complete is a part of return.",
             &legend,
             plot::latency_bars(&phases)?,
         );

@@ -40,7 +40,7 @@ impl Driven for Tasks {
             self.ready.push(self.calls.add_scheduled(schedule.group_of(self.number) as usize, due_ns));
             self.number += 1;
         }
-        self.in_flight.extend(self.ready.drain(..).filter(|id| self.calls.begin(*id).is_some()));
+        self.in_flight.extend(self.ready.drain(..).filter(|id| self.calls.begin(*id, 0).is_some()));
     }
 
     fn commit(&mut self, now_ns: u64) {
@@ -69,11 +69,11 @@ fn an_entry_may_overtake_only_those_in_flight() {
     let Tasks { mut calls, ready, .. } = Tasks::new(Load::Closed { window: 2 });
     let (first, second) = (ready[0], ready[1]);
     let at = |index| Outcome { completion: Completion::Committed, index: Some(index) };
-    assert!(calls.begin(first).is_some() && calls.begin(second).is_some());
+    assert!(calls.begin(first, 0).is_some() && calls.begin(second, 0).is_some());
     calls.complete(first, at(3), 0);
     calls.complete(second, at(1), 0);
     assert_eq!(calls.outcomes()[0].1.order(), Order::RealTime { violations: 0 });
-    assert_eq!(calls.begin(second).unwrap().number, 2);
+    assert_eq!(calls.begin(second, 0).unwrap().number, 2);
     calls.complete(second, at(2), 0);
     assert_eq!(calls.outcomes()[0].1.order(), Order::RealTime { violations: 1 });
 }

@@ -1,0 +1,253 @@
+//! The phases of a commit, from an entry's due time until its caller runs again.
+//!
+//! Invariant: the means of the top-level rows add up to the mean latency. The time that no phase explains is a row too.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Report, round3};
+use crate::conditions::{Client, Conditions};
+use crate::format::{ABSENT, micros};
+use crate::histogram::LatencyHistogram;
+use crate::trace::CallParts;
+
+/// A phase with a shorter mean does not apply to the load. The engine records "no wait" as 1 ns.
+const SHOWN_US_MIN: f64 = 0.005;
+
+/// One phase of a commit, in microseconds, weighted by entries.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct PhaseUs {
+    /// The median.
+    pub p50: Option<f64>,
+    /// The 99th percentile.
+    pub p99: Option<f64>,
+    /// The mean.
+    pub mean: Option<f64>,
+}
+
+impl From<&LatencyHistogram> for PhaseUs {
+    fn from(histogram: &LatencyHistogram) -> Self {
+        Self { p50: histogram.quantile_us(0.5), p99: histogram.quantile_us(0.99), mean: histogram.mean_us() }
+    }
+}
+
+/// The phases of a commit. `late`, `inbound`, `total` and `return` follow each other; the others are parts of them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct PhasesUs {
+    /// From the entry's due time until the call.
+    #[serde(default)]
+    pub late: PhaseUs,
+    /// From the call until the leader's shard admits the entry. Only the mean is known.
+    #[serde(default)]
+    pub inbound: PhaseUs,
+    /// From the proposal until the shard dequeues it.
+    pub queue: PhaseUs,
+    /// From dequeuing the proposal until its batch is closed.
+    pub batch: PhaseUs,
+    /// From closing the batch until the leader's own WAL record is durable.
+    pub wal: PhaseUs,
+    /// From sending the batch to the followers until the acknowledgement that completes the quorum.
+    pub remote: PhaseUs,
+    /// The part of `remote` that the follower spent on its disk.
+    pub remote_wal: PhaseUs,
+    /// The part of `remote` that the follower did not spend on its disk.
+    pub network: PhaseUs,
+    /// From closing the batch until its slot is chosen.
+    pub quorum: PhaseUs,
+    /// From the slot being chosen until the entry is applied.
+    pub apply: PhaseUs,
+    /// From applying the entry until the proposer is notified.
+    pub complete: PhaseUs,
+    /// From the proposal at the leader until the entry is applied there.
+    pub total: PhaseUs,
+    /// From the leader applying the entry until the caller runs again.
+    #[serde(default, rename = "return")]
+    pub return_to_caller: PhaseUs,
+}
+
+/// A phase of the commit latency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each is explained at the field of PhasesUs that bears its name")]
+pub enum Phase {
+    Late,
+    Inbound,
+    Queue,
+    Batch,
+    Wal,
+    Remote,
+    RemoteWal,
+    Network,
+    Quorum,
+    Apply,
+    Complete,
+    Total,
+    Return,
+}
+
+impl Phase {
+    /// All phases in reading order: a phase that is part of another follows it.
+    pub const ALL: [Self; 13] = [
+        Self::Late,
+        Self::Inbound,
+        Self::Total,
+        Self::Queue,
+        Self::Batch,
+        Self::Quorum,
+        Self::Wal,
+        Self::Remote,
+        Self::RemoteWal,
+        Self::Network,
+        Self::Apply,
+        Self::Return,
+        Self::Complete,
+    ];
+
+    /// The phase's JSON key.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Late => "late",
+            Self::Inbound => "inbound",
+            Self::Queue => "queue",
+            Self::Batch => "batch",
+            Self::Wal => "wal",
+            Self::Remote => "remote",
+            Self::RemoteWal => "remote_wal",
+            Self::Network => "network",
+            Self::Quorum => "quorum",
+            Self::Apply => "apply",
+            Self::Complete => "complete",
+            Self::Total => "total",
+            Self::Return => "return",
+        }
+    }
+
+    /// The phase's name in tables and plots, where "total" would be taken for the whole latency.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Total => "leader",
+            _ => self.name(),
+        }
+    }
+
+    /// A short description of the phase.
+    #[must_use]
+    pub const fn meaning(self) -> &'static str {
+        match self {
+            Self::Late => "from due time to the call",
+            Self::Inbound => "from the call to the leader's shard",
+            Self::Queue => "waiting for the shard's turn",
+            Self::Batch => "waiting for the batch to close",
+            Self::Quorum => "until a quorum has accepted",
+            Self::Wal => "the leader's own disk",
+            Self::Remote => "the peers, in parallel with wal",
+            Self::RemoteWal => "the peers' disks",
+            Self::Network => "the rest of remote",
+            Self::Apply => "applying the entry",
+            Self::Complete => "the shard's turn that reports it",
+            Self::Total => "on the leader's shard, until applied",
+            Self::Return => "until the caller runs again",
+        }
+    }
+
+    /// How deeply this phase is nested in other phases.
+    #[must_use]
+    pub const fn depth(self) -> usize {
+        match self {
+            Self::Late | Self::Inbound | Self::Total | Self::Return => 0,
+            Self::Queue | Self::Batch | Self::Quorum | Self::Apply | Self::Complete => 1,
+            Self::Wal | Self::Remote => 2,
+            Self::RemoteWal | Self::Network => 3,
+        }
+    }
+}
+
+impl std::ops::Index<Phase> for PhasesUs {
+    type Output = PhaseUs;
+
+    fn index(&self, phase: Phase) -> &PhaseUs {
+        match phase {
+            Phase::Late => &self.late,
+            Phase::Inbound => &self.inbound,
+            Phase::Return => &self.return_to_caller,
+            Phase::Queue => &self.queue,
+            Phase::Batch => &self.batch,
+            Phase::Wal => &self.wal,
+            Phase::Remote => &self.remote,
+            Phase::RemoteWal => &self.remote_wal,
+            Phase::Network => &self.network,
+            Phase::Quorum => &self.quorum,
+            Phase::Apply => &self.apply,
+            Phase::Complete => &self.complete,
+            Phase::Total => &self.total,
+        }
+    }
+}
+
+impl PhasesUs {
+    /// Adds the caller's phases to the leader's, which must be set before.
+    pub(crate) fn add_caller(&mut self, parts: &CallParts, conditions: &Conditions) {
+        self.late = PhaseUs::from(&parts.late);
+        self.return_to_caller = PhaseUs::from(&parts.after_applied);
+        // The leader's time begins at the call for `propose`. With classes, that time is not the main load's alone.
+        if conditions.client != Client::Tasks
+            && conditions.classes.is_empty()
+            && let (Some(until_applied), Some(at_leader)) = (parts.until_applied.mean_us(), self.total.mean)
+        {
+            self.inbound.mean = Some(round3((until_applied - at_leader).max(0.0)));
+        }
+    }
+
+    /// The part of a mean latency that no phase explains.
+    pub(super) fn other_us(&self, latency_us: f64) -> f64 {
+        let top_level = Phase::ALL.into_iter().filter(|phase| phase.depth() == 0);
+        round3(latency_us - top_level.filter_map(|phase| self[phase].mean).sum::<f64>())
+    }
+
+    fn applies(&self, phase: Phase) -> bool {
+        // A producer's latency ends with the start of the turn that reports it.
+        if phase == Phase::Complete && !self.applies(Phase::Return) {
+            return false;
+        }
+        self[phase].mean.is_some_and(|mean| SHOWN_US_MIN <= mean)
+    }
+}
+
+/// A row of the table of phases.
+pub(crate) struct PhaseRow {
+    pub(crate) label: &'static str,
+    pub(crate) meaning: &'static str,
+    pub(crate) depth: usize,
+    pub(crate) us: PhaseUs,
+}
+
+impl PhaseRow {
+    /// The p50, the p99, the mean, and the mean's share of the mean latency.
+    pub(crate) fn cells(&self, report: &Report) -> [String; 4] {
+        let mean = match self.us.mean {
+            Some(mean) if mean < 0.0 => format!("-{}", micros(-mean)),
+            mean => micros(mean),
+        };
+        let share = match (self.us.mean, report.latency_us.mean) {
+            (Some(part), Some(whole)) if 0.0 < whole => format!("{}%", (100.0 * part / whole).round() as i64),
+            _ => ABSENT.to_owned(),
+        };
+        [micros(self.us.p50), micros(self.us.p99), mean, share]
+    }
+}
+
+impl Report {
+    /// The phases that apply to the load, the time that none of them explains, and the whole latency.
+    pub(crate) fn phase_rows(&self) -> Vec<PhaseRow> {
+        let mut rows = Vec::new();
+        for phase in Phase::ALL.into_iter().filter(|phase| self.phases_us.applies(*phase)) {
+            let us = self.phases_us[phase];
+            rows.push(PhaseRow { label: phase.label(), meaning: phase.meaning(), depth: phase.depth(), us });
+        }
+        let other = PhaseUs { mean: self.other_us, ..PhaseUs::default() };
+        rows.push(PhaseRow { label: "other", meaning: "not attributed", depth: 0, us: other });
+        let whole = PhaseUs { p50: self.latency_us.p50, p99: self.latency_us.p99, mean: self.latency_us.mean };
+        rows.push(PhaseRow { label: "latency", meaning: "the sum of the top-level rows", depth: 0, us: whole });
+        rows
+    }
+}

@@ -1,0 +1,77 @@
+use std::ops::Range;
+
+use super::*;
+
+const GROUPS: u64 = 4;
+
+/// A sample of the same entries of each group, in batches of 64.
+fn sample<T: Clone>(indexes: Range<u64>, note: impl Fn(u64) -> T) -> Sampled<T> {
+    let mut sample = Sampled::default();
+    for index in indexes.clone().step_by(64) {
+        for group in 1..=GROUPS {
+            sample.add(EntryId { group, index }, 64.min(indexes.end - index), |offset| note(index + offset));
+        }
+    }
+    sample
+}
+
+/// Each entry is 1 us late, and is applied 20 us after its call. The callers of a batch resume 1 us apart.
+fn calls(indexes: Range<u64>) -> Sampled<CallTimes> {
+    sample(indexes, |index| {
+        let span = CallSpan { called_ns: index, resumed_ns: index + 20_000 + 1000 * (index % 64) };
+        CallTimes { late_ns: 1000, span: Some(span) }
+    })
+}
+
+fn applies(indexes: Range<u64>, lag_ns: u64) -> Sampled<u64> {
+    sample(indexes, |index| index + 20_000 + lag_ns)
+}
+
+fn check_means(parts: &CallParts) {
+    let means = [&parts.late, &parts.until_applied, &parts.after_applied].map(|part| part.mean_us().unwrap());
+    for (mean, expected) in means.into_iter().zip([1.0, 20.0, 31.5]) {
+        assert!((mean / expected - 1.0).abs() < 0.01, "{means:?}");
+    }
+}
+
+#[test]
+fn a_sample_is_bounded_and_hits_every_position_of_a_batch() {
+    let calls = calls(0..1 << 20);
+    assert!((SAMPLE_ENTRIES_MAX / 4..=SAMPLE_ENTRIES_MAX).contains(&calls.notes.len()));
+    let mut traces = Traces::default();
+    traces.add(&calls, &applies(0..1 << 20, 0));
+    let parts = traces.parts();
+    check_means(parts);
+    assert!(parts.after_applied.count().abs_diff(GROUPS << 20) <= GROUPS * calls.stride);
+}
+
+#[test]
+fn a_call_is_joined_with_the_earliest_replica_in_whichever_round_that_reports() {
+    let mut traces = Traces::default();
+    let mut replicas = applies(0..128, 900);
+    replicas.merge(&applies(0..256, 0));
+    traces.add(&calls(0..64), &replicas);
+    traces.add(&calls(64..512), &applies(128..256, 900));
+    traces.add(&Sampled::default(), &applies(256..512, 0));
+    check_means(traces.parts());
+    assert_eq!(traces.parts().after_applied.count(), GROUPS * 512);
+}
+
+#[test]
+fn a_follower_with_a_finer_sample_does_not_pass_for_the_leader() {
+    let mut replicas = applies(0..1 << 16, 0);
+    replicas.merge(&applies(0..512, 900));
+    let mut traces = Traces::default();
+    traces.add(&calls(0..512), &replicas);
+    assert!((traces.parts().until_applied.max_us().unwrap() - 20.0).abs() < 0.1);
+}
+
+#[test]
+fn apply_times_without_calls_are_forgotten() {
+    let mut traces = Traces::default();
+    for round in 0..200 {
+        traces.add(&Sampled::default(), &applies(round * 1000..(round + 1) * 1000, 0));
+    }
+    assert!(traces.applied_ns.len() < APPLY_TIMES_MAX);
+    assert!(traces.applied_ns.contains_key(&EntryId { group: 1, index: 199_999 }));
+}
