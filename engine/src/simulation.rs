@@ -366,7 +366,7 @@ impl SimShard {
     /// Like [`seen`](Self::seen), for `shard` on a node with `shards` shards.
     pub fn seen_of(&self, (node, shard, shards): (NodeId, usize, usize), replica: u128) -> u64 {
         self.seen
-            .of((node, ShardOf { shard, shards }))
+            .of(node, ShardOf { shard, shards })
             .filter(|(of, _)| *of == replica)
             .map_or(0, |(_, sequence)| sequence)
     }

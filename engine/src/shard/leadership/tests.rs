@@ -41,7 +41,7 @@ fn a_group_that_is_frozen_while_its_election_is_queued_does_not_campaign() {
     time_out(&mut shard, idx);
     assert_eq!(shard.leadership.elections.due, [idx]);
     shard.leadership.cancel_election(idx);
-    shard.groups.set_frozen(idx, true);
+    shard.groups.freeze(idx);
 
     shard.leadership.elections.max = 1;
     shard.fire_timers();

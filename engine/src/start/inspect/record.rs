@@ -8,7 +8,7 @@ use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
 
 use crate::api::batch::Batch;
-use crate::codec::wire::kind;
+use crate::codec::wire::{kind, record_slot};
 use crate::state::compression;
 use crate::state::configuration;
 use crate::state::kind::has_user_entries;
@@ -49,13 +49,14 @@ impl Record<'_> {
 
     /// The record's slot, if the record holds a Paxos value.
     pub fn slot(&self) -> Option<u64> {
-        matches!(self.header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT).then_some(self.header.numbers[0])
+        matches!(self.header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT).then_some(record_slot(self.header).0)
     }
 
     /// The entries, if the record's Paxos value is a batch of them.
     pub fn entries(&self) -> Option<Batch<'_>> {
         let is_batch = self.slot().is_some() && self.header.flags == BATCH;
-        if !is_batch || !has_user_entries(BATCH, self.header.numbers[5]) {
+        let [_, _, _, _, _, client, _] = self.header.numbers;
+        if !is_batch || !has_user_entries(BATCH, client) {
             return None;
         }
         let decompress = || compression::plain(self.body).unwrap_or_default().into_owned();

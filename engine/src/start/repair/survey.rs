@@ -23,7 +23,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::persist::{Summary, base_of};
-use crate::codec::wire::{kind, value_with};
+use crate::codec::wire::{kind, record_slot, value_with};
 use crate::config::Config;
 use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDirLock, MetaV8};
@@ -441,7 +441,7 @@ impl FoundGroup {
 
 /// The value in a record of `slot`.
 pub(super) fn value_in(header: &RecordHeader, body: &[u8], slot: Slot) -> Result<Value<Payload>, RepairError> {
-    let holds_value = matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT) && header.numbers[0] == slot.0;
+    let holds_value = matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT) && record_slot(header) == slot;
     let value = value_with(header, body, PayloadLocation::Owned(body.to_vec().into()));
     match value {
         Ok(value) if holds_value => Ok(value),

@@ -209,7 +209,7 @@ impl Storage {
     /// Offers the record of a value that a peer does not know to be chosen.
     pub(super) fn offer_doubtful(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8], group: &Group) {
         let Some(GroupRepair { damage, search, .. }) = self.repairs.groups.get_mut(&idx) else { return };
-        let slot = Slot(header.numbers[0]);
+        let slot = wire::record_slot(header);
         let borrowed_bytes = damage.borrowed.values().map(|borrowed| borrowed.record.body.len()).sum::<usize>();
         // This replica knows that its damaged value is chosen, so the same value from a peer is a good copy.
         if damage.values.get(&slot).is_some_and(|damaged| damaged.is_in(header)) {
