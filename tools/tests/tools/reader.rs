@@ -145,9 +145,14 @@ fn a_node_that_is_away_when_a_reader_is_dropped_is_named() {
     let finished = run(&order);
     finished.check_failure(&["node 3 may still have", "refused"]);
     assert!(String::from_utf8_lossy(&finished.stdout).contains("dropped on node 1, 2"));
+    // Alone, node 3 cannot learn of the drop.
+    cluster.stop(1);
+    cluster.stop(2);
     cluster.serve(3);
-    assert_eq!(readers(&cluster), [["1", "3", "4", "0", "gone"]]);
-    assert!(text(run(&order)).contains("dropped on node 3"));
+    assert!(readers(&cluster).iter().map(|reader| [&reader[1], &reader[4]]).eq([["3", "gone"]]));
+    cluster.serve(1);
+    cluster.serve(2);
+    wait_for("node 3 to learn of the drop", || readers(&cluster).is_empty().then_some(()));
 }
 
 #[test]

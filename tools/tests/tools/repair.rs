@@ -198,9 +198,11 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
     let command = |line: &str| run(&Vec::from_iter(line.split(' ').chain(["--cluster", arg(&file)])));
     let text = |finished: Finished| String::from_utf8_lossy(&finished.stdout).into_owned() + &finished.stderr;
     let cluster_id = Config::read(&file.with_file_name("new-2.toml")).unwrap().cluster;
-    let new_1 = write_new(&cluster, 1, u128::from_str_radix(&cluster_id, 16).unwrap());
-    run(&["init", "--replace", "--config", arg(&new_1)]).success();
-    let new_node = serve(&new_1);
+    let _new_nodes = [1, 3].map(|node| {
+        let config = write_new(&cluster, node, u128::from_str_radix(&cluster_id, 16).unwrap());
+        run(&["init", "--replace", "--config", arg(&config)]).success();
+        serve(&config)
+    });
     command("member add --group 1 --node 1").success();
 
     let remedy = wait_for("the sole copy in the status", || {
@@ -210,7 +212,8 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
         Some(format!("trim{}", remedy.split('`').next().unwrap()))
     });
     assert!(text(command("tail --node 1 --group 1 --until-end")).contains("are only on node 2"));
-    command("export --group 1").check_failure(&["only node 2 has the entries", "synod trim"]);
+    let export = format!("export --group 1 --out {}", arg(&file.with_file_name("all.export")));
+    command(&export).check_failure(&["only node 2 has the entries", "synod trim"]);
     let archive = format!("archive run --once --to {}", arg(&file.with_file_name("archive")));
     assert!(text(command(&archive)).contains("only one damaged replica has"));
     command("group place --group 1 --nodes 1").check_failure(&["cannot leave node 2", &remedy]);
@@ -220,7 +223,6 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
     command(&remedy).success();
     wait_for("the end of the sole copy", || (!text(command("status")).contains("only node 2 has")).then_some(()));
     wait_for("the move", || command("group place --group 1 --nodes 1").status.success().then_some(()));
-    drop(new_node);
 }
 
 #[test]
