@@ -168,7 +168,10 @@ impl<'a> Measurement<'a> {
         target.start(timing)?;
         self.sampled = load_start;
         let start = load_start + warmup;
-        while self.sampled < start && self.interrupt.sleep_until(start.min(self.sampled + SECOND)) {
+        // The first sample costs the most, so even a short warm-up has one. None is taken at the very end, where a slow
+        // response would delay `Target::begin`, and the leader's phases would lack the first entries.
+        let interval = SECOND.min(warmup / 2);
+        while self.sampled + interval * 3 / 2 < start && self.interrupt.sleep_until(self.sampled + interval) {
             self.sample(target, Stage::WarmUp, load_start)?;
         }
         if !self.interrupt.sleep_until(start) {

@@ -5,6 +5,7 @@
 
 mod api;
 mod calls;
+mod open_loop;
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,7 +23,6 @@ use crate::conditions::Load;
 use crate::files::CLUSTER_FILE;
 use crate::load::wait_for_outcomes;
 use crate::messages::LoadPlan;
-use crate::pace::Schedule;
 use crate::stream::{Completion, Payloads};
 use crate::verify::Acknowledged;
 
@@ -65,7 +65,7 @@ impl TaskLoad {
             let groups = Vec::from_iter(self.plan.groups_of(shard).filter(|group| self.plan.is_own(*group)));
             let Some(&first) = groups.first() else { continue };
             let calls = Calls::new(&self.plan, &groups, payloads, scope, self.api.order());
-            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+            let runtime = runtime(self.plan.load)?;
             let tasks = ShardTasks { runtime, calls: Arc::new(Mutex::new(calls)) };
             self.spawn(&tasks, first)?;
             self.shards.push(tasks);
@@ -136,6 +136,15 @@ impl TaskLoad {
     }
 }
 
+fn runtime(load: Load) -> io::Result<Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if matches!(load, Load::Open { .. }) {
+        // Responses arrive in tokio's global queue. By default, a backlog of new calls would starve them.
+        builder.global_queue_interval(1);
+    }
+    builder.worker_threads(1).enable_all().build()
+}
+
 fn lock(calls: &Mutex<Calls>) -> MutexGuard<'_, Calls> {
     calls.lock().expect("no holder panics")
 }
@@ -155,10 +164,7 @@ impl ShardTasks {
             }
             return Ok(());
         }
-        let schedule = lock(&self.calls).schedule().expect("an open loop has a schedule");
-        let (calls, runtime) = (Arc::clone(&self.calls), self.runtime.handle().clone());
-        // On a thread, because tokio's timers would be up to a millisecond late.
-        std::thread::Builder::new().spawn(move || follow(&calls, schedule, &runtime, make)).map(drop)
+        open_loop::start(&self.runtime, &self.calls, make)
     }
 }
 
@@ -183,33 +189,5 @@ async fn repeat<F: Future<Output = Outcome>>(calls: &Mutex<Calls>, id: CallId, m
             lock(calls).complete(id, outcome, now_ns());
             tokio::time::sleep(RETRY_DELAY).await;
         }
-    }
-}
-
-/// Makes the calls of an open loop, and spawns a task to await each.
-fn follow<F>(
-    shared: &Arc<Mutex<Calls>>,
-    schedule: Schedule,
-    runtime: &tokio::runtime::Handle,
-    make: impl Fn(Call<'_>) -> F,
-) where
-    F: Future<Output = Outcome> + Send + 'static,
-{
-    crate::pace::sleep_precisely();
-    let own_groups = lock(shared).own_groups();
-    for number in 0.. {
-        let Some(due_ns) = schedule.due_ns(number) else { return };
-        let Some(&idx) = own_groups.get(&schedule.group_of(number)) else { continue };
-        std::thread::sleep(Duration::from_nanos(due_ns.saturating_sub(now_ns())));
-        let mut calls = lock(shared);
-        let id = calls.add_scheduled(idx, due_ns);
-        let Some(call) = calls.begin(id, now_ns()) else { return };
-        let outcome = make(call);
-        drop(calls);
-        let shared = Arc::clone(shared);
-        runtime.spawn(async move {
-            let outcome = outcome.await;
-            lock(&shared).complete(id, outcome, now_ns());
-        });
     }
 }
