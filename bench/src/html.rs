@@ -11,7 +11,7 @@ pub(crate) use page::{Tone, banner, escape, figure, notes, page, series_legend, 
 use std::fmt::Write as _;
 
 use crate::conditions::Disk;
-use crate::format::{ABSENT, count, decimal, mebibytes, micros, seconds};
+use crate::format::{ABSENT, count, decimal, mebibytes, seconds};
 use crate::histogram::LatencyHistogram;
 use crate::report::{
     PhaseRow, Report, account_line, event_lines, heading, latency_rows, setting, stalls, verdict_lines,

@@ -1,5 +1,7 @@
-//! `synod-bench upkeep`: the cost of compaction, idle groups, restarts, checkpoints and catch-up. Nothing is verified.
+//! `synod-bench upkeep`: the cost of compaction, idle groups, restarts, checkpoints, catch-up and single calls. Nothing is
+//! verified.
 
+mod calls;
 mod nodes;
 
 use std::collections::BTreeMap;
@@ -20,7 +22,11 @@ use nodes::{Nodes, POLL};
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// The main results by name, for scripts.
-type Figures = BTreeMap<&'static str, f64>;
+type Figures = BTreeMap<String, f64>;
+
+fn figures<const N: usize>(named: [(&str, f64); N]) -> Figures {
+    named.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
 
 const MIB: u64 = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
@@ -28,8 +34,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The flags of `synod-bench upkeep`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// For the nodes' data, and for figures.json of idle, restart and catch-up: a new or empty directory, or that of an
-    /// earlier run, whose files are deleted
+    /// For the nodes' data, and for figures.json of idle, restart, catch-up and calls: a new or empty directory, or that
+    /// of an earlier run, whose files are deleted
     #[arg(long, global = true, default_value_os_t = run_dir(Path::new("")))]
     dir: PathBuf,
     #[command(subcommand)]
@@ -74,6 +80,12 @@ enum Mode {
         #[arg(long, default_value_t = 512, value_parser = value_parser!(u64).range(128..=1 << 20))]
         mib: u64,
     },
+    /// Measure the latency and the throughput of each call of a `Handle`, a writer and an `AsyncClient`
+    Calls {
+        /// The length of each of the 26 measurements
+        #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(10..=60_000))]
+        milliseconds: u64,
+    },
     /// Measure how checkpoints and catch-up affect throughput and p99 latency
     Cost {
         /// The length of each measurement
@@ -105,10 +117,11 @@ pub fn run(Args { dir, mode }: &Args) -> Result {
         Mode::Curve { groups, seconds, retain_mib } => curve(dir, groups, seconds, retain_mib),
         Mode::Idle { groups, seconds, learner } => save(idle(dir, groups, seconds, learner)?),
         Mode::Restart { mib } => save(restart(dir, mib)?),
-        Mode::CatchUp { mib } => save(Figures::from([
+        Mode::CatchUp { mib } => save(figures([
             ("log_mib_per_second", catch_up(dir, mib, false)?),
             ("checkpoint_mib_per_second", catch_up(dir, mib, true)?),
         ])),
+        Mode::Calls { milliseconds } => save(calls::measure(dir, Duration::from_millis(milliseconds))?),
         Mode::Cost { seconds, runs, window, rate, learn_mib } => {
             let load = rate.map_or(Load::Closed { window }, |rate| Load::Open { rate });
             cost(dir, Duration::from_secs(seconds), runs, load, learn_mib)
@@ -191,7 +204,7 @@ fn idle(dir: &Path, groups: u64, seconds: u64, learner: bool) -> Result<Figures>
     };
     let ((.., memory_of_one), (restart, cpu, memory)) = (measure(1)?, measure(groups)?);
     let added_replicas = 3.0 * (groups - 1) as f64;
-    Ok(Figures::from([
+    Ok(figures([
         ("restart_seconds", restart),
         ("cpu_percent_per_node", 100.0 * cpu / 3.0),
         ("base_mib_per_node", memory_of_one / MIB as f64 / 3.0),
@@ -217,7 +230,7 @@ fn restart(dir: &Path, mib: u64) -> Result<Figures> {
         "WAL of {wal_mib} MiB: started after {started:.2?}, replayed after {:.2?}",
         start.elapsed()
     ));
-    Ok(Figures::from([("started_seconds", started.as_secs_f64())]))
+    Ok(figures([("started_seconds", started.as_secs_f64())]))
 }
 
 /// Returns MiB per second.

@@ -107,7 +107,6 @@ fn tasks_propose_at_the_leader_or_submit_at_a_follower() {
 #[test]
 fn tasks_use_request_ids_and_the_async_client() {
     for (client, load) in [
-        ("submit-at-leader", "--rate 500"),
         ("once-at-leader", "--window 8"),
         ("key-at-leader", "--rate 200"),
         ("async-submit", "--window 8 --tls"),
@@ -116,6 +115,16 @@ fn tasks_use_request_ids_and_the_async_client() {
     ] {
         let (report, _) = run(&format!("--seconds 0.5 --groups 2 --client {client} {load}"));
         assert_eq!(report["client"].as_str(), Some(client));
+    }
+}
+
+#[test]
+fn the_phases_explain_the_latency_of_the_main_command_and_of_a_tcp_client() {
+    for client in ["submit-at-leader", "process"] {
+        let (report, output) = run(&format!("--seconds 0.5 --rate 500 --client {client}"));
+        for phase in ["late", "inbound", "total", "return"] {
+            assert!(report["phases_us"][phase]["mean"].is_number(), "{phase}: {}", text(&output.stdout));
+        }
     }
 }
 
@@ -387,4 +396,16 @@ fn groups_on_some_of_the_nodes_are_verified_there() {
     let (report, output) = run("--nodes 3 --copies 2 --groups 3 --leaders spread --seconds 0.3");
     assert_eq!(report["copies"].as_u64(), Some(2));
     assert!(text(&output.stdout).contains("2 replicas on 3 nodes"));
+}
+
+#[test]
+fn every_call_of_the_manual_is_measured() {
+    let _turn = turn();
+    let root = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_synod-bench"));
+    let output = command.args(["upkeep", "calls", "--milliseconds", "50", "--dir"]).arg(root.path()).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    let figures: BTreeMap<String, f64> =
+        serde_json::from_slice(&std::fs::read(root.path().join("figures.json")).unwrap()).unwrap();
+    assert_eq!(figures.keys().filter(|name| name.ends_with("_per_second")).count(), 12, "{figures:?}");
 }

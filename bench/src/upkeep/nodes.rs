@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use synod::client::Connector;
 use synod::{
     Checkpoint, CommittedBatch, Config, Event, GroupId, Handle, MachineError, MachineFactory, Node, NodeId, Options,
     StateMachine,
@@ -28,9 +29,15 @@ const PAGE_BYTES: usize = 4096;
 
 /// A fixed-size in-memory state machine. Each entry overwrites up to 64 bytes; checkpoints are copy-on-write.
 #[derive(Clone)]
-struct Pages {
+pub(super) struct Pages {
     applied: u64,
     pages: Vec<Arc<[u8; PAGE_BYTES]>>,
+}
+
+impl Pages {
+    pub(super) const fn applied(&self) -> u64 {
+        self.applied
+    }
 }
 
 impl Checkpoint for Pages {
@@ -53,6 +60,10 @@ impl StateMachine for Pages {
             Arc::make_mut(&mut self.pages[page])[offset % PAGE_BYTES..][..length].copy_from_slice(&entry[..length]);
         }
         Ok(())
+    }
+
+    fn query_bytes(&self, _: &[u8]) -> std::result::Result<Vec<u8>, MachineError> {
+        Ok(self.applied.to_le_bytes().to_vec())
     }
 
     fn takes_checkpoints(&self) -> bool {
@@ -139,6 +150,10 @@ impl Nodes {
 
     pub(super) fn handle(&self, node: NodeId) -> Handle {
         self.running[node as usize - 1].as_ref().expect("the node is running").handle()
+    }
+
+    pub(super) fn connector(&self) -> Connector {
+        self.configs[0].cluster().into()
     }
 
     pub(super) fn leader(&self, group: GroupId) -> NodeId {

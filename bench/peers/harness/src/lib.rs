@@ -40,9 +40,6 @@ struct Flags {
     /// Bytes per entry
     #[arg(long, value_name = "BYTES", default_value_t = 128, value_parser = value_parser!(u32).range(16..=65536))]
     payload: u32,
-    /// Entries from a file instead: its bytes in order, cut into pieces of --payload
-    #[arg(long, value_name = "FILE", value_parser = absolute)]
-    samples: Option<PathBuf>,
     /// Add this round trip between the replicas, in milliseconds
     #[arg(long, value_name = "MS", value_parser = value_parser!(u64).range(1..=500))]
     rtt: Option<u64>,
@@ -67,12 +64,6 @@ struct Flags {
 }
 
 /// The replicas run in another directory.
-fn absolute(text: &str) -> Result<PathBuf, &'static str> {
-    Some(PathBuf::from(text))
-        .filter(|path| path.is_absolute() && path.is_file())
-        .ok_or("expected the absolute path of a file")
-}
-
 fn seconds(text: &str) -> Result<Duration, &'static str> {
     let seconds = text.parse().ok().filter(|seconds| (0.0..=3600.0).contains(seconds));
     seconds.map(Duration::from_secs_f64).ok_or("expected a number from 0 to 3600")

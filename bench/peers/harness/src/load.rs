@@ -69,7 +69,7 @@ pub(crate) struct Load {
     start_ns: u64,
     measured: Range<u64>,
     stage: Stage,
-    /// The samples, or random bytes; and where the next payload starts.
+    /// Random bytes, and where the next payload starts.
     content: Vec<u8>,
     next: usize,
     /// For each group, the sequence number of the next entry.
@@ -97,11 +97,7 @@ impl Load {
             Some(state ^ state << 17)
         };
         let noise = std::iter::successors(Some(0x9e37_79b9_7f4a_7c15), xorshift).map(|state| state as u8);
-        let mut content = match &flags.samples {
-            Some(path) => std::fs::read(path).expect("the samples are readable"),
-            None => noise.take(flags.payload as usize + NOISE_BYTES).collect(),
-        };
-        content.resize(content.len().max(flags.payload as usize), 0);
+        let content = noise.take(flags.payload as usize + NOISE_BYTES).collect();
         let groups = flags.groups as usize;
         let measured_from_ns = now_ns + flags.warmup.as_nanos() as u64;
         let mut load = Self {

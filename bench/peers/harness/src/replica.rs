@@ -76,11 +76,9 @@ impl Replica {
     /// Replaces this process with a replica in another language, which has its own load and state machine, and prints
     /// the same events. Its last arguments are the id, groups, payload, window, and milliseconds of warm-up and measurement.
     pub fn become_program(self, program: &mut Command) -> Result<Infallible> {
-        let Flags {
-            groups, payload, window, warmup, seconds, rate: None, samples: None, rtt: None, tasks: false, ..
-        } = self.flags
+        let Flags { groups, payload, window, warmup, seconds, rate: None, rtt: None, tasks: false, .. } = self.flags
         else {
-            bail!("this harness has no --rate, --samples, --rtt or --tasks");
+            bail!("this harness has no --rate, --rtt or --tasks");
         };
         let numbers =
             [self.id.into(), groups.into(), payload.into(), window.into(), warmup.as_millis(), seconds.as_millis()];

@@ -71,8 +71,8 @@ pub enum Disk {
 }
 
 impl Disk {
-    pub fn open(dir: &Path, prefill_mib: u64, compression: bool, thread: bool) -> Result<Self> {
-        let engine = open_engine(dir, prefill_mib, compression).context("cannot open raft-engine")?;
+    pub fn open(dir: &Path, prefill_mib: u64, thread: bool) -> Result<Self> {
+        let engine = open_engine(dir, prefill_mib).context("cannot open raft-engine")?;
         if !thread {
             return Ok(Self::Inline(Box::new(engine)));
         }
@@ -123,11 +123,10 @@ impl Disk {
 
 /// Opens an engine in the state of one that has run for long: its next writes overwrite recycled files, so that a sync
 /// has no file system metadata to write.
-fn open_engine(dir: &Path, prefill_mib: u64, compression: bool) -> Result<Engine> {
+fn open_engine(dir: &Path, prefill_mib: u64) -> Result<Engine> {
     let mut config = Config { dir: dir.to_string_lossy().into_owned(), ..Config::default() };
-    if !compression {
-        config.batch_compression_threshold = ReadableSize(0);
-    }
+    // The payloads are random.
+    config.batch_compression_threshold = ReadableSize(0);
     if prefill_mib == 0 {
         return Ok(Engine::open(config)?);
     }

@@ -36,9 +36,6 @@ struct Settings {
     /// MiB of log files that raft-engine fills with zeros beforehand
     #[arg(long, value_name = "N", default_value_t = 64)]
     prefill_mib: u16,
-    /// Switch on raft-engine's LZ4 compression, for entries from --samples
-    #[arg(long)]
-    compression: bool,
 }
 
 struct Node {
@@ -110,8 +107,7 @@ impl Node {
 }
 
 fn run(replica: Replica, settings: Settings) -> Result<Infallible> {
-    let mut disk =
-        Disk::open(&replica.dir(), settings.prefill_mib.into(), settings.compression, settings.write_thread)?;
+    let mut disk = Disk::open(&replica.dir(), settings.prefill_mib.into(), settings.write_thread)?;
     let config = Config {
         id: replica.id,
         heartbeat_tick: 1,

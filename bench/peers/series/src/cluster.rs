@@ -12,10 +12,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::figures::{self, Figures, P50, RATE};
 use crate::run::{Runner, output};
 
-/// The small commits' median latency, alone and beside the bulk.
-pub const SMALL_P50: [&str; 2] = ["small_p50_ms_alone", "small_p50_ms_beside"];
-/// The bulk's entries per second, alone and beside the small commits.
-pub const BULK_RATE: [&str; 2] = ["bulk_rate_alone", "bulk_rate_beside"];
+/// The small commits' median latency: alone, beside the bulk, and in another cluster than the bulk.
+pub const SMALL_P50: [&str; 3] = ["small_p50_ms_alone", "small_p50_ms_beside", "small_p50_ms_apart"];
+/// The bulk's entries per second in the same three cases.
+pub const BULK_RATE: [&str; 3] = ["bulk_rate_alone", "bulk_rate_beside", "bulk_rate_apart"];
 pub const APPEND: &str = "append_mb_per_second";
 pub const TAIL: &str = "tail_mb_per_second";
 
@@ -58,19 +58,6 @@ impl<'a> Cluster<'a> {
         figures::from_report_in(&self.dir.join(name))
     }
 
-    pub fn neighbour(&self) -> Result<Figures> {
-        let small = |flags: &str| self.load("small", &format!("--groups 1 --rate 500 {flags}"));
-        let bulk = |flags: &str| self.load("bulk", &format!("--groups 4 --payload 64KiB --window 64 {flags}"));
-        let (small_alone, bulk_alone) = (small("")?, bulk("")?);
-        let together = format!("--start-at {}", SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 4);
-        let (small_beside, bulk_beside) = std::thread::scope(|scope| {
-            let bulk = scope.spawn(|| bulk(&together));
-            (small(&together), bulk.join().expect("running a program does not panic"))
-        });
-        let values = [small_alone[P50], small_beside?[P50], bulk_alone[RATE], bulk_beside?[RATE]];
-        Ok(figures::named(SMALL_P50.into_iter().chain(BULK_RATE).zip(values)))
-    }
-
     /// Appends lines to a log, and reads them back.
     pub fn reading(&self) -> Result<Figures> {
         let lines = self.dir.join("lines");
@@ -93,6 +80,31 @@ impl Drop for Cluster<'_> {
             let _ = self.process.wait();
         }
     }
+}
+
+/// Measures small commits and bulk, each alone, together in one cluster, and together in two clusters.
+pub fn neighbour(runner: &Runner, dir: &Path) -> Result<Figures> {
+    let small = |cluster: &Cluster<'_>, flags: &str| cluster.load("small", &format!("--groups 1 --rate 500 {flags}"));
+    let cluster = Cluster::start(runner, dir)?;
+    let bulk = |flags: &str| cluster.load("bulk", &format!("--groups 4 --payload 64KiB --window 64 {flags}"));
+    let beside_bulk = |small_cluster: &Cluster<'_>| -> Result<(Figures, Figures)> {
+        let together = format!("--start-at {}", SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 4);
+        std::thread::scope(|scope| {
+            let bulk = scope.spawn(|| bulk(&together));
+            Ok((small(small_cluster, &together)?, bulk.join().expect("running a program does not panic")?))
+        })
+    };
+    let alone = (small(&cluster, "")?, bulk("")?);
+    let beside = beside_bulk(&cluster)?;
+    let second_dir = dir.join("second");
+    std::fs::create_dir(&second_dir)?;
+    let apart = beside_bulk(&Cluster::start(runner, &second_dir)?)?;
+
+    let mut figures = Figures::new();
+    for (case, (small, bulk)) in [alone, beside, apart].into_iter().enumerate() {
+        figures.extend(figures::named([(SMALL_P50[case], small[P50]), (BULK_RATE[case], bulk[RATE])]));
+    }
+    Ok(figures)
 }
 
 /// Writes lines of pseudo-random letters, which a disk cannot compress away.

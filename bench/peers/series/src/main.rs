@@ -149,7 +149,7 @@ fn measure(args: &Args, tables: &[Table], results_path: &Path) -> Result<(Result
             }
         }
         // No program always runs first, or always after the same other one.
-        runs.chunk_by_mut(|a, b| a.load == b.load).for_each(<[Run]>::reverse);
+        runs.chunk_by_mut(|a, b| a.load() == b.load()).for_each(<[Run]>::reverse);
     }
     Ok((results, failures))
 }

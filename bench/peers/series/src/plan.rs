@@ -43,7 +43,7 @@ const fn open(groups: u32, rate: u32) -> Load {
 }
 
 fn synod(load: Load, flags: &str) -> Run {
-    Run { load, program: Synod, flags: flags.to_owned() }
+    Run::Load { load, program: Synod, flags: flags.to_owned() }
 }
 
 /// A program with `flags`, and with the settings that suit `load` best. README.md has the reasons.
@@ -54,7 +54,7 @@ fn best(program: Program, load: Load, flags: &str) -> Run {
         (Dragonboat, Load::Closed { groups: 1000.., window: 1, .. }) => "--many-groups",
         _ => "",
     };
-    Run { load, program, flags: format!("{settings} {flags}").trim().to_owned() }
+    Run::Load { load, program, flags: format!("{settings} {flags}").trim().to_owned() }
 }
 
 /// A program with its load on other threads than its event loop. The programs in Go and Java have no other kind.
@@ -68,13 +68,13 @@ fn from_tasks(program: Program, load: Load) -> Run {
 
 /// Some systems are left out of loads with many groups: see README.md.
 fn is_measured(run: &Run) -> bool {
-    let (Load::Closed { groups, .. } | Load::Open { groups, .. }) = run.load else { return true };
-    let groups_max = match run.program {
+    let Some(Load::Closed { groups, .. } | Load::Open { groups, .. }) = run.load() else { return true };
+    let groups_max = match run.program() {
         Aeron => 1,
         Openraft => 64,
         _ => u32::MAX,
     };
-    run.program.is_built() && groups <= groups_max
+    run.program().is_built() && groups <= groups_max
 }
 
 fn rate(run: Run) -> Cell {
@@ -94,22 +94,21 @@ fn label(load: Load) -> Cell {
         Load::Closed { groups, payload, window } => format!("{groups} x {payload} x {window}"),
         Load::Open { groups: 1, rate } => format!("{}/s in 1 group", thousands(rate.into())),
         Load::Open { groups, rate } => format!("{}/s in {} groups", thousands(rate.into()), thousands(groups.into())),
-        Load::Upkeep | Load::Neighbour | Load::Reading => unreachable!("their tables name their rows"),
     })
 }
 
 /// A column for each run's program.
 fn columns(runs: &[Run], show: fn(Run) -> Cell) -> Row {
     runs.iter()
-        .map(|run| (run.program.name(), if is_measured(run) { show(run.clone()) } else { Cell::Empty }))
+        .map(|run| (run.program().name(), if is_measured(run) { show(run.clone()) } else { Cell::Empty }))
         .collect()
 }
 
 /// A row with the load, a column for each run, and the throughput of the first, Synod's, as a multiple of the best other.
-fn comparison(runs: &[Run], show: fn(Run) -> Cell) -> Row {
+fn comparison(load: Load, runs: &[Run], show: fn(Run) -> Cell) -> Row {
     let peers = runs[1..].iter().filter(|run| is_measured(run)).map(|run| (run.clone(), RATE));
     let lead = ("Synod / best peer", Cell::Ratio((runs[0].clone(), RATE), peers.collect()));
-    [("load", label(runs[0].load))].into_iter().chain(columns(runs, show)).chain([lead]).collect()
+    [("load", label(load))].into_iter().chain(columns(runs, show)).chain([lead]).collect()
 }
 
 /// A system's runs in the plot, by rising rate.
@@ -118,7 +117,7 @@ pub fn curve((_, program, flags): Curve) -> impl Iterator<Item = Run> {
 }
 
 pub fn tables() -> Vec<Table> {
-    comparisons().into_iter().chain(settings()).chain([neighbours()]).chain(operations()).collect()
+    comparisons().into_iter().chain(settings()).chain([calls(), neighbours()]).chain(operations()).collect()
 }
 
 /// The tables with the peers.
@@ -127,17 +126,17 @@ fn comparisons() -> [Table; 6] {
     [
         Table::new(HEADLINE, SHAPES, |load| {
             let runs = [Synod, OmniPaxos, Openraft, RaftRs, Dragonboat].map(|program| from_tasks(program, load));
-            comparison(&runs, rate)
+            comparison(load, &runs, rate)
         }),
         Table::new("tasks", SHAPES, |load| {
             let runs = [Synod, OmniPaxos, Openraft, RaftRs, Dragonboat, Aeron].map(|program| from_tasks(program, load));
-            comparison(&runs, Cell::RateAndLatency)
+            comparison(load, &runs, Cell::RateAndLatency)
         }),
         Table::new("main", SHAPES.into_iter().chain([BULK]), |load| {
-            comparison(&RUST.map(|program| best(program, load, "")), Cell::RateAndLatency)
+            comparison(load, &RUST.map(|program| best(program, load, "")), Cell::RateAndLatency)
         }),
         Table::new("memory", [LONE, MANY], |load| {
-            comparison(&[Synod, OmniPaxos].map(|program| best(program, load, IN_MEMORY)), rate)
+            comparison(load, &[Synod, OmniPaxos].map(|program| best(program, load, IN_MEMORY)), rate)
         }),
         Table::new("steady", [open(1, 5_000), open(1, 60_000), open(1_000, 20_000)], |load| {
             let systems = columns(&RUST.map(|program| best(program, load, "")), Cell::LatencyAndCpu);
@@ -147,7 +146,7 @@ fn comparisons() -> [Table; 6] {
             let runs = RUST.map(|program| best(program, load, &format!("--rtt {ms}")));
             [("round trip", text(format!("{ms} ms")))]
                 .into_iter()
-                .chain(comparison(&runs, Cell::RateAndLatency))
+                .chain(comparison(load, &runs, Cell::RateAndLatency))
                 .collect()
         }),
     ]
@@ -199,6 +198,35 @@ fn settings() -> [Table; 4] {
     ]
 }
 
+/// The row's name, and the names of its latency and throughput in the figures of `synod-bench upkeep calls`.
+const CALLS: [(&str, &str, Option<&str>); 14] = [
+    ("`submit`", "submit_p50_ms", Some("submit_per_second")),
+    ("`submit` at a follower", "submit_at_follower_p50_ms", Some("submit_at_follower_per_second")),
+    ("`submit_once`", "submit_once_p50_ms", Some("submit_once_per_second")),
+    ("`propose`", "propose_p50_ms", Some("propose_per_second")),
+    ("`AsyncClient::submit`, over TCP", "async_submit_p50_ms", Some("async_submit_per_second")),
+    ("`query`", "query_p50_ms", Some("query_per_second")),
+    ("`query` at a follower", "query_at_follower_p50_ms", Some("query_at_follower_per_second")),
+    ("`query_bytes`", "query_bytes_p50_ms", Some("query_bytes_per_second")),
+    ("`read_index`", "read_index_p50_ms", Some("read_index_per_second")),
+    ("`subscribe` at a follower, from the leader's `submit` on", "subscribe_p50_ms", Some("subscribe_per_second")),
+    ("`open_log`: `append` of an exclusive writer", "append_p50_ms", Some("append_per_second")),
+    ("the same from an `AsyncClient`", "async_append_p50_ms", Some("async_append_per_second")),
+    ("takeover by a new exclusive writer", "takeover_p50_ms", None),
+    ("`create_group` and `drop_group`", "create_and_drop_p50_ms", None),
+];
+
+fn calls() -> Table {
+    let number = |name| Cell::Number((Run::Upkeep("calls"), name));
+    Table::new("calls", CALLS, |(call, latency, throughput)| {
+        vec![
+            ("call", text(call)),
+            ("one at a time: p50, ms", number(latency)),
+            ("1,024 in flight: per second", throughput.map_or(Cell::Empty, number)),
+        ]
+    })
+}
+
 fn neighbours() -> Table {
     // The small commits' latency and the bulk's throughput, each alone and beside the other.
     let inside = |flags: &str| {
@@ -209,9 +237,13 @@ fn neighbours() -> Table {
             [(run(closed(4, 65_536, 64), ""), RATE), (both, CLASS_RATE)],
         )
     };
-    let outside = |names: [&'static str; 2]| names.map(|name| (synod(Load::Neighbour, ""), name));
+    let outside = |case: usize| {
+        let figures = |names: [&'static str; 3]| [names[0], names[case]].map(|name| (Run::Neighbour, name));
+        (figures(SMALL_P50), figures(BULK_RATE))
+    };
     let rows = [
-        ("two clients over TCP", (outside(SMALL_P50), outside(BULK_RATE))),
+        ("two clients over TCP", outside(1)),
+        ("the same, in two clusters", outside(2)),
         ("one leader's shard", inside("")),
         ("the same, on a cloud volume", inside(&format!("{CLOUD} {IN_MEMORY}"))),
     ];
@@ -231,12 +263,12 @@ fn operations() -> [Table; 2] {
     let list = |name, heading: &'static str, rows: Vec<(&str, Figure)>| {
         Table::new(name, rows, |(what, figure)| vec![(heading, text(what)), ("result", Cell::Number(figure))])
     };
-    let upkeep = |mode, name| (synod(Load::Upkeep, mode), name);
+    let upkeep = |mode, name| (Run::Upkeep(mode), name);
     let failover = |groups| (synod(open(groups, 1000), KILL), MAX);
     let (restart, catch_up, idle) = ("restart --mib 1024", "catch-up --mib 256", "idle --groups 10000 --seconds 5");
     let operations = vec![
-        ("`synod append` of 1,000-byte lines to a new log, MB/s", (synod(Load::Reading, ""), APPEND)),
-        ("`synod tail` of those 500 MB, MB/s", (synod(Load::Reading, ""), TAIL)),
+        ("`synod append` of 1,000-byte lines to a new log, MB/s", (Run::Reading, APPEND)),
+        ("`synod tail` of those 500 MB, MB/s", (Run::Reading, TAIL)),
         ("failover of 1 group, s", failover(1)),
         ("failover of 1,000 groups, s", failover(1000)),
         ("start of a node with 1 GiB of log, s", upkeep(restart, "started_seconds")),

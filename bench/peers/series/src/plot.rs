@@ -37,7 +37,7 @@ impl Point {
     /// Whether the system fell behind the rate that `run` offered. A stall at the end of a run also lowers the
     /// throughput, but only a backlog raises the median latency.
     pub fn is_saturated(&self, run: &Run) -> bool {
-        matches!(run.load, Load::Open { rate, .. } if self.entries_per_second < 0.9 * f64::from(rate))
+        matches!(run.load(), Some(Load::Open { rate, .. }) if self.entries_per_second < 0.9 * f64::from(rate))
             && 10_000.0 < self.p50_us
     }
 }

@@ -98,7 +98,11 @@ pub mod tests {
     use crate::run::{Load, Program};
 
     pub fn run(rate: u32) -> Run {
-        Run { load: Load::Open { groups: 1, rate }, program: Program::Synod, flags: crate::plan::SUBMIT.to_owned() }
+        Run::Load {
+            load: Load::Open { groups: 1, rate },
+            program: Program::Synod,
+            flags: crate::plan::SUBMIT.to_owned(),
+        }
     }
 
     fn figures(entries_per_second: f64) -> Figures {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, neighbour};
 use crate::figures::{self, Figures};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,12 +70,6 @@ pub enum Load {
         groups: u32,
         rate: u32,
     },
-    /// The mode of `synod-bench upkeep` that the run's flags name.
-    Upkeep,
-    /// See [`Cluster::neighbour`].
-    Neighbour,
-    /// See [`Cluster::reading`].
-    Reading,
 }
 
 /// Among a run's flags: its files are in memory.
@@ -94,37 +88,58 @@ pub fn samples_dir() -> Option<PathBuf> {
 
 /// The order of runs keeps those of one load together, so that the machine changes little between compared figures.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Run {
-    pub load: Load,
-    pub program: Program,
-    pub flags: String,
+pub enum Run {
+    Load {
+        load: Load,
+        program: Program,
+        flags: String,
+    },
+    /// A mode of `synod-bench upkeep`, with its flags.
+    Upkeep(&'static str),
+    /// See [`neighbour`].
+    Neighbour,
+    /// See [`Cluster::reading`].
+    Reading,
 }
 
 impl Run {
-    fn arguments(&self) -> String {
-        let load = match (self.program, self.load) {
-            (_, Load::Upkeep) => return format!("upkeep {}", self.flags),
-            (_, Load::Neighbour | Load::Reading) => unreachable!("`Cluster` has their command lines"),
-            (Program::Synod, Load::Closed { groups, window, .. }) if self.flags.contains(SAMPLES) => {
-                format!("--groups {groups} --window {window} --client inside")
-            }
-            (_, Load::Closed { groups, payload, window }) => {
-                format!("--groups {groups} --payload {payload} --window {window}")
-            }
-            (_, Load::Open { groups, rate }) => format!("--groups {groups} --payload 128 --rate {rate}"),
-        };
-        let command = if self.program == Program::Synod { "local --sync durable --retain-mib 64" } else { "" };
-        format!("{command} {load} {}", self.flags).trim().to_owned()
+    pub const fn program(&self) -> Program {
+        match self {
+            Self::Load { program, .. } => *program,
+            Self::Upkeep(_) | Self::Neighbour | Self::Reading => Program::Synod,
+        }
     }
+
+    pub const fn load(&self) -> Option<Load> {
+        match self {
+            Self::Load { load, .. } => Some(*load),
+            Self::Upkeep(_) | Self::Neighbour | Self::Reading => None,
+        }
+    }
+}
+
+fn arguments(load: Load, program: Program, flags: &str) -> String {
+    let load = match load {
+        Load::Closed { groups, window, .. } if flags.contains(SAMPLES) => {
+            format!("--groups {groups} --window {window} --client inside")
+        }
+        Load::Closed { groups, payload, window } => format!("--groups {groups} --payload {payload} --window {window}"),
+        Load::Open { groups, rate } => format!("--groups {groups} --payload 128 --rate {rate}"),
+    };
+    let command = if program == Program::Synod { "local --sync durable --retain-mib 64" } else { "" };
+    format!("{command} {load} {flags}").trim().to_owned()
 }
 
 /// The command line without paths and run lengths, which identifies the run in the results.
 impl fmt::Display for Run {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
-        match self.load {
-            Load::Neighbour => formatter.write_str("synod-bench run, small commits and bulk"),
-            Load::Reading => formatter.write_str("synod append, synod tail"),
-            _ => write!(formatter, "{} {}", self.program.file_name(), self.arguments()),
+        match self {
+            Self::Load { load, program, flags } => {
+                write!(formatter, "{} {}", program.file_name(), arguments(*load, *program, flags))
+            }
+            Self::Upkeep(mode) => write!(formatter, "synod-bench upkeep {mode}"),
+            Self::Neighbour => formatter.write_str("synod-bench run, small commits and bulk"),
+            Self::Reading => formatter.write_str("synod append, synod tail"),
         }
     }
 }
@@ -156,7 +171,8 @@ impl Runner {
 
     /// Runs with the data in a directory inside `dir`. Fails unless the program verified its run.
     pub fn measure(&self, run: &Run, dir: &Path) -> Result<Figures> {
-        let dir = if run.flags.contains(IN_MEMORY) { Path::new("/dev/shm") } else { dir };
+        let is_in_memory = matches!(run, Run::Load { flags, .. } if flags.contains(IN_MEMORY));
+        let dir = if is_in_memory { Path::new("/dev/shm") } else { dir };
         let data = dir.join("synod-series-data");
         // An interrupted series leaves the directory behind.
         let _ = std::fs::remove_dir_all(&data);
@@ -165,40 +181,40 @@ impl Runner {
         rustix::fs::syncfs(File::open(&data)?)?;
         // Two seconds after the previous run has freed its memory, a virtual machine may return the memory to its host,
         // which stalls the disk. The Rust harnesses wait by themselves, after they have prepared their files.
-        if matches!(run.program, Program::Synod | Program::Dragonboat | Program::Aeron) {
+        if matches!(run.program(), Program::Synod | Program::Dragonboat | Program::Aeron) {
             std::thread::sleep(Duration::from_millis(2500));
         }
-        let figures = match run.load {
-            Load::Neighbour => Cluster::start(self, &data).and_then(|cluster| cluster.neighbour()),
-            Load::Reading => Cluster::start(self, &data).and_then(|cluster| cluster.reading()),
-            _ => self.execute(run, &data),
+        let figures = match run {
+            Run::Load { load, program, flags } => self.apply_load(*load, *program, flags, &data),
+            Run::Upkeep(mode) => self.upkeep(mode, &data),
+            Run::Neighbour => neighbour(self, &data),
+            Run::Reading => Cluster::start(self, &data).and_then(|cluster| cluster.reading()),
         };
         let _ = std::fs::remove_dir_all(&data);
         figures
     }
 
-    fn execute(&self, run: &Run, data: &Path) -> Result<Figures> {
-        let mut command = Command::new(self.path(run.program));
-        for word in run.arguments().split_whitespace().filter(|word| *word != IN_MEMORY) {
+    fn upkeep(&self, mode: &str, data: &Path) -> Result<Figures> {
+        let mut command = Command::new(&self.synod_bench);
+        output(command.arg("upkeep").args(mode.split(' ')).arg("--dir").arg(data).stdin(Stdio::null()))?;
+        Ok(serde_json::from_slice(&std::fs::read(data.join("figures.json"))?)?)
+    }
+
+    fn apply_load(&self, load: Load, program: Program, flags: &str, data: &Path) -> Result<Figures> {
+        let mut command = Command::new(self.path(program));
+        for word in arguments(load, program, flags).split_whitespace().filter(|word| *word != IN_MEMORY) {
             match word.strip_prefix(SAMPLES) {
                 Some(file) => command.arg(samples_dir().context("the samples are missing")?.join(file)),
                 None => command.arg(word),
             };
         }
         command.arg("--dir").arg(data).stdin(Stdio::null());
-        if run.load == Load::Upkeep {
-            output(&mut command)?;
-            return Ok(serde_json::from_slice(&std::fs::read(data.join("figures.json"))?)?);
-        }
         // Windows take some dozen round trips to open, and new segments in memory take CPU time until they are recycled.
-        let warmup = if run.flags.contains("--rtt") || run.flags.contains(IN_MEMORY) {
-            self.warmup.max(2.0)
-        } else {
-            self.warmup
-        };
+        let warmup =
+            if flags.contains("--rtt") || flags.contains(IN_MEMORY) { self.warmup.max(2.0) } else { self.warmup };
         // A killed leader's successor must commit within the measurement.
-        let seconds = if run.flags.contains(KILL) { self.seconds.max(5.0) } else { self.seconds };
+        let seconds = if flags.contains(KILL) { self.seconds.max(5.0) } else { self.seconds };
         let stdout = output(command.arg(format!("--seconds={seconds}")).arg(format!("--warmup={warmup}")))?;
-        if run.program == Program::Synod { figures::from_report_in(data) } else { figures::from_report(&stdout) }
+        if program == Program::Synod { figures::from_report_in(data) } else { figures::from_report(&stdout) }
     }
 }
