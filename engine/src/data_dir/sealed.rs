@@ -76,14 +76,21 @@ pub(crate) fn create(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 /// Reserves the blocks for a file's next replacement, if there is space. The last replacement must be durable.
 pub(super) fn reserve(dir: &Path, name: &str) {
     let Ok(found) = fs::metadata(dir.join(name)) else { return };
-    let spare = temporary(dir, name);
-    if is_reusable(&spare) && fs::metadata(&spare).is_ok_and(|spare| spare.len() > 0) {
+    if is_reserved(dir, name) {
         return;
     }
-    let zeros = vec![0; found.len().min(FILE_BYTES_MAX) as usize];
+    let spare = temporary(dir, name);
+    // On btrfs, less than a page would get no block.
+    let zeros = vec![0; found.len().clamp(synod_wal::PAGE_BYTES as u64, FILE_BYTES_MAX) as usize];
     if let Err(error) = create_overwritable(&spare).and_then(|mut file| file.write_all(&zeros)) {
         tracing::warn!(file = %spare.display(), %error, "cannot reserve space for the file's next update");
     }
+}
+
+/// Whether the blocks for a file's next replacement are reserved.
+pub(super) fn is_reserved(dir: &Path, name: &str) -> bool {
+    let spare = temporary(dir, name);
+    is_reusable(&spare) && fs::metadata(&spare).is_ok_and(|spare| spare.len() > 0)
 }
 
 /// Whether a file can take the next version on a full disk. A copy made of hard links must keep its content.

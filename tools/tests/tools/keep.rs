@@ -209,6 +209,21 @@ fn a_full_disk_that_copies_on_write_is_waited_out() {
     cluster.check_tails(1, &lines);
 }
 
+#[test]
+#[ignore = "needs root and btrfs-progs"]
+fn a_node_starts_again_and_again_on_a_full_disk_that_copies_on_write() {
+    let dir = temporary();
+    let disk = SmallDisk::btrfs(dir.path().join("disk"), 300);
+    let mut cluster = TestCluster::start_with(1, 1, 1, |config| config.dir = disk.path().join("data"));
+    cluster.append_all(1, b"kept\n").success();
+    for _ in 0..2 {
+        cluster.stop(1);
+        disk.fill(0).unwrap();
+        cluster.serve(1);
+        cluster.check_tails(1, b"kept\n");
+    }
+}
+
 /// A file system that passes writes on to another one may not pass on that they must be durable.
 #[test]
 #[ignore = "needs root and strace"]

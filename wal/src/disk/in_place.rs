@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::platform;
+use crate::{PAGE_BYTES, platform};
 
 /// Creates an empty file, in place of any other, whose overwrites need no new blocks where the file system allows that.
 ///
@@ -35,7 +35,9 @@ pub fn restore_blocks(path: &Path) -> io::Result<bool> {
     let kind = platform::file_system(path)?;
     let bytes = file.metadata()?.len();
     if kind.has_nocow {
-        return Ok(platform::is_copy_on_write_disabled(&file) && !is_sparse(&file)?);
+        // btrfs stores a shorter file in its metadata, and needs a free block to overwrite it.
+        let has_block = bytes >= PAGE_BYTES as u64;
+        return Ok(has_block && platform::is_copy_on_write_disabled(&file) && !is_sparse(&file)?);
     }
     if !kind.keeps_reservations || bytes == 0 {
         return Ok(true);

@@ -89,8 +89,7 @@ impl DataDir {
 /// Frees the space that a start needs on a full disk, since earlier releases reserve no blocks for that.
 fn make_room_for_start(path: &Path, logs: &Path, shards: usize) {
     for shard in 0..shards {
-        let has_blocks = sealed::temporary(path, META).metadata().is_ok_and(|spare| spare.len() > 0)
-            && SuperblockFile::new(logs, shard).path().exists();
+        let has_blocks = sealed::is_reserved(path, META) && SuperblockFile::new(logs, shard).path().exists();
         let is_full = || {
             rustix::fs::statvfs(path)
                 .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < (shard as u64 + 1) * START_BYTES)
