@@ -330,9 +330,9 @@ fn place(world: &mut Shards, group: GroupId, nodes: &[u64]) {
     world.shard(0).order(&order, 2000 * MS, |outcome| assert!(outcome.is_ok(), "{outcome:?}"));
 }
 
-/// The other replicas begin after the damage, and the move off the damaged node is requested while that node is down.
-fn a_move_keeps_the_only_copy_of_the_entries_before_damage() {
-    let mut world = cluster(Setup::default(), |_| ());
+/// Group 9 on three nodes, of which only the third has the entries before the damaged fifth.
+fn with_sole_copy(configure: impl Fn(&mut Config)) -> Shards {
+    let mut world = cluster(Setup::default(), configure);
     world.change_groups(0, 9, true, 1000);
     world.run(1000);
     place(&mut world, 9, &[3]);
@@ -346,7 +346,26 @@ fn a_move_keeps_the_only_copy_of_the_entries_before_damage() {
     place(&mut world, 9, &[1, 2, 3]);
     world.run(60_000);
     assert!(matches!(read(&mut world, 0, 9, 2), Err(ReadError::Trimmed { .. })));
+    world
+}
 
+fn a_sole_copy_stays_until_it_has_left_the_window() {
+    let mut world = with_sole_copy(|config| {
+        config.keep = Retention::Window;
+        config.retain_mib = 4;
+    });
+    restart(&mut world, &[2]);
+    world.run(60_000);
+    assert_eq!(read(&mut world, 2, 9, 2), Ok(entry(2)));
+
+    fill(&mut world, 9, 81..=1500);
+    world.run(60_000);
+    assert!(matches!(read(&mut world, 2, 9, 2), Err(ReadError::Trimmed { .. })));
+}
+
+/// The move off the damaged node is requested while that node is down.
+fn a_move_keeps_the_only_copy_of_the_entries_before_damage() {
+    let mut world = with_sole_copy(|_| ());
     stop(&mut world, &[2]);
     world.run(3000);
     place(&mut world, 9, &[1, 2]);
@@ -442,6 +461,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     the_scrub_covers_a_recreated_group,
     an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment,
     a_move_keeps_the_only_copy_of_the_entries_before_damage shows MovesDeleteSoleCopies,
+    a_sole_copy_stays_until_it_has_left_the_window shows WindowsDeleteSoleCopies,
     a_lagging_replica_catches_up_from_peers_that_are_both_damaged,
     a_checkpoint_replaces_a_damaged_entry_that_the_peers_have_trimmed,
     a_single_node_saves_its_state_machine_when_the_scrub_finds_damage,

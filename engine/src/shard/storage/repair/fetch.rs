@@ -288,9 +288,10 @@ impl Storage {
         let anchor = *anchors.into_iter().flatten().min_by_key(|anchor| anchor.slot)?;
         let voters = other_voters(group, cx);
         let has_trimmed = |node| repair.search.starts.get(node).is_some_and(|start| start.slot >= slot);
-        // The other logs may begin later only because they were copied from this one.
         let has_window = retention_policy(group, cx) != Some(Retention::UntilTrimmed);
-        let is_trimmed_elsewhere = has_window && !voters.is_empty() && voters.iter().all(has_trimmed);
+        // The other logs may begin later only because they were copied from this one.
+        let has_sole_copy = group.sole_copies().any(|(node, _)| node == cx.node);
+        let is_trimmed_elsewhere = has_window && !has_sole_copy && !voters.is_empty() && voters.iter().all(has_trimmed);
         let is_retained =
             !is_trimmed_elsewhere && self.is_retained(group, anchor.position(), RetentionWindow::UNLIMITED, cx);
         // `hold_entries` only saves peers a checkpoint transfer. In a quiet group it would block compaction for ever.
