@@ -46,7 +46,8 @@ By default, each node uses `keep` from its own config, but a group with an exclu
 
 `move` relieves a busy shard (thread) by migrating a group to another shard, on every node. A node with fewer shards \
 takes the shard's number modulo its own count. Nodes that are down migrate the group later. A replica is unavailable \
-while its node copies its log. A group that would not fit into the shard's WAL is refused.
+while its node copies its log. A group that would not fit into the shard's WAL is refused, and so is one with a \
+damaged replica.
 
 `synod status` shows each group's shard. The default is the group number modulo the shard count. A dynamic group's \
 number is first reduced modulo the cluster's initial shard count.
@@ -185,6 +186,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Move(Move { target, to_shard }) => {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
+            SoleCopies::find(&mut client)?.check_migration(&mut client, target.group, *to_shard)?;
             retry_unknown(target.timeout(), None, || client.migrate_group(target.group, *to_shard))?;
             say(format_args!("group {} goes to shard {to_shard} on every node\n", target.group));
         }

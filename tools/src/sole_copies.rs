@@ -1,11 +1,13 @@
 //! Refuses the commands that would delete entries that only one node has.
 //!
 //! A new replica cannot copy a log across damage that no replica can repair, so it begins after the damage. The group's
-//! leader never completes a move that deletes the damaged replica; this check says so before the move begins.
+//! leader never completes a move that deletes the damaged replica; this check says so before the move begins. And while a
+//! replica is damaged, a node that is down may have the only good copy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use synod::client::log_requests::LogInfo;
 use synod::client::{Client, ClientError};
 use synod::placement::{NodeLayout, Replicas};
 use synod::{GroupId, NodeId};
@@ -19,28 +21,46 @@ struct SoleCopy {
     node: NodeId,
     /// Where the group's other logs begin; `None` if there are none.
     others_begin: Option<u64>,
+    /// Whether the group itself knows of the copy.
+    is_recorded: bool,
 }
 
-/// The groups in which a damaged replica has earlier entries than all others.
-pub(crate) struct SoleCopies(BTreeMap<GroupId, SoleCopy>);
+/// A replica whose records are not repaired yet.
+struct Damage {
+    node: NodeId,
+    /// The group's nodes that are down, and so could not be asked for a good copy.
+    unasked: Vec<NodeId>,
+}
+
+pub(crate) struct SoleCopies {
+    /// The groups in which a damaged replica has earlier entries than all others.
+    copies: BTreeMap<GroupId, SoleCopy>,
+    damaged: BTreeMap<GroupId, Damage>,
+}
 
 impl SoleCopies {
     /// Asks the nodes that are up. They know of a stopped node's sole copy too.
     pub(crate) fn find(client: &mut Client) -> Result<Self, ToolError> {
         let mut starts = BTreeMap::<GroupId, Vec<_>>::new();
         let mut found = BTreeMap::new();
-        for node in client.current_layout()?.nodes.iter().filter(|node| node.up && !node.witness) {
-            let logs = match client.logs(node.node, TIMEOUT) {
-                Ok(logs) => logs,
-                Err(ClientError::Connection { .. }) => continue,
-                Err(error) => return Err(error.into()),
+        let mut damaged = BTreeMap::new();
+        let mut down = Vec::new();
+        let layout = client.current_layout()?;
+        for node in layout.nodes.iter().filter(|node| !node.witness) {
+            let Some(logs) = logs_of(client, node)? else {
+                down.push(node.node);
+                continue;
             };
             for log in logs {
+                let has_damage = log.health.is_some_and(|health| health.damaged);
+                if has_damage {
+                    damaged.insert(log.group, Damage { node: node.node, unasked: Vec::new() });
+                }
                 if let Some((node, before)) = log.sole_copy {
-                    found.insert(log.group, SoleCopy { node, others_begin: Some(before) });
+                    found.insert(log.group, SoleCopy { node, others_begin: Some(before), is_recorded: true });
                 }
                 // A state machine's checkpoint has the effect of the earlier entries.
-                let is_damaged = log.health.is_some_and(|health| health.damaged) && log.has_machine != Some(true);
+                let is_damaged = has_damage && log.has_machine != Some(true);
                 starts.entry(log.group).or_default().push((log.first_index, is_damaged, node.node));
             }
         }
@@ -50,15 +70,45 @@ impl SoleCopies {
             let (first_index, is_damaged, node) = starts[0];
             let others_begin = starts.get(1).map(|(index, ..)| *index);
             if is_damaged && others_begin != Some(first_index) {
-                found.insert(group, SoleCopy { node, others_begin });
+                found.entry(group).or_insert(SoleCopy { node, others_begin, is_recorded: false });
             }
         }
-        Ok(Self(found))
+        for (group, damage) in &mut damaged {
+            let listed = layout.groups.iter().find(|listed| listed.group == *group && !listed.nodes.is_empty());
+            let has_replica = |node: &NodeId| {
+                listed.is_none_or(|listed| listed.nodes.contains(node) || listed.leaving.contains(node))
+            };
+            damage.unasked = down.iter().copied().filter(has_replica).collect();
+        }
+        Ok(Self { copies: found, damaged })
     }
 
     /// Fails if a node has any sole copy.
     pub(crate) fn check_node(&self, leaving: NodeId) -> Result<(), ToolError> {
-        self.0.keys().try_for_each(|group| self.check(*group, |node| node != leaving))
+        for group in self.copies.keys().chain(self.damaged.keys()) {
+            self.check(*group, |node| node != leaving)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a group would migrate without its damaged replica, which would then get no more entries.
+    pub(crate) fn check_migration(&self, client: &mut Client, group: GroupId, to_shard: u32) -> Result<(), ToolError> {
+        let (node, remedy) = match (self.copies.get(&group), self.damaged.get(&group)) {
+            (Some(&SoleCopy { node, others_begin: Some(before), .. }), _) => (node, describe(group, node, before)),
+            (_, Some(&Damage { node, .. })) => (
+                node,
+                format!("wait for the repair, or follow the error of `synod tail --node {node} --group {group}`"),
+            ),
+            _ => return Ok(()),
+        };
+        // The other replicas may return to the damaged one.
+        let groups = client.info(node, TIMEOUT).map(|info| info.groups).unwrap_or_default();
+        if groups.iter().any(|info| info.group == group && info.shard == to_shard) {
+            return Ok(());
+        }
+        Err(ToolError::Failed(format!(
+            "group {group} cannot change its shard while its replica on node {node} has damaged records: {remedy}"
+        )))
     }
 
     /// Fails if a move to `replicas` may take a group off the node with its sole copy.
@@ -66,20 +116,22 @@ impl SoleCopies {
         if let Replicas::Nodes(nodes) = replicas {
             return self.check(group, |node| nodes.contains(&node));
         }
-        let Some(copy) = self.0.get(&group) else { return Ok(()) };
+        if !self.copies.contains_key(&group) && !self.damaged.contains_key(&group) {
+            return Ok(());
+        }
         let mut holders = client.current_layout()?.nodes;
         if let Some(layout) = placement::placed(client, group) {
             holders.retain(|holder| layout.nodes.contains(&holder.node));
         }
         self.check(group, |node| is_chosen_again(node, &holders, replicas)).map_err(|error| {
-            ToolError::Failed(format!("{error}. To keep the replica on node {}, list that node in --nodes", copy.node))
+            ToolError::Failed(format!("{error}. To keep that node's replica, list the node in --nodes"))
         })
     }
 
     /// Fails unless a group's sole copy, if it has one, is on a node that `stays`.
     pub(crate) fn check(&self, group: GroupId, stays: impl Fn(NodeId) -> bool) -> Result<(), ToolError> {
-        let Some(SoleCopy { node, others_begin }) = self.0.get(&group).filter(|copy| !stays(copy.node)) else {
-            return Ok(());
+        let Some(SoleCopy { node, others_begin, .. }) = self.copies.get(&group).filter(|copy| !stays(copy.node)) else {
+            return self.check_unasked(group, stays);
         };
         let text = match others_begin {
             Some(before) => describe(group, *node, *before),
@@ -89,6 +141,34 @@ impl SoleCopies {
             ),
         };
         Err(ToolError::Failed(format!("group {group} cannot leave node {node}: {text}")))
+    }
+
+    /// Fails unless the nodes stay that may still repair a group's damaged replica.
+    fn check_unasked(&self, group: GroupId, stays: impl Fn(NodeId) -> bool) -> Result<(), ToolError> {
+        // Once other logs begin after the damage, every voter has been asked for a good copy.
+        let is_past_repair = self.copies.get(&group).is_some_and(|copy| copy.is_recorded);
+        if !is_past_repair
+            && let Some(Damage { node: damaged, unasked }) = self.damaged.get(&group)
+            && let Some(node) = unasked.iter().find(|node| !stays(**node))
+        {
+            return Err(ToolError::Failed(format!(
+                "group {group} cannot leave node {node}, which is down and may have the only good copy of node {damaged}'s \
+                 damaged records. Start node {node}; if its data is lost, start it after `synod init --replace`"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// `None` if the node is down.
+fn logs_of(client: &mut Client, node: &NodeLayout) -> Result<Option<Vec<LogInfo>>, ToolError> {
+    if !node.up {
+        return Ok(None);
+    }
+    match client.logs(node.node, TIMEOUT) {
+        Ok(logs) => Ok(Some(logs)),
+        Err(ClientError::Connection { .. }) => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 

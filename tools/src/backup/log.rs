@@ -106,6 +106,11 @@ impl Log {
         self.nodes.iter().map(with_failover).collect()
     }
 
+    /// The node that alone has the entries before an index, and that index.
+    pub(crate) fn sole_copy(&mut self) -> Option<(NodeId, u64)> {
+        self.logs().into_iter().find_map(|(_, log)| log.ok()?.sole_copy)
+    }
+
     /// Whether the group has a state machine. With nodes of earlier releases, a checkpoint is the only evidence.
     pub(crate) fn has_machine(&mut self) -> bool {
         self.has_checkpoint
@@ -131,7 +136,7 @@ impl Log {
                 Ok(read)
             });
             if read.is_err()
-                && let Some((node, before)) = self.logs().into_iter().find_map(|(_, log)| log.ok()?.sole_copy)
+                && let Some((node, before)) = self.sole_copy()
                 && index < before
             {
                 let sole_copy = sole_copies::describe(self.group, node, before);

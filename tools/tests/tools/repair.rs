@@ -214,6 +214,8 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
     assert!(text(command("tail --node 1 --group 1 --until-end")).contains("are only on node 2"));
     let export = format!("export --group 1 --out {}", arg(&file.with_file_name("all.export")));
     command(&export).check_failure(&["only node 2 has the entries", "synod trim"]);
+    command(&format!("{export} --node 1")).check_failure(&["only node 2 has the entries", "`--from 5`"]);
+    command("group move --group 1 --to-shard 1").check_failure(&["cannot change its shard", &remedy]);
     let archive = format!("archive run --once --to {}", arg(&file.with_file_name("archive")));
     assert!(text(command(&archive)).contains("only one damaged replica has"));
     command("group place --group 1 --nodes 1").check_failure(&["cannot leave node 2", &remedy]);
@@ -223,6 +225,34 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
     command(&remedy).success();
     wait_for("the end of the sole copy", || (!text(command("status")).contains("only node 2 has")).then_some(()));
     wait_for("the move", || command("group place --group 1 --nodes 1").status.success().then_some(()));
+}
+
+#[test]
+fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
+    let mut cluster = TestCluster::start_with(3, 1, 1, |config| config.keep = Retention::UntilTrimmed);
+    cluster.run("group place --group 1 --nodes 1,2,3").success();
+    let mut expected = Vec::new();
+    for number in 1..=9 {
+        let line = format!("line number {number}\n");
+        cluster.append_all(1, line.as_bytes()).success();
+        expected.extend(line.bytes());
+    }
+    cluster.check_tails(1, &expected);
+    for node in 1..=3 {
+        cluster.stop(node);
+    }
+    for node in [1, 2] {
+        let (segment, mut bytes, at) = find_in_segments(&cluster.node_dir(node).join("shard-0"), b"line number 4");
+        bytes[at] ^= 1;
+        fs::write(segment, bytes).unwrap();
+        cluster.serve(node);
+    }
+    cluster.run("group place --group 1 --nodes 1,2").check_failure(&["cannot leave node 3", "only good copy"]);
+    cluster.run("member remove --group 1 --node 3 --fewer-copies").check_failure(&["cannot leave node 3"]);
+
+    cluster.serve(3);
+    cluster.check_tails(1, &expected);
+    cluster.run("group place --group 1 --nodes 1,2").success();
 }
 
 #[test]
