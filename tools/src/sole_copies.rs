@@ -18,11 +18,10 @@ use crate::placement;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 struct SoleCopy {
-    node: NodeId,
+    /// The damaged replicas that have the entries. A group rarely has more than one.
+    holders: Vec<NodeId>,
     /// Where the group's other logs begin; `None` if there are none.
     others_begin: Option<u64>,
-    /// Whether the group itself knows of the copy.
-    is_recorded: bool,
 }
 
 /// A replica whose records are not repaired yet.
@@ -33,17 +32,38 @@ struct Damage {
 }
 
 pub(crate) struct SoleCopies {
-    /// The groups in which a damaged replica has earlier entries than all others.
+    /// The groups in which damaged replicas have earlier entries than all others.
     copies: BTreeMap<GroupId, SoleCopy>,
     damaged: BTreeMap<GroupId, Damage>,
+}
+
+impl SoleCopy {
+    /// Finds a group's sole copy in the logs of the nodes that are up.
+    fn find(logs: &[(NodeId, LogInfo)]) -> Option<Self> {
+        if let Some((recorded, before)) = logs.iter().find_map(|(_, log)| log.sole_copy) {
+            let mut holders = holders(recorded, before, logs.iter().map(|(node, log)| (*node, log.first_index)));
+            // The group's leader waits for the recorded node even if that has lost the entries.
+            if !holders.contains(&recorded) {
+                holders.push(recorded);
+            }
+            return Some(Self { holders, others_begin: Some(before) });
+        }
+        // The group may have no other replica yet, or the nodes may run an earlier release.
+        let (node, earliest) = logs.iter().min_by_key(|(_, log)| log.first_index)?;
+        let others_begin = logs.iter().filter(|(other, _)| other != node).map(|(_, log)| log.first_index).min();
+        // A state machine's checkpoint has the effect of the earlier entries.
+        let is_needed = is_damaged(earliest) && earliest.has_machine != Some(true);
+        if is_needed && others_begin != Some(earliest.first_index) {
+            return Some(Self { holders: vec![*node], others_begin });
+        }
+        None
+    }
 }
 
 impl SoleCopies {
     /// Asks the nodes that are up. They know of a stopped node's sole copy too.
     pub(crate) fn find(client: &mut Client) -> Result<Self, ToolError> {
-        let mut starts = BTreeMap::<GroupId, Vec<_>>::new();
-        let mut found = BTreeMap::new();
-        let mut damaged = BTreeMap::new();
+        let mut by_group = BTreeMap::<GroupId, Vec<(NodeId, LogInfo)>>::new();
         let mut down = Vec::new();
         let layout = client.current_layout()?;
         for node in layout.nodes.iter().filter(|node| !node.witness) {
@@ -52,35 +72,24 @@ impl SoleCopies {
                 continue;
             };
             for log in logs {
-                let has_damage = log.health.is_some_and(|health| health.damaged);
-                if has_damage {
-                    damaged.insert(log.group, Damage { node: node.node, unasked: Vec::new() });
-                }
-                if let Some((node, before)) = log.sole_copy {
-                    found.insert(log.group, SoleCopy { node, others_begin: Some(before), is_recorded: true });
-                }
-                // A state machine's checkpoint has the effect of the earlier entries.
-                let is_damaged = has_damage && log.has_machine != Some(true);
-                starts.entry(log.group).or_default().push((log.first_index, is_damaged, node.node));
+                by_group.entry(log.group).or_default().push((node.node, log));
             }
         }
-        // The group may have no other replica yet, or the nodes may run an earlier release.
-        for (group, mut starts) in starts {
-            starts.sort_unstable();
-            let (first_index, is_damaged, node) = starts[0];
-            let others_begin = starts.get(1).map(|(index, ..)| *index);
-            if is_damaged && others_begin != Some(first_index) {
-                found.entry(group).or_insert(SoleCopy { node, others_begin, is_recorded: false });
+        let mut found = Self { copies: BTreeMap::new(), damaged: BTreeMap::new() };
+        for (group, logs) in by_group {
+            if let Some(copy) = SoleCopy::find(&logs) {
+                found.copies.insert(group, copy);
+            }
+            if let Some((node, _)) = logs.iter().find(|(_, log)| is_damaged(log)) {
+                // A group that is not placed has a replica on every node, also on one without a vote.
+                let mut unasked = down.clone();
+                if let Some(placed) = layout.groups.iter().find(|of| of.group == group && of.policy.is_some()) {
+                    unasked.retain(|node| placed.nodes.contains(node) || placed.leaving.contains(node));
+                }
+                found.damaged.insert(group, Damage { node: *node, unasked });
             }
         }
-        for (group, damage) in &mut damaged {
-            let listed = layout.groups.iter().find(|listed| listed.group == *group && !listed.nodes.is_empty());
-            let has_replica = |node: &NodeId| {
-                listed.is_none_or(|listed| listed.nodes.contains(node) || listed.leaving.contains(node))
-            };
-            damage.unasked = down.iter().copied().filter(has_replica).collect();
-        }
-        Ok(Self { copies: found, damaged })
+        Ok(found)
     }
 
     /// Fails if a node has any sole copy.
@@ -94,7 +103,9 @@ impl SoleCopies {
     /// Fails if a group would migrate without its damaged replica, which would then get no more entries.
     pub(crate) fn check_migration(&self, client: &mut Client, group: GroupId, to_shard: u32) -> Result<(), ToolError> {
         let (node, remedy) = match (self.copies.get(&group), self.damaged.get(&group)) {
-            (Some(&SoleCopy { node, others_begin: Some(before), .. }), _) => (node, describe(group, node, before)),
+            (Some(SoleCopy { holders, others_begin: Some(before) }), _) => {
+                (holders[0], describe(group, holders[0], *before))
+            }
             (_, Some(&Damage { node, .. })) => (
                 node,
                 format!("wait for the repair, or follow the error of `synod tail --node {node} --group {group}`"),
@@ -130,25 +141,19 @@ impl SoleCopies {
 
     /// Fails unless a group's sole copy, if it has one, is on a node that `stays`.
     pub(crate) fn check(&self, group: GroupId, stays: impl Fn(NodeId) -> bool) -> Result<(), ToolError> {
-        let Some(SoleCopy { node, others_begin, .. }) = self.copies.get(&group).filter(|copy| !stays(copy.node)) else {
-            return self.check_unasked(group, stays);
-        };
-        let text = match others_begin {
-            Some(before) => describe(group, *node, *before),
-            None => format!(
-                "its log has damaged records, which no new replica can copy. First place the group on node {node} and \
-                 on the new nodes"
-            ),
-        };
-        Err(ToolError::Failed(format!("group {group} cannot leave node {node}: {text}")))
-    }
-
-    /// Fails unless the nodes stay that may still repair a group's damaged replica.
-    fn check_unasked(&self, group: GroupId, stays: impl Fn(NodeId) -> bool) -> Result<(), ToolError> {
-        // Once other logs begin after the damage, every voter has been asked for a good copy.
-        let is_past_repair = self.copies.get(&group).is_some_and(|copy| copy.is_recorded);
-        if !is_past_repair
-            && let Some(Damage { node: damaged, unasked }) = self.damaged.get(&group)
+        if let Some(SoleCopy { holders, others_begin }) = self.copies.get(&group)
+            && let Some(&node) = holders.iter().find(|node| !stays(**node))
+        {
+            let text = match others_begin {
+                Some(before) => describe(group, holders[0], *before),
+                None => format!(
+                    "its log has damaged records, which no new replica can copy. First place the group on node {node} and \
+                     on the new nodes"
+                ),
+            };
+            return Err(ToolError::Failed(format!("group {group} cannot leave node {node}: {text}")));
+        }
+        if let Some(Damage { node: damaged, unasked }) = self.damaged.get(&group)
             && let Some(node) = unasked.iter().find(|node| !stays(**node))
         {
             return Err(ToolError::Failed(format!(
@@ -158,6 +163,24 @@ impl SoleCopies {
         }
         Ok(())
     }
+}
+
+fn is_damaged(log: &LogInfo) -> bool {
+    log.health.is_some_and(|health| health.damaged)
+}
+
+/// The nodes with the entries before an index, given where the logs of the nodes that are up begin. A group reports only one
+/// `recorded` holder, which comes first unless it has lost the entries.
+pub(crate) fn holders(recorded: NodeId, before: u64, starts: impl Iterator<Item = (NodeId, u64)>) -> Vec<NodeId> {
+    let mut holders = vec![recorded];
+    for (node, first_index) in starts {
+        if before <= first_index {
+            holders.retain(|holder| *holder != node);
+        } else if node != recorded {
+            holders.push(node);
+        }
+    }
+    holders
 }
 
 /// `None` if the node is down.
@@ -201,8 +224,23 @@ pub(crate) fn describe(group: GroupId, node: NodeId, before: u64) -> String {
 /// Says that a sole copy is gone, because its node has a new WAL.
 pub(crate) fn describe_loss(group: GroupId, node: NodeId, before: u64) -> String {
     format!(
-        "no replica has the entries of group {group} before index {before}: only the earlier data directory of \
-         node {node} had them. If you still have it, `synod repair --damaged-too` on a copy makes them readable. Accept the loss with `synod \
+        "no running replica has the entries of group {group} before index {before}: only the earlier data directory of \
+         node {node} had them. If you still have it, `synod repair --damaged-too` on a copy makes them readable. Start \
+         all stopped nodes, in case one has them too; then accept the loss with `synod \
          trim --node {node} --group {group} --before {before}`"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_lost_only_if_no_log_begins_before_them() {
+        let holders = |starts: &[(NodeId, u64)]| holders(2, 81, starts.iter().copied());
+        assert_eq!(holders(&[(1, 81), (3, 81)]), [2], "the recorded node is down");
+        assert_eq!(holders(&[(1, 1), (2, 1), (3, 81)]), [2, 1]);
+        assert_eq!(holders(&[(1, 1), (2, 81), (3, 81)]), [1]);
+        assert_eq!(holders(&[(1, 81), (2, 81), (3, 81)]), [0; 0]);
+    }
 }

@@ -194,13 +194,14 @@ impl LogStatus {
 }
 
 /// One message per group whose first entries are only on one node, or were.
-fn sole_copy_messages(logs: &Logs) -> impl Iterator<Item = String> {
+fn sole_copy_messages(logs: &Logs, is_witness: impl Fn(NodeId, GroupId) -> bool) -> impl Iterator<Item = String> {
     let copies = BTreeMap::from_iter(logs.iter().filter_map(|((_, group), log)| Some((*group, log.sole_copy?))));
-    copies.into_iter().map(|(group, (node, before))| {
-        if logs.get(&(node, group)).is_some_and(|log| log.first_index >= before) {
-            sole_copies::describe_loss(group, node, before)
-        } else {
-            sole_copies::describe(group, node, before)
+    copies.into_iter().map(move |(group, (recorded, before))| {
+        let of_group = logs.iter().filter(|((node, of), _)| *of == group && !is_witness(*node, group));
+        let starts = of_group.map(|((node, _), log)| (*node, log.first_index));
+        match sole_copies::holders(recorded, before, starts).first() {
+            Some(holder) => sole_copies::describe(group, *holder, before),
+            None => sole_copies::describe_loss(group, recorded, before),
         }
     })
 }

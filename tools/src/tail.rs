@@ -113,6 +113,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     if let Ok(Some(log)) = client.log(node, group, RESPONSE_TIMEOUT.0)
         && let Some((holder, before)) = log.sole_copy
         && holder != node
+        && before <= log.first_index
         && args.from.is_none_or(|from| from < before)
     {
         complain(format_args!("the entries of group {group} before index {before} are only on node {holder}"));

@@ -108,7 +108,10 @@ impl Log {
 
     /// The node that alone has the entries before an index, and that index.
     pub(crate) fn sole_copy(&mut self) -> Option<(NodeId, u64)> {
-        self.logs().into_iter().find_map(|(_, log)| log.ok()?.sole_copy)
+        let logs = Vec::from_iter(self.logs().into_iter().filter_map(|(node, log)| Some((node, log.ok()?))));
+        let (recorded, before) = logs.iter().find_map(|(_, log)| log.sole_copy)?;
+        let holders = sole_copies::holders(recorded, before, logs.iter().map(|(node, log)| (*node, log.first_index)));
+        Some((holders.first().copied().unwrap_or(recorded), before))
     }
 
     /// Whether the group has a state machine. With nodes of earlier releases, a checkpoint is the only evidence.

@@ -92,7 +92,8 @@ impl Report {
         }
         let advises = |node| health.get(&node).is_some_and(|of| !matches!(&*of.version, "0.1.0" | "0.1.1"));
         problems.extend(out_of_space_messages(&logs, advises));
-        problems.extend(sole_copy_messages(&logs));
+        let is_witness = |node, group| survey.group(node, group).is_some_and(|info| info.witness);
+        problems.extend(sole_copy_messages(&logs, is_witness));
         problems.extend(disconnected_pairs(&peers));
         problems.extend(find_divergence(&survey).map(|obstacle| obstacle.to_string()));
 

@@ -10,6 +10,7 @@ use synod::{Config, new_cluster_id};
 use crate::cluster::TestCluster;
 use crate::damage::find_in_segments;
 use crate::process::{Finished, Running, arg, check, run, run_with_input, wait_for};
+use crate::rot::wait_intact;
 
 /// All files below a directory.
 pub(crate) fn bytes(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -230,7 +231,6 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
 #[test]
 fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
     let mut cluster = TestCluster::start_with(3, 1, 1, |config| config.keep = Retention::UntilTrimmed);
-    cluster.run("group place --group 1 --nodes 1,2,3").success();
     let mut expected = Vec::new();
     for number in 1..=9 {
         let line = format!("line number {number}\n");
@@ -247,12 +247,17 @@ fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
         fs::write(segment, bytes).unwrap();
         cluster.serve(node);
     }
-    cluster.run("group place --group 1 --nodes 1,2").check_failure(&["cannot leave node 3", "only good copy"]);
-    cluster.run("member remove --group 1 --node 3 --fewer-copies").check_failure(&["cannot leave node 3"]);
+    let shrink = "group place --group 1 --nodes 1,2";
+    cluster.run(shrink).check_failure(&["cannot leave node 3", "only good copy"]);
+    // Without its vote, the node still has its replica.
+    cluster.run("member remove --group 1 --node 3").success();
+    cluster.run(shrink).check_failure(&["cannot leave node 3", "only good copy"]);
+    cluster.run("member forget --node 3").check_failure(&["cannot leave node 3"]);
 
     cluster.serve(3);
-    cluster.check_tails(1, &expected);
-    cluster.run("group place --group 1 --nodes 1,2").success();
+    wait_intact(&cluster);
+    cluster.run(shrink).success();
+    cluster.check_tails_at(&[1, 2], 1, &expected);
 }
 
 #[test]
