@@ -211,6 +211,39 @@ fn a_large_entry_that_fills_the_disk_does_not_keep_it_full() {
     assert_eq!(append_patiently(&mut world, 1).map(|committed| committed.first_index), Ok(1));
 }
 
+/// The leader gives the entry up because its quorum is leaving, and keeps its epoch.
+fn half_of_a_large_entry_keeps_no_segment_in_an_idle_group() {
+    let setup = Setup { nodes: 2, segment_bytes: SEGMENT_BYTES, part_bytes: 1000, ..Setup::default() };
+    let mut world = Shards::new(setup)
+        .configured(|config| {
+            config.groups = 2;
+            config.retain_mib = 0;
+            config.preferred_leader = Some(1);
+        })
+        .led();
+    world.run(3000);
+    world.nodes[0].sync_ms = 1;
+    let epoch = world.info(0).epoch;
+    let large = world.propose_in(1, 0, &vec![7; 100_000]);
+    world.run(5);
+    world.shard(1).leave(|_| ());
+    world.run(20);
+    world.kill(1);
+    world.start(1);
+    world.run(5000);
+    assert_eq!(*large.lock().unwrap(), Some(Err(ProposeError::Superseded)));
+    assert_eq!(world.info(0).epoch, epoch);
+
+    let mut written = 0;
+    while written < 40 * SEGMENT_BYTES {
+        let outcome = world.propose_in(2, 0, &[7; 45_000]);
+        world.run_until(5000, |_| outcome.lock().unwrap().is_some());
+        written += 45_000;
+    }
+    world.run(5000);
+    assert!(world.nodes[0].disk.bytes() < 20 * SEGMENT_BYTES, "{}", world.nodes[0].disk.bytes());
+}
+
 fn a_crash_loop_on_a_full_disk_wastes_no_space_on_copies() {
     let mut world = lone(|config| {
         (config.groups, config.keep, config.retain_mib, config.wal_mib_max) = (2, Retention::UntilTrimmed, 0, 8);
@@ -252,6 +285,7 @@ fn a_leader_refuses_what_full_voters_cannot_choose() {
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_learner_that_keeps_its_reserve_catches_up_as_fast_as_it_gets_segments shows LearnersWaitForTheirNextPoll,
     a_large_entry_that_fills_the_disk_does_not_keep_it_full shows HalfEntriesWaitForRoom,
+    half_of_a_large_entry_keeps_no_segment_in_an_idle_group shows HalfEntriesStay,
     summaries_larger_than_a_segment_take_a_bounded_share shows SummariesFillTheLog,
     sessions_are_refused_before_they_fill_the_log,
     a_log_that_cannot_shrink_is_not_copied_again_and_again,

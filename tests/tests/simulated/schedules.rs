@@ -277,4 +277,5 @@ tests! {
     a_node_that_missed_a_drop_does_not_bring_the_reader_back,
     a_learner_that_keeps_its_reserve_catches_up_as_fast_as_it_gets_segments,
     a_large_entry_that_fills_the_disk_does_not_keep_it_full,
+    half_of_a_large_entry_keeps_no_segment_in_an_idle_group,
 }

@@ -181,6 +181,7 @@ impl Writes {
         for batch in rejected {
             let error = if batch.has_begun() {
                 mark(Mark::LargeCutShort);
+                self.large.cut_short.insert(idx);
                 ProposeError::Superseded
             } else {
                 mark(Mark::OpenRejected);

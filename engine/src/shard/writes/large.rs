@@ -8,6 +8,7 @@
 //! - If the last part of an entry is never proposed, the entry never takes effect, and its proposer gets an error.
 //! - All parts of an entry are proposed in order, at one ballot.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -65,6 +66,8 @@ pub(crate) struct LargeEntries {
     pub(crate) budget: LargeBudget,
     /// Counts the queued large entries: each holds a clone.
     pub(super) counter: Rc<()>,
+    /// The groups whose log may end with the first parts of an entry that was given up.
+    pub(super) cut_short: BTreeSet<GroupIdx>,
 }
 
 impl LargeEntries {

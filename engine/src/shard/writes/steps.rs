@@ -448,6 +448,24 @@ impl Shard {
         for idx in self.writes.proposals.dirty.clone() {
             if self.writes[idx].open().front().is_some_and(OpenBatch::has_begun) {
                 self.writes.reject_open(idx, Overload::Disk.rejection());
+            }
+        }
+    }
+
+    /// Ends the large entries whose remaining parts will not be proposed. Otherwise the first parts would keep their
+    /// segments until the group's next write, which a full disk may never admit.
+    pub(crate) fn end_unfinished_entries(&mut self) {
+        for idx in std::mem::take(&mut self.writes.large.cut_short) {
+            let group = &self.groups[idx];
+            let queue = &self.writes[idx];
+            let is_settled = queue.open().is_empty() && queue.in_flight().is_empty();
+            let has_ended = is_settled && group.apply.entry_boundary() == group.apply.slot;
+            // The start of the next epoch ends the entry too.
+            if has_ended || group.epoch().is_none() {
+                continue;
+            }
+            self.writes.large.cut_short.insert(idx);
+            if is_settled {
                 // Any value other than its next part ends the entry. This command changes nothing else.
                 self.propose_expiry(idx, Command::Expire { unused_since: Slot::ZERO });
             }
