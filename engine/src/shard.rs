@@ -368,6 +368,7 @@ impl Shard {
         // Time out requests, and advance admin commands.
         self.writes.expire_queues(&self.cx);
         self.abort_entries_without_room();
+        self.end_unfinished_entries();
         self.step_repairs();
         self.expire_reads();
         self.expire_relayed();
@@ -384,7 +385,7 @@ impl Shard {
         catch_up.take_checkpoints(cx, groups, peers, storage, applier);
         storage.step_compaction(catalog.is_migrating(), cx, groups);
         storage.step_scrub(cx, groups);
-        storage.cursor_exchange.tick(cx, groups, peers);
+        storage.exchange_cursors(cx, groups, peers);
         storage.step_interim_summaries(cx, groups);
         catch_up.tick_checkpoint_transfers(cx, groups, peers);
         self.reconcile_migrations();

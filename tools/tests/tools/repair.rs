@@ -229,6 +229,36 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
 }
 
 #[test]
+fn a_sole_copy_ends_when_its_segment_is_restored_and_copied() {
+    let mut cluster = TestCluster::start_with(2, 1, 1, |config| config.keep = Retention::UntilTrimmed);
+    cluster.run("group place --group 1 --nodes 1").success();
+    let mut expected = Vec::new();
+    for number in 1..=9 {
+        let line = format!("line number {number}\n");
+        cluster.append_all(1, line.as_bytes()).success();
+        expected.extend(line.bytes());
+    }
+    let flip = |cluster: &mut TestCluster, text: &[u8]| {
+        cluster.stop(1);
+        let (segment, mut bytes, at) = find_in_segments(&cluster.node_dir(1).join("shard-0"), text);
+        bytes[at] ^= 1;
+        fs::write(segment, bytes).unwrap();
+        cluster.serve(1);
+    };
+    let names_sole_copy = |cluster: &TestCluster| cluster.status().stderr.contains("only node 1 has");
+    flip(&mut cluster, b"line number 4");
+    cluster.run("group place --group 1 --nodes 1,2 --timeout 120").success();
+    assert!(names_sole_copy(&cluster));
+
+    flip(&mut cluster, b"mine number 4");
+    cluster.run("group place --group 1 --nodes 1").success();
+    assert!(names_sole_copy(&cluster), "no other replica has the entries yet");
+    cluster.run("group place --group 1 --nodes 1,2").success();
+    wait_for("the end of the sole copy", || (!names_sole_copy(&cluster)).then_some(()));
+    cluster.check_tails(1, &expected);
+}
+
+#[test]
 fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
     let mut cluster = TestCluster::start_with(3, 1, 1, |config| config.keep = Retention::UntilTrimmed);
     let mut expected = Vec::new();
