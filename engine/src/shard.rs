@@ -385,7 +385,7 @@ impl Shard {
         catch_up.take_checkpoints(cx, groups, peers, storage, applier);
         storage.step_compaction(catalog.is_migrating(), cx, groups);
         storage.step_scrub(cx, groups);
-        storage.exchange_cursors(cx, groups, peers);
+        storage.cursor_exchange.tick(cx, groups, peers);
         storage.step_interim_summaries(cx, groups);
         catch_up.tick_checkpoint_transfers(cx, groups, peers);
         self.reconcile_migrations();

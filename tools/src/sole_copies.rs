@@ -217,7 +217,8 @@ pub(crate) fn describe(group: GroupId, node: NodeId, before: u64) -> String {
         "only node {node} has the entries of group {group} before index {before}, on both sides of its damaged records. \
          Save them with `synod tail --node {node} --group {group}`; after each damaged record, continue with --from \
          the index that the error names. Then drop the readers that are behind, and give the entries up with `synod trim \
-         --node {node} --group {group} --before {before}`. If node {node} is lost, trim another node instead"
+         --node {node} --group {group} --before {before}`. If node {node} is lost, trim another node instead. If the \
+         damage has been repaired, see \"Sole copies\" in docs/internals/recovery.md"
     )
 }
 

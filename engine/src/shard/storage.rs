@@ -100,7 +100,7 @@ pub(crate) struct Storage {
     disk_reads: DiskReads,
     repairs: Repairs,
     scrub: Scrub,
-    cursor_exchange: CursorExchange,
+    pub(crate) cursor_exchange: CursorExchange,
     /// The value cache may use its full size until this time.
     full_cache_until_ns: u64,
 }

@@ -229,7 +229,7 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
 }
 
 #[test]
-fn a_sole_copy_ends_when_its_segment_is_restored_and_copied() {
+fn a_sole_copy_whose_segment_is_restored_can_be_ended_without_a_loss() {
     let mut cluster = TestCluster::start_with(2, 1, 1, |config| config.keep = Retention::UntilTrimmed);
     cluster.run("group place --group 1 --nodes 1").success();
     let mut expected = Vec::new();
@@ -254,7 +254,12 @@ fn a_sole_copy_ends_when_its_segment_is_restored_and_copied() {
     cluster.run("group place --group 1 --nodes 1").success();
     assert!(names_sole_copy(&cluster), "no other replica has the entries yet");
     cluster.run("group place --group 1 --nodes 1,2").success();
+    cluster.check_tails(1, &expected);
+    cluster.run("trim --node 1 --group 1 --before 10").success();
     wait_for("the end of the sole copy", || (!names_sole_copy(&cluster)).then_some(()));
+    for nodes in ["2", "2,1"] {
+        cluster.run(&format!("group place --group 1 --nodes {nodes}")).success();
+    }
     cluster.check_tails(1, &expected);
 }
 

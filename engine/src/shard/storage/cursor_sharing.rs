@@ -5,7 +5,7 @@
 //!
 //! An update is sent at once. Replicas that miss it get it when they catch up, or with the next periodic exchange.
 
-use super::{Storage, sole_copies};
+use super::sole_copies;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::context::{Context, Notice};
@@ -22,12 +22,12 @@ pub(crate) struct CursorExchange {
     due_ns: u64,
 }
 
-impl Storage {
-    pub(crate) fn exchange_cursors(&mut self, cx: &mut Context, groups: &mut Groups, peers: &mut Peers) {
-        if cx.now_ns < self.cursor_exchange.due_ns {
+impl CursorExchange {
+    pub(crate) fn tick(&mut self, cx: &mut Context, groups: &mut Groups, peers: &mut Peers) {
+        if cx.now_ns < self.due_ns {
             return;
         }
-        self.cursor_exchange.due_ns = groups.next_sweep_ns(EXCHANGE_INTERVAL_NS, cx);
+        self.due_ns = groups.next_sweep_ns(EXCHANGE_INTERVAL_NS, cx);
         for group in groups.iter_mut() {
             // These cursors are from an earlier release, or were dropped only on other nodes.
             let is_unshared = |name: &str| group.retention.pins.shared.get(name).index.is_none();
@@ -36,9 +36,6 @@ impl Storage {
                 publish(group, &name, Some(index), cx, peers);
             }
             broadcast(group, &group.retention.pins.shared.current(), peers);
-            if !self.has_damaged_records(group.idx) {
-                sole_copies::end_if_copied(group, cx);
-            }
             sole_copies::exchange(group, cx, peers);
         }
     }

@@ -42,20 +42,6 @@ pub(super) fn exchange(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
     broadcast(group, peers);
 }
 
-/// Ends the other nodes' sole copies if this replica, which has no damage, has those entries too: their damage was repaired.
-pub(super) fn end_if_copied(group: &mut Group, cx: &mut Context) {
-    let has_whole_log = !group.replica.is_witness() && group.first_index() <= group.released_index().max(1);
-    if !has_whole_log {
-        return;
-    }
-    for (node, before) in Vec::from_iter(group.sole_copies()) {
-        if node != cx.node && before <= group.apply.next_index {
-            group.retention.pins.shared.sole_copies.give_up(node, before);
-            persist(group, cx);
-        }
-    }
-}
-
 pub(crate) fn on_update(group: &mut Group, copies: &SoleCopies, cx: &mut Context) {
     if group.retention.pins.shared.sole_copies.merge(copies) {
         persist(group, cx);
