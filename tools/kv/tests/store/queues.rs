@@ -145,7 +145,14 @@ fn messages_reach_subscribers_on_all_nodes_in_order() {
     while by_pattern.told() != "psubscribe n* :1" {}
     assert_eq!(by_pattern.ask("get a"), "_", "RESP3 has other commands beside its subscriptions");
     assert_eq!(cluster.client(2).ask("pubsub numsub news none"), "news :1 none :0");
-    wait_until("the connections", || publisher.ask("cluster nodes").matches(" connected").count() == 3);
+    // A node misses messages until the publisher's node has dialled it, which can be after that node has heard from it.
+    for mut probe in [2, 3].map(|node| cluster.client(node)) {
+        assert_eq!(probe.ask("subscribe probe"), "subscribe probe :1");
+        wait_until("the connection", || {
+            publisher.ask("publish probe x");
+            probe.ask("ping") == "message probe x"
+        });
+    }
     publisher.send(&(0..100).map(|number| format!("publish news {number}\r\n")).collect::<String>());
     publisher.send("watch a\r\nset a 1\r\nmulti\r\npublish news discarded\r\nexec\r\n");
     publisher.send("multi\r\nincr a\r\npublish news 100\r\nexec\r\neval \"redis.call('publish', 'news', 101)\" 0\r\n");
