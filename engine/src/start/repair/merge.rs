@@ -145,14 +145,6 @@ impl Sources<'_> {
         .transpose()
     }
 
-    /// Whether the WAL with the `last` slot of a run has a later value up to slot `to`. Then the run has ended at damage, and
-    /// not with the log of a replica that lagged.
-    fn continues_past_gap(&self, last: Slot, to: Slot) -> bool {
-        let log_of = |slot| self.group.value(slot).map(|value| value.fragment.log);
-        let Some(log) = log_of(last) else { return false };
-        (last.0 + 1..=to.0).any(|slot| log_of(Slot(slot)) == Some(log))
-    }
-
     /// Whether a run has entries, and an empty state machine can reach its end.
     fn rebuilds_state(&self, run: &Run) -> bool {
         let has_checkpoint =
@@ -182,7 +174,8 @@ pub(super) fn merge(
     while let Some(run) = sources.run_after(end)? {
         end = run.last;
         let has_entries = best.confirmed.next_index > best.base.next_index || earlier.start.is_some();
-        if passes_damage && has_entries && (best.last >= trimmed || sources.continues_past_gap(best.last, trimmed)) {
+        // A log that begins later may have lost its start instead of trimming it, so the earlier entries are kept.
+        if passes_damage && has_entries {
             let next = run.base.clone();
             earlier.add(std::mem::replace(&mut best, run), &next);
             continue;

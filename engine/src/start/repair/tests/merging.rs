@@ -115,3 +115,17 @@ fn a_trimmed_log_continues_this_nodes_or_its_state_is_reported_missing() {
         room.carry_out(repair, SLOTS + 1, SLOTS - 1);
     }
 }
+
+#[test]
+fn a_lagging_log_is_kept_beside_a_damaged_one_that_begins_later() {
+    let room = Room::with_log(|writer, config| push_pages(writer, config, chosen(1..=3)));
+    let other = add_node(&room, 3, |writer, config| {
+        push_summary(writer, config.group_uid(1), state_at(5));
+        push_pages(writer, config, chosen(6..=SLOTS));
+    });
+    // A frame after the last value.
+    spoil(&other, 5, erase);
+    let repair = examine(&room, &[other]);
+    assert_eq!((repair.findings()[0].gone, repair.findings()[0].chosen), (0, SLOTS));
+    assert_eq!(repair.groups[0].merged.as_ref().unwrap().holes, [Slot(4)..=Slot(5)]);
+}
