@@ -55,7 +55,7 @@ mod pages {
 }
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -130,7 +130,17 @@ pub fn free_addresses(count: usize) -> Vec<SocketAddr> {
         SocketAddr::from((host, port))
     };
     // Something may be listening on all interfaces.
-    std::iter::repeat_with(address).filter(|address| TcpListener::bind(address).is_ok()).take(count).collect()
+    std::iter::repeat_with(address).filter(can_bind).take(count).collect()
+}
+
+/// Does not listen: a child that another thread is spawning holds a copy of the socket until its `exec`, and a listener
+/// would keep the address for that long.
+fn can_bind(address: &SocketAddr) -> bool {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
+    let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
+    let socket = socket.expect("the process has a free descriptor");
+    sockopt::set_socket_reuseaddr(&socket, true).expect("a TCP socket has this option");
+    bind(&socket, address).is_ok()
 }
 
 /// The events that a node's event listener has received.
