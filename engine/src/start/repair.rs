@@ -225,6 +225,9 @@ impl Repair {
         for subject in (1..=config.groups).filter(|id| !dropped.contains(id)).map(SourceGroup::of).chain(made) {
             let id = subject.id;
             let uid = subject.uid(&config);
+            if found_readers.sole_copies(id, uid).needed().next().is_some() {
+                sources.with_sole_copy.insert(uid);
+            }
             let (planned, finding, after) = sources.plan_group(&survivors, &config, &meta, subject)?;
             // Without any record of the group, `Self::warnings` reports it.
             if let Some(nodes) = placed_elsewhere.get(&finding.group)

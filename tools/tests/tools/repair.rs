@@ -193,6 +193,21 @@ fn a_repair_keeps_the_entries_on_both_sides_of_damage_and_the_readers() {
 }
 
 #[test]
+fn a_second_repair_keeps_the_entries_before_the_first_ones_hole() {
+    let cluster = survivor_with_damage(|bytes, at| bytes[at / 4096 * 4096..][..4096].fill(0));
+    let (_, first, _) = repair_node_2(&cluster, &[]);
+    drop(first);
+    let repaired = Config::read(&cluster.config_file(2).with_file_name("new-2.toml")).unwrap();
+    fs::remove_dir_all(cluster.node_dir(2)).unwrap();
+    fs::rename(&repaired.dir, cluster.node_dir(2)).unwrap();
+    cluster.configure(2, |config| config.cluster = repaired.cluster);
+
+    let (_, _second, file) = repair_node_2(&cluster, &[]);
+    assert_eq!(tail_of_node_2(&file, &[]).stdout, b"line number 1\nline number 2\nline number 3\n");
+    assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
+}
+
+#[test]
 fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
     let cluster = survivor_with_damage(|bytes, at| bytes[at] ^= 1);
     let (_, _damaged_node, file) = repair_node_2(&cluster, &[]);

@@ -48,6 +48,11 @@ fn lost_value() -> Value<Payload> {
     Value { origin: Ballot::ZERO, body: Body::Batch(Payload::new(header, PayloadLocation::Owned(body.into()))) }
 }
 
+/// Whether this is a [`lost_value`].
+pub(super) fn is_placeholder(value: &Value<Payload>) -> bool {
+    value.origin == Ballot::ZERO && is_damaged(value)
+}
+
 fn is_damaged(value: &Value<Payload>) -> bool {
     matches!(&value.body, Body::Batch(batch) if batch.with_body(|body| body_crc(&[body])) != batch.header().crc)
 }

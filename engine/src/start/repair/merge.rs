@@ -11,6 +11,7 @@ use std::ops::{Range, RangeInclusive};
 use synod_core::{Body, Slot};
 
 use super::RepairError;
+use super::copy::is_placeholder;
 use super::fragments::{FoundValue, Fragments, GroupFragments};
 use super::plan::{MERGED, ReplicaState};
 use super::survey::{FoundCheckpoint, FoundGroup, value_in};
@@ -102,11 +103,15 @@ impl Sources<'_> {
                 }
                 (None, _) => break,
             };
+            let (header, body) = read(fragment)?;
+            let value = value_in(&header, &body, slot)?;
+            // An earlier repair has filled a hole with such values, whose effects are unknown.
+            if is_placeholder(&value) {
+                break;
+            }
             if !is_chosen {
                 confirmed.get_or_insert_with(|| state.clone());
             }
-            let (header, body) = read(fragment)?;
-            let value = value_in(&header, &body, slot)?;
             if let (Effect::Entries { first_index }, Body::Batch(batch)) = (state.apply(slot, &value), &value.body) {
                 let slots = batch.header().slots();
                 let first = Slot(slot.0 + 1 - slots);

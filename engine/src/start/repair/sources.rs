@@ -1,5 +1,6 @@
 //! Plans each group's repair from all sources: the survivors' WALs, those that they have set aside, and checkpoints.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -50,6 +51,8 @@ pub(super) struct Sources {
     /// The nodes of which a damaged or set-aside WAL is used.
     damaged: Vec<NodeId>,
     ends_at_damage: bool,
+    /// The uids of the groups with a sole copy: their intact logs may begin after damage.
+    pub(super) with_sole_copy: BTreeSet<u128>,
 }
 
 impl Sources {
@@ -132,7 +135,8 @@ impl Sources {
         // A checkpoint shows that the group has a state machine, which cannot apply a log with holes.
         let has_machine = !checkpoints.is_empty() || has_lost_checkpoint;
         let is_plain = catalog_number(subject.id).is_none() && !has_machine && !subject.ending;
-        let passes_damage = is_plain && !self.ends_at_damage && !self.damaged.is_empty();
+        let has_damage = !self.damaged.is_empty() || self.with_sole_copy.contains(&uid);
+        let passes_damage = is_plain && !self.ends_at_damage && has_damage;
         let mut merged = merge(&self.fragments, subject.id, uid, &logs, &checkpoints, passes_damage)?;
         if self.damaged.is_empty() {
             // The plan sees all votes, and knows which of them count.
