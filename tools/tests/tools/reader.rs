@@ -149,10 +149,11 @@ fn a_node_that_is_away_when_a_reader_is_dropped_is_named() {
     cluster.stop(1);
     cluster.stop(2);
     cluster.serve(3);
-    assert!(readers(&cluster).iter().map(|reader| [&reader[1], &reader[4]]).eq([["3", "gone"]]));
+    assert_eq!(readers(&cluster), [["1", "3", "4", "0", "gone"]]);
+    assert!(String::from_utf8_lossy(&run(&order).stdout).contains("dropped on node 3"));
     cluster.serve(1);
     cluster.serve(2);
-    wait_for("node 3 to learn of the drop", || readers(&cluster).is_empty().then_some(()));
+    assert!(readers(&cluster).is_empty());
 }
 
 #[test]
