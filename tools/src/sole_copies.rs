@@ -40,12 +40,7 @@ pub(crate) struct SoleCopies {
 impl SoleCopy {
     /// Finds a group's sole copy in the logs of the nodes that are up.
     fn find(logs: &[(NodeId, LogInfo)]) -> Option<Self> {
-        if let Some((recorded, before)) = logs.iter().find_map(|(_, log)| log.sole_copy) {
-            let mut holders = holders(recorded, before, logs.iter().map(|(node, log)| (*node, log.first_index)));
-            // The group's leader waits for the recorded node even if that has lost the entries.
-            if !holders.contains(&recorded) {
-                holders.push(recorded);
-            }
+        if let Some((holders, before)) = recorded_copy(logs) {
             return Some(Self { holders, others_begin: Some(before) });
         }
         // The group may have no other replica yet, or the nodes may run an earlier release.
@@ -167,6 +162,17 @@ impl SoleCopies {
 
 fn is_damaged(log: &LogInfo) -> bool {
     log.health.is_some_and(|health| health.damaged)
+}
+
+/// The sole copy that a group's logs report: at least one holder, and the index before which it has the entries.
+pub(crate) fn recorded_copy(logs: &[(NodeId, LogInfo)]) -> Option<(Vec<NodeId>, u64)> {
+    let (recorded, before) = logs.iter().find_map(|(_, log)| log.sole_copy)?;
+    let mut holders = holders(recorded, before, logs.iter().map(|(node, log)| (*node, log.first_index)));
+    // The group's leader waits for the recorded node even if that has lost the entries.
+    if !holders.contains(&recorded) {
+        holders.push(recorded);
+    }
+    Some((holders, before))
 }
 
 /// The nodes with the entries before an index, given where the logs of the nodes that are up begin. A group reports only one

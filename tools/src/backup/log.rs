@@ -109,9 +109,8 @@ impl Log {
     /// The node that alone has the entries before an index, and that index.
     pub(crate) fn sole_copy(&mut self) -> Option<(NodeId, u64)> {
         let logs = Vec::from_iter(self.logs().into_iter().filter_map(|(node, log)| Some((node, log.ok()?))));
-        let (recorded, before) = logs.iter().find_map(|(_, log)| log.sole_copy)?;
-        let holders = sole_copies::holders(recorded, before, logs.iter().map(|(node, log)| (*node, log.first_index)));
-        Some((holders.first().copied().unwrap_or(recorded), before))
+        let (holders, before) = sole_copies::recorded_copy(&logs)?;
+        Some((holders[0], before))
     }
 
     /// Whether the group has a state machine. With nodes of earlier releases, a checkpoint is the only evidence.
