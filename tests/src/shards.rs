@@ -587,6 +587,9 @@ impl Shards {
                 let are_adjacent = |pair: &&[RecordPlace]| pair[0].offset + u64::from(pair[0].bytes) == pair[1].offset;
                 node.reads += places.len() - places.windows(2).filter(are_adjacent).count();
             }
+            if matches!(op, DiskOp::Prepare { recycle: None, .. }) {
+                shard.on_free_space(node.disk.free_bytes());
+            }
             node.disk.start(op);
         }
         let mut dones = Vec::new();

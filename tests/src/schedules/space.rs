@@ -185,6 +185,32 @@ fn a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment() {
     assert!(bytes <= 16 * SEGMENT_BYTES, "node 3 has {bytes} bytes for no entries");
 }
 
+/// Another program takes all free space of node 3.
+fn elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment() {
+    let mut world = with_small_disks(&[]);
+    let taken = world.nodes[2].disk.bytes();
+    world.nodes[2].disk.limit_bytes(taken);
+    world.nodes[2].prepare_ms = 3000;
+    for _ in 0..30 {
+        append(&mut world, 1).unwrap();
+    }
+    for from in [0, 1].repeat(20) {
+        world.transfer(from, 2 - from as u64, 100);
+        world.run_until(100, |world| world.leads(1 - from));
+        world.run(5);
+    }
+    assert!(world.promised(2) < world.promised(0), "node 3 has stopped voting");
+
+    world.nodes[2].prepare_ms = 0;
+    world.run(4000);
+    for _ in 0..30 {
+        let next_index = world.info(2).next_index;
+        world.shard(2).trim(1, next_index, 100 * MS);
+        world.run(500);
+    }
+    world.agree(&[0, 1, 2]);
+}
+
 /// The learner's disk is small, so the learner takes no values beyond its spare segments.
 fn a_learner_that_keeps_its_reserve_catches_up_as_fast_as_it_gets_segments() {
     let mut world = Shards::new(Setup { segment_bytes: SEGMENT_BYTES, ..Setup::default() }).led();
@@ -293,6 +319,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_window_as_large_as_the_log_allows_moves_on,
     a_full_follower_keeps_room_to_drop_a_group_and_to_start shows FollowersTakeTheReserve,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment shows FreeSpaceIsIgnored,
+    elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment shows VotesWaitForTheRefusal,
     a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,
     a_leader_refuses_what_full_voters_cannot_choose,
 ];

@@ -342,7 +342,11 @@ impl World {
         if matches!(op, DiskOp::Prepare { recycle: Some(_), .. }) {
             self.mark("segment recycled");
         }
-        self.nodes[node].disks[shard].start(op);
+        let state = &mut self.nodes[node];
+        if let (DiskOp::Prepare { recycle: None, .. }, Some(process)) = (&op, &mut state.process) {
+            process.shards[shard].on_free_space(state.disks[shard].free_bytes());
+        }
+        state.disks[shard].start(op);
         Ok(())
     }
 

@@ -124,6 +124,7 @@ tests! {
     a_wal_leaves_room_for_the_next_checkpoint,
     a_full_witness_still_tells_what_is_chosen,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment,
+    elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment,
     a_leader_refuses_what_full_voters_cannot_choose,
     a_group_moves_whole_or_not_at_all,
     a_guest_ends_whole_or_not_at_all,

@@ -33,10 +33,14 @@ impl Driver {
 
 /// Passes a completion to the shard. After a segment is preallocated, also reports the free disk space.
 pub(super) fn on_disk(shard: &mut Shard, done: DiskDone) -> Result<(), String> {
-    if matches!(done, DiskDone::Prepared { .. })
-        && let Ok(disk) = rustix::fs::statvfs(shard.config().wal_disk(shard.number()))
-    {
-        shard.on_free_space(disk.f_bavail.saturating_mul(disk.f_frsize));
+    if matches!(done, DiskDone::Prepared { .. }) {
+        report_free_space(shard);
     }
     shard.on_disk(done).map_err(|error| error.to_string())
+}
+
+pub(super) fn report_free_space(shard: &mut Shard) {
+    if let Ok(disk) = rustix::fs::statvfs(shard.config().wal_disk(shard.number())) {
+        shard.on_free_space(disk.f_bavail.saturating_mul(disk.f_frsize));
+    }
 }

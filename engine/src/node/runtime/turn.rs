@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use synod_wal::ops::{DiskDone, DiskOp};
 
 use super::Driver;
-use super::disk::on_disk;
+use super::disk::{on_disk, report_free_space};
 use crate::api::binding::Binding;
 use crate::api::responses::chains;
 use crate::clock::now_ns;
@@ -93,6 +93,9 @@ impl Driver {
             // The network path is longer, so send first.
             self.send_all(&mut shard);
             for op in outputs.disk.drain(..) {
+                if matches!(op, DiskOp::Prepare { recycle: None, .. }) {
+                    report_free_space(&mut shard);
+                }
                 disk.submit(op);
             }
             disk.poll(&mut outputs.done);

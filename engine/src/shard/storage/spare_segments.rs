@@ -119,8 +119,13 @@ impl Storage {
     /// Whether only the room for a start and for a trim's summaries is left. Elections and installed checkpoints have no
     /// bound, so they must stop somewhere.
     pub(crate) fn is_reserve_spent(&self) -> bool {
-        self.writer.out_of_space().is_some()
+        self.may_get_no_segment()
             && self.writer.room_bytes() < 2 * self.margin_bytes() + self.frames.open_bytes() as u64
+    }
+
+    /// Whether the disk is full, or so nearly full that the preallocations in flight may fail.
+    fn may_get_no_segment(&self) -> bool {
+        self.writer.out_of_space().is_some() || self.disk_lacks(self.writer.segment_bytes())
     }
 
     /// Whether redundant records of this size leave a full shard the room that it needs to vote.
@@ -151,8 +156,8 @@ impl Storage {
             || bytes() <= self.writer.room_bytes() + (self.writer.spares_ready() * self.writer.frame_bytes_max()) as u64
     }
 
-    /// Handles a report of free disk space, measured after a preallocation and once a second. A follower can fill its
-    /// spare segments before the next preallocation fails, so it must start enforcing the reserve earlier.
+    /// Handles a report of free disk space, measured before and after a preallocation, and once a second. A follower can
+    /// fill its spare segments before the next preallocation fails, so it must start enforcing the reserve earlier.
     pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context, groups: &Groups) {
         self.spares.free_bytes = Some(bytes);
         self.spares.crowds_checkpoints =
