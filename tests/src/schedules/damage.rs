@@ -379,6 +379,30 @@ fn a_move_keeps_the_only_copy_of_the_entries_before_damage() {
     assert_eq!(world.shard(2).uid(9), None, "a trim gives the entries up");
 }
 
+fn a_move_keeps_the_good_copy_of_a_node_that_is_down() {
+    // The first node of a placement leads. Node 1 has trimmed the entry that is damaged on node 2.
+    for staying in [[1, 2], [2, 1]] {
+        let mut world = cluster(Setup::default(), |config| config.keep = Retention::UntilTrimmed);
+        world.change_groups(0, 9, true, 1000);
+        world.run(1000);
+        place(&mut world, 9, &[1, 2, 3]);
+        world.run(3000);
+        fill(&mut world, 9, 1..=80);
+        world.shard(0).trim(9, 70, 2000 * MS);
+        world.run(3000);
+        stop(&mut world, &[1, 2]);
+        harm_entry(&mut world, 1, Harm::BodyBit, 5);
+        start(&mut world, &[1]);
+        world.run(3000);
+        place(&mut world, 9, &staying);
+        world.run(60_000);
+        start(&mut world, &[2]);
+        world.run(30_000);
+        assert_eq!(read(&mut world, 1, 9, 5), Ok(entry(5)));
+        assert_eq!(world.shard(2).uid(9), None, "the move completes after the repair");
+    }
+}
+
 fn a_lagging_replica_catches_up_from_peers_that_are_both_damaged() {
     let mut world = cluster(Setup { machines: Some(Kind::WithoutCheckpoints), ..Setup::default() }, |_| ());
     world.kill(2);
@@ -461,6 +485,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     the_scrub_covers_a_recreated_group,
     an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment,
     a_move_keeps_the_only_copy_of_the_entries_before_damage shows MovesDeleteSoleCopies,
+    a_move_keeps_the_good_copy_of_a_node_that_is_down shows MovesDeleteGoodCopies,
     a_sole_copy_stays_until_it_has_left_the_window shows WindowsDeleteSoleCopies,
     a_lagging_replica_catches_up_from_peers_that_are_both_damaged,
     a_checkpoint_replaces_a_damaged_entry_that_the_peers_have_trimmed,

@@ -48,6 +48,7 @@ tests! {
     the_scrub_covers_a_recreated_group,
     an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment,
     a_move_keeps_the_only_copy_of_the_entries_before_damage,
+    a_move_keeps_the_good_copy_of_a_node_that_is_down,
     a_sole_copy_stays_until_it_has_left_the_window,
     a_lagging_replica_catches_up_from_peers_that_are_both_damaged,
     a_checkpoint_replaces_a_damaged_entry_that_the_peers_have_trimmed,

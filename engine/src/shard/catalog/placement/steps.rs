@@ -613,7 +613,10 @@ impl Shard {
         let is_durable = group.replica.low() > group.replica.configured_at();
         // The old replicas are deleted next, and may have the only copies of the data that this replica lacks.
         let keeps_sole_copies = group.sole_copies().all(|(node, _)| assignment.wants(node));
-        let is_complete = !group.lacks_state() && !group.lacks_unarchived() && keeps_sole_copies;
+        let is_complete = !group.lacks_state()
+            && !group.lacks_unarchived()
+            && !self.storage.needs_leaving_replicas(group, &self.cx)
+            && keeps_sole_copies;
         if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node)) {
             self.report_move_done(idx);
         }
@@ -683,7 +686,7 @@ impl Shard {
     }
 
     /// Handles a leader's request to catch up. Reports this replica's commit index once it has its state and all
-    /// readers' cursors.
+    /// readers' cursors, and needs no leaving replica for a repair.
     fn on_awaited(&mut self, peer: PeerIdx, uid: u128, mut cursors: Vec<(String, u64)>) {
         let Some(idx) = self.groups.find_uid(uid) else { return };
         let group = &self.groups[idx];
@@ -694,7 +697,10 @@ impl Shard {
         for (_, index) in &mut cursors {
             *index = group.apply.control().first_index().max(*index);
         }
-        let is_complete = group.has_cursors(&cursors) && !group.lacks_state() && group.missing_requests().is_none();
+        let is_complete = group.has_cursors(&cursors)
+            && !group.lacks_state()
+            && group.missing_requests().is_none()
+            && !self.storage.needs_leaving_replicas(group, &self.cx);
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
         if self.catch_up.is_current(group) {

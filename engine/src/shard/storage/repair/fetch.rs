@@ -44,6 +44,8 @@ pub(super) struct Search {
     next: Slot,
     rounds: u32,
     rounds_with_all_voters: u32,
+    /// The latest rounds that also reached the replicas that a move is about to delete.
+    rounds_with_leaving: u32,
     /// The states at which other nodes' logs begin, as far as reported.
     starts: BTreeMap<NodeId, ApplyState>,
 }
@@ -65,6 +67,11 @@ impl Search {
         }
     }
 
+    /// Whether no replica has a good copy, not even one that is leaving the group.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.rounds_with_all_voters.min(self.rounds_with_leaving) >= FAILED_ROUNDS
+    }
+
     pub(super) fn is_slow(&self) -> bool {
         self.rounds >= FAST_ROUNDS
     }
@@ -80,7 +87,24 @@ pub(super) fn other_voters(group: &Group, cx: &Context) -> Vec<NodeId> {
     voters.filter(|voter| voter.node != cx.node && !voter.replica.is_witness()).map(|voter| voter.node).collect()
 }
 
+/// The other nodes that store a group's entries until its move is complete.
+fn leaving_nodes(group: &Group, cx: &Context) -> Vec<NodeId> {
+    let leaving = group.placed.iter().flat_map(|placed| &placed.assignment.leaving);
+    leaving.map(|holder| holder.node).filter(|node| *node != cx.node && !cx.config.is_witness(*node)).collect()
+}
+
 impl Storage {
+    /// Whether a replica that a move would delete may have the only good copy of this replica's damaged entries.
+    pub(crate) fn needs_leaving_replicas(&self, group: &Group, cx: &Context) -> bool {
+        let Some(repair) = self.repairs.groups.get(&group.idx) else { return false };
+        if retention_policy(group, cx).is_none() {
+            return false;
+        }
+        let version = group.placed.as_ref().map_or(0, |placed| placed.assignment.version);
+        let is_catalog_stale = version < group.apply.catalog.followed();
+        is_catalog_stale || !leaving_nodes(group, cx).is_empty() && !repair.search.is_exhausted()
+    }
+
     /// Runs one round of a group's search for good copies.
     pub(super) fn search_copies(
         &mut self,
@@ -100,10 +124,12 @@ impl Storage {
         // A replica that has yet to learn the voters cannot tell whether it has asked all of them.
         let configuration = group.replica.configuration();
         let knows_voters = !configuration.voters.is_empty() || configuration.is_end();
-        let reaches_all = knows_voters
-            && other_voters(group, cx).iter().all(|node| sources.iter().any(|peer| peers[*peer].node == *node));
+        let is_source = |node: NodeId| sources.iter().any(|peer| peers[*peer].node == node);
+        let reaches_all = knows_voters && other_voters(group, cx).into_iter().all(is_source);
+        let reaches_leaving = leaving_nodes(group, cx).into_iter().all(is_source);
         search.rounds = search.rounds.saturating_add(1);
         search.rounds_with_all_voters = if reaches_all { search.rounds_with_all_voters.saturating_add(1) } else { 0 };
+        search.rounds_with_leaving = if reaches_leaving { search.rounds_with_leaving.saturating_add(1) } else { 0 };
         search.due_ns = cx.now_ns + if search.is_slow() { SLOW_ROUND_NS } else { ROUND_NS };
         // Doubtful values come last: they are usually confirmed once the missing ones have arrived.
         let missing = damage.next_missing(search.next).or_else(|| damage.next_missing(Slot::ZERO));
