@@ -187,7 +187,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     warn(&warnings);
     let shown = repair.findings().iter().filter(|finding| args.group.is_none_or(|group| finding.group == group));
     shown.for_each(|finding| {
-        say(GroupReport { node: config.node, finding, lacks_state: repair.missing_state(finding.group).is_some() })
+        let lacks_state = repair.missing_state(finding.group).is_some();
+        say(GroupReport { node: config.node, finding, lacks_state, may_be_damaged: args.damaged_too })
     });
     match into {
         Some(into) if args.accept_data_loss => {
@@ -310,6 +311,7 @@ struct GroupReport<'a> {
     node: NodeId,
     finding: &'a GroupFinding,
     lacks_state: bool,
+    may_be_damaged: bool,
 }
 
 impl std::fmt::Display for GroupReport<'_> {
@@ -322,13 +324,14 @@ impl std::fmt::Display for GroupReport<'_> {
         if !of.votes {
             writeln!(f, "  node {} has no vote in it", self.node)?;
         }
+        let verdict = if self.may_be_damaged { "only damage can have cost entries" } else { "no entry is lost" };
         if self.lacks_state {
             writeln!(f, "  incomplete without its state machine's own data: see the warning above")?;
         } else if of.quorum {
-            writeln!(f, "  these replicas are a quorum of its voters: no entry is lost")?;
+            writeln!(f, "  these replicas are a quorum of its voters: {verdict}")?;
         } else if of.whole {
             let why = "enough to have all acknowledged entries, though too few to make progress";
-            writeln!(f, "  these replicas are {why}: no entry is lost")?;
+            writeln!(f, "  these replicas are {why}: {verdict}")?;
         }
         let from = if of.from == self.node { String::new() } else { format!(", from node {}", of.from) };
         writeln!(f, "  known as chosen: slots up to {}, entries up to index {}{from}", of.chosen, of.index)?;

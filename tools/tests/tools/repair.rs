@@ -160,6 +160,17 @@ fn survivor_with_damage(damage: fn(&mut [u8], usize)) -> TestCluster {
     cluster
 }
 
+/// Appends each line in a batch of its own, and returns them all.
+fn append_nine_lines(cluster: &TestCluster) -> Vec<u8> {
+    let mut appended = Vec::new();
+    for number in 1..=9 {
+        let line = format!("line number {number}\n");
+        cluster.append_all(1, line.as_bytes()).success();
+        appended.extend(line.bytes());
+    }
+    appended
+}
+
 /// Repairs and starts node 2. Returns the report, the node and the new cluster file.
 fn repair_node_2(cluster: &TestCluster, flags: &[&str]) -> (String, Running, PathBuf) {
     let (old, new) = (cluster.config_file(2), write_new(cluster, 2, new_cluster_id()));
@@ -202,7 +213,8 @@ fn a_second_repair_keeps_the_entries_before_the_first_ones_hole() {
     fs::rename(&repaired.dir, cluster.node_dir(2)).unwrap();
     cluster.configure(2, |config| config.cluster = repaired.cluster);
 
-    let (_, _second, file) = repair_node_2(&cluster, &[]);
+    let (report, _second, file) = repair_node_2(&cluster, &[]);
+    assert!(report.contains("are lost") && !report.contains("no entry is lost"), "{report}");
     assert_eq!(tail_of_node_2(&file, &[]).stdout, b"line number 1\nline number 2\nline number 3\n");
     assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
 }
@@ -247,12 +259,7 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
 fn a_sole_copy_whose_segment_is_restored_can_be_ended_without_a_loss() {
     let mut cluster = TestCluster::start_with(2, 1, 1, |config| config.keep = Retention::UntilTrimmed);
     cluster.run("group place --group 1 --nodes 1").success();
-    let mut expected = Vec::new();
-    for number in 1..=9 {
-        let line = format!("line number {number}\n");
-        cluster.append_all(1, line.as_bytes()).success();
-        expected.extend(line.bytes());
-    }
+    let expected = append_nine_lines(&cluster);
     let flip = |cluster: &mut TestCluster, text: &[u8]| {
         cluster.stop(1);
         let (segment, mut bytes, at) = find_in_segments(&cluster.node_dir(1).join("shard-0"), text);
@@ -281,12 +288,7 @@ fn a_sole_copy_whose_segment_is_restored_can_be_ended_without_a_loss() {
 #[test]
 fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
     let mut cluster = TestCluster::start_with(3, 1, 1, |config| config.keep = Retention::UntilTrimmed);
-    let mut expected = Vec::new();
-    for number in 1..=9 {
-        let line = format!("line number {number}\n");
-        cluster.append_all(1, line.as_bytes()).success();
-        expected.extend(line.bytes());
-    }
+    let expected = append_nine_lines(&cluster);
     cluster.check_tails(1, &expected);
     for node in 1..=3 {
         cluster.stop(node);
