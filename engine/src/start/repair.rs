@@ -21,6 +21,7 @@ mod copy;
 mod fragments;
 mod merge;
 mod plan;
+mod prefix;
 mod readers;
 pub(crate) mod record;
 mod set_aside;

@@ -1,5 +1,5 @@
 //! Writes a repaired shard's WAL: each group's chosen values, as `Learned` records under its new uid, followed by its
-//! forced configuration and promise.
+//! forced configuration and promise. A [prefix](super::prefix) is written as compaction would: as bases and copies.
 //!
 //! Later segments begin with a summary of every group written before them, so that earlier ones can be trimmed.
 
@@ -14,8 +14,9 @@ use super::plan::Plan;
 use super::survey::{FoundGroup, value_in};
 use crate::api::batch::Entries;
 use crate::api::groups::{catalog_number, name_of};
+use crate::api::limits::{MIB, SUMMARY_SPACING};
 use crate::api::outcome::GroupId;
-use crate::codec::persist::{READABLE_RUNS_MAX, Summary, arrival_header, page_record, readable_record, record_header};
+use crate::codec::persist::{Summary, base_record, kept_header, page_record, record_header};
 use crate::start::new_log::NewLog;
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
@@ -55,6 +56,10 @@ pub(super) fn is_placeholder(value: &Value<Payload>) -> bool {
 
 fn is_damaged(value: &Value<Payload>) -> bool {
     matches!(&value.body, Body::Batch(batch) if batch.with_body(|body| body_crc(&[body])) != batch.header().crc)
+}
+
+fn learned_header(uid: u128, slot: Slot, value: &Value<Payload>) -> RecordHeader {
+    record_header(uid, Slot::ZERO, &Record::Learned { slot, value: value.clone() })
 }
 
 /// A group that was written to the repaired WAL, or is being written.
@@ -103,7 +108,7 @@ impl ShardWriter {
         let Written { uid, state, .. } = self.group();
         let uid = *uid;
         let slot = state.slot.next();
-        self.push_learned(uid, slot, value)?;
+        self.push_value(&learned_header(uid, slot, value), value)?;
         self.group().state.apply(slot, value);
         // A trim and a new replica can begin the log only at a summary.
         if is_damaged(value) {
@@ -117,12 +122,11 @@ impl ShardWriter {
         Ok(())
     }
 
-    fn push_learned(&mut self, uid: u128, slot: Slot, value: &Value<Payload>) -> Result<(), RepairError> {
-        let header = record_header(uid, Slot::ZERO, &Record::Learned { slot, value: value.clone() });
+    fn push_value(&mut self, header: &RecordHeader, value: &Value<Payload>) -> Result<(), RepairError> {
         match &value.body {
-            Body::Batch(payload) => payload.with_body(|body| self.push(&header, body)),
-            Body::Configuration(configuration) => self.push(&header, &configuration::encode(configuration)),
-            Body::Noop | Body::EpochStart => self.push(&header, &[]),
+            Body::Batch(payload) => payload.with_body(|body| self.push(header, body)),
+            Body::Configuration(configuration) => self.push(header, &configuration::encode(configuration)),
+            Body::Noop | Body::EpochStart => self.push(header, &[]),
         }
     }
 
@@ -187,7 +191,7 @@ impl ShardWriter {
         mut read: impl FnMut(Slot) -> Option<Result<(RecordHeader, Vec<u8>), RepairError>>,
     ) -> Result<(), RepairError> {
         let mut value_of = |slot: u64| {
-            if found.holes.iter().any(|hole| hole.contains(&Slot(slot))) {
+            if found.prefix.holes.iter().any(|hole| hole.contains(&Slot(slot))) {
                 return Ok(lost_value());
             }
             let record =
@@ -197,27 +201,12 @@ impl ShardWriter {
         };
         let gone = found.evidence.gone;
         let base = &found.base;
-        if base.slot > gone {
-            // Use the WAL layout of a migrated group: its summary record, then the values that are still readable.
-            self.push(&arrival_header(uid, 0), &[])?;
-        }
         if base.slot > Slot::ZERO {
             self.begin_at(uid, base.clone())?;
         }
-        for slot in gone.0 + 1..=base.slot.0 {
-            self.push_learned(uid, Slot(slot), &value_of(slot)?)?;
-        }
         if base.slot > gone {
-            if found.readable.is_empty() {
-                let (header, body) = readable_record(uid, gone, &[]);
-                self.push(&header, &body)?;
-            }
-            for runs in found.readable.chunks(READABLE_RUNS_MAX) {
-                let (header, body) = readable_record(uid, gone, runs);
-                self.push(&header, &body)?;
-            }
-        }
-        if !found.holes.is_empty() {
+            self.copy_prefix(uid, found, &mut value_of)?;
+            // Damage in the prefix then hides no later slot.
             self.begin_at(uid, base.clone())?;
         }
         for page in found.requests.pages(base.request_span()) {
@@ -232,6 +221,51 @@ impl ShardWriter {
                 "replaying the slots of {} gives a different state than recovery did",
                 name_of(id)
             )));
+        }
+        Ok(())
+    }
+
+    /// Writes the slots before the group's base, each with its index. Where the apply state is known, it is written on both
+    /// sides of damage, for trims, and about once per MiB, which bounds what later damage can hide.
+    fn copy_prefix(
+        &mut self,
+        uid: u128,
+        found: &FoundGroup,
+        mut value_of: impl FnMut(u64) -> Result<Value<Payload>, RepairError>,
+    ) -> Result<(), RepairError> {
+        let gone = found.evidence.gone;
+        let mut starts = found.prefix.starts.iter().peekable();
+        let mut readable = found.prefix.readable.iter().peekable();
+        if starts.peek().is_none_or(|start| start.slot > gone) {
+            let (header, body) = base_record(uid, &ApplyState::unknown(gone, found.first_index()), false);
+            self.push(&header, &body)?;
+        }
+        let mut state = None;
+        let mut bytes_until_base = 0;
+        for slot in (gone.0 + 1..=found.base.slot.0).map(Slot) {
+            if let Some(start) = starts.next_if(|start| start.slot.next() == slot) {
+                state = Some(start.clone());
+                bytes_until_base = 0;
+            }
+            let value = value_of(slot.0)?;
+            if let Some(state) = &state
+                && state.entry_boundary() == state.slot
+                && (bytes_until_base == 0 || is_damaged(&value))
+            {
+                let (header, body) = base_record(uid, state, true);
+                self.push(&header, &body)?;
+                bytes_until_base = MIB.max(SUMMARY_SPACING * body.len() as u64);
+            }
+            let entries = readable.next_if(|(first, slots, _)| first.0 + slots - 1 == slot.0);
+            let header = kept_header(&learned_header(uid, slot, &value), entries.map_or(0, |(_, _, index)| *index));
+            self.push_value(&header, &value)?;
+            bytes_until_base =
+                if is_damaged(&value) { 0 } else { bytes_until_base.saturating_sub(header.record_bytes() as u64) };
+            if is_placeholder(&value) {
+                state = None;
+            } else if let Some(state) = &mut state {
+                state.apply(slot, &value);
+            }
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use synod_wal::{Salvaged, salvage};
 use super::RepairError;
 use super::survey::RecordReader;
 use crate::api::outcome::NodeId;
-use crate::codec::persist::base_of;
+use crate::codec::persist::{base_of, readable_runs};
 use crate::codec::wire::kind;
 use crate::state::payload::{BATCH, PART};
 
@@ -55,6 +55,8 @@ pub(super) struct GroupFragments {
     votes: BTreeMap<Slot, Vec<Vote>>,
     /// The records with an apply state, and its chained checksum.
     pub(super) states: BTreeMap<Slot, (u32, Fragment)>,
+    /// The first indexes that compaction copies and migrations have recorded, by an entry's last slot.
+    pub(super) indexes: BTreeMap<Slot, u64>,
     pub(super) promised: Ballot,
     /// The highest commit index.
     pub(super) commit: Slot,
@@ -108,12 +110,15 @@ impl GroupFragments {
         } else if matches!(header.flags, BATCH | PART) {
             remains = Some(found);
         }
-        let [slot, ballot, origin, _, commit, ..] = header.numbers;
+        let [slot, ballot, origin, first_index, commit, ..] = header.numbers;
         let slot = Slot(slot);
         let ballot = Ballot::unpack(ballot);
         match header.kind {
             kind::ACCEPT | kind::LEARNED | kind::KEPT => {
                 scan.continues_from(Slot(slot.0.saturating_sub(1)));
+                if header.kind == kind::KEPT && first_index > 0 {
+                    self.indexes.insert(slot, first_index);
+                }
                 let vote = Vote { ballot, origin, fragment, remains };
                 let replaced = if header.kind == kind::ACCEPT {
                     scan.pending.insert(slot, vote)
@@ -133,6 +138,11 @@ impl GroupFragments {
                     scan.continues_from(state.slot);
                     self.states.entry(state.slot).or_insert((state.chain, fragment));
                 }
+            }
+            kind::READABLE if is_intact => {
+                let runs = readable_runs(body).into_iter().flatten();
+                let by_last_slot = runs.map(|(first, slots, index)| (Slot((first.0 + slots).saturating_sub(1)), index));
+                return self.indexes.extend(by_last_slot);
             }
             kind::ARRIVAL => return self.keep_votes(std::mem::take(scan).pending),
             kind::PROMISE | kind::CHOSEN => {}

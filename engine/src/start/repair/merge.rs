@@ -2,18 +2,19 @@
 //!
 //! A *run* begins at an apply state, and takes each slot from any WAL that has an intact copy. It ends at a slot that
 //! none has. For a state machine, the latest run that can rebuild it becomes the log. A group without checkpoints keeps
-//! all runs, and the slots between them stay damaged, so that readers get errors there.
+//! the other runs as its [prefix](super::prefix), and the slots between them stay damaged, so that readers get errors there.
 //!
 //! Invariant: a value is in a run's chosen prefix only if a commit index or a later chained checksum confirms it.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 use synod_core::{Body, Slot};
 
 use super::RepairError;
 use super::copy::is_placeholder;
-use super::fragments::{FoundValue, Fragments, GroupFragments};
+use super::fragments::{FoundValue, Fragment, Fragments, GroupFragments};
 use super::plan::{MERGED, ReplicaState};
+use super::prefix::{Joined, Stretch, join};
 use super::survey::{FoundCheckpoint, FoundGroup, value_in};
 use crate::api::groups::catalog_number;
 use crate::api::outcome::{GroupId, NodeId};
@@ -44,29 +45,57 @@ struct Run {
     lost: Vec<Range<u64>>,
 }
 
-/// The runs before the last one, with the holes between them.
-#[derive(Default)]
-struct EarlierRuns {
-    /// The slot after which the first run begins.
-    start: Option<Slot>,
-    readable: Vec<(Slot, u64, u64)>,
-    holes: Vec<RangeInclusive<Slot>>,
-    lost: Vec<Range<u64>>,
-}
+impl Run {
+    fn has_entries(&self) -> bool {
+        self.confirmed.next_index > self.base.next_index
+    }
 
-impl EarlierRuns {
-    /// Adds the confirmed slots of a run, and the hole from there up to the state `next`.
-    fn add(&mut self, run: Run, next: &ApplyState) {
-        let end = run.confirmed.at_entry_boundary();
-        self.start.get_or_insert(run.base.slot);
-        self.readable.extend(run.readable.into_iter().filter(|(_, _, index)| *index < end.next_index));
-        self.lost.extend(run.lost.into_iter().filter(|lost| lost.start < end.next_index));
-        self.holes.push(end.slot.next()..=next.slot);
-        if end.next_index < next.next_index {
-            self.readable.push((end.slot.next(), 1, end.next_index));
-            self.lost.push(end.next_index..next.next_index);
+    /// The confirmed slots, without the first parts of a large entry.
+    fn into_stretch(mut self) -> Stretch {
+        let end = self.confirmed.at_entry_boundary();
+        self.readable.retain(|(_, _, index)| *index < end.next_index);
+        self.lost.retain(|lost| lost.start < end.next_index);
+        Stretch {
+            after: self.base.slot,
+            last: end.slot,
+            indexes: self.base.next_index..end.next_index,
+            readable: self.readable,
+            lost: self.lost,
+            start: Some(self.base),
         }
     }
+}
+
+/// What becomes of a log at a slot without an intact copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AtDamage {
+    /// It keeps the entries on both sides.
+    Pass,
+    /// It ends.
+    End,
+    /// It keeps the latest run that can rebuild a state machine.
+    Choose,
+}
+
+/// What the survivors know of a group besides its records.
+#[derive(Clone, Copy)]
+pub(super) struct Circumstances {
+    pub(super) at_damage: AtDamage,
+    /// Some replica begins after damage, so a late start is no sign of a trim.
+    pub(super) has_sole_copy: bool,
+    /// The highest index before which a survivor was told to trim.
+    pub(super) trim_index: u64,
+}
+
+/// The runs that make up a log.
+struct Selection {
+    earlier: Vec<Run>,
+    /// The run that the repaired node replays.
+    best: Run,
+    /// See [`MergedLog::skipped`].
+    skipped: Option<Slot>,
+    /// No slot up to this one is kept.
+    from_slot: Slot,
 }
 
 struct Sources<'a> {
@@ -156,6 +185,89 @@ impl Sources<'_> {
             self.checkpoints.iter().any(|found| (run.base.slot..=run.last).contains(&found.state.slot));
         run.confirmed.next_index > 1 && (run.base.next_index == 1 || has_checkpoint)
     }
+
+    /// Finds all runs, and selects those of the log. Some WAL holds none of the slots up to `trimmed`.
+    fn select(&self, id: GroupId, trimmed: Slot, circumstances: Circumstances) -> Result<Selection, RepairError> {
+        let Circumstances { at_damage, has_sole_copy, trim_index } = circumstances;
+        let first = self.run_from(ApplyState::default(), None)?;
+        let mut later = Vec::<Run>::new();
+        while let Some(run) = self.run_after(later.last().unwrap_or(&first).last)? {
+            later.push(run);
+        }
+        let released_index = trim_index.max(later.last().map_or(0, |run| run.confirmed.control().first_index()));
+        let mut selection = Selection { earlier: Vec::new(), best: first, skipped: None, from_slot: Slot::ZERO };
+        for run in later {
+            let Selection { earlier, best, skipped, from_slot } = &mut selection;
+            // The end of a lagging replica's log is no damage.
+            let is_lagging = best.last < trimmed && !has_sole_copy;
+            // A log that begins later may have lost its start, unless it was told to delete those entries.
+            let is_released = best.last < trimmed && run.base.slot <= trimmed && run.base.next_index <= released_index;
+            let has_entries = best.has_entries() || !earlier.is_empty();
+            // A catalog's apply state is all its state.
+            let is_whole = catalog_number(id).is_some() || self.rebuilds_state(&run);
+            if is_released {
+                earlier.clear();
+                *from_slot = best.last;
+                *best = run;
+            } else if at_damage == AtDamage::Pass && has_entries {
+                earlier.push(std::mem::replace(best, run));
+            } else if at_damage == AtDamage::End && has_entries && !is_lagging {
+                break;
+            } else if is_whole || is_lagging || !self.rebuilds_state(best) {
+                if best.last > best.base.slot {
+                    *skipped = Some(best.last.next());
+                }
+                *best = run;
+            }
+        }
+        Ok(selection)
+    }
+
+    /// Joins the slots after `from_slot` up to `base`: those of the `earlier` runs, and those with recorded indexes.
+    fn prefix(&self, from_slot: Slot, earlier: Vec<Run>, base: &ApplyState) -> Result<Joined, RepairError> {
+        let mut stretches = Vec::new();
+        let mut end = from_slot;
+        for stretch in earlier.into_iter().map(Run::into_stretch) {
+            stretches.extend(self.indexed_batches(end, stretch.after)?);
+            end = stretch.last;
+            stretches.push(stretch);
+        }
+        stretches.extend(self.indexed_batches(end, base.slot)?);
+        Ok(join(stretches, base, self.passes_damage, |slot| self.chosen_record(slot).is_some()))
+    }
+
+    /// The batches after slot `after` up to `to` that need no replay, because their indexes are recorded.
+    fn indexed_batches(&self, after: Slot, to: Slot) -> Result<Vec<Stretch>, RepairError> {
+        let mut read = self.all.reader();
+        let mut stretches = Vec::new();
+        for (&last, &first_index) in self.group.indexes.range(after.next()..).take_while(|(last, _)| **last <= to) {
+            let Some(fragment) = self.chosen_record(last) else { continue };
+            let (header, body) = read(fragment)?;
+            let Body::Batch(batch) = value_in(&header, &body, last)?.body else { continue };
+            let slot_count = batch.header().slots();
+            let before = Slot(last.0.saturating_sub(slot_count));
+            let slots = || (before.0 + 1..=last.0).map(Slot);
+            if before < after || slots().any(|slot| self.chosen_record(slot).is_none()) {
+                continue;
+            }
+            let indexes = first_index..first_index + u64::from(batch.header().entries);
+            let is_intact = slots().all(|slot| self.group.value(slot).is_some());
+            let lost = if is_intact { Vec::new() } else { vec![indexes.clone()] };
+            let readable = vec![(before.next(), slot_count, first_index)];
+            stretches.push(Stretch { after: before, last, indexes, readable, lost, start: None });
+        }
+        Ok(stretches)
+    }
+
+    /// The record of a slot's chosen value. It may be damaged if the log passes damage, but is no earlier repair's hole.
+    fn chosen_record(&self, slot: Slot) -> Option<&Fragment> {
+        if let Some(FoundValue { fragment, is_chosen }) = self.group.value(slot) {
+            return is_chosen.then_some(fragment);
+        }
+        let remains = self.group.remains(slot).filter(|_| self.passes_damage)?;
+        let (header, body) = self.all.reader()(remains).ok()?;
+        (!is_placeholder(&value_in(&header, &body, slot).ok()?)).then_some(remains)
+    }
 }
 
 /// Merges a group's log. `replicas` are its logs in the survivors' current WALs, each up to the first damage.
@@ -165,36 +277,16 @@ pub(super) fn merge(
     uid: u128,
     replicas: &[&FoundGroup],
     checkpoints: &[FoundCheckpoint],
-    passes_damage: bool,
+    circumstances: Circumstances,
 ) -> Result<MergedLog, RepairError> {
     let none = GroupFragments::default();
     let group = all.groups.get(&uid).unwrap_or(&none);
+    let passes_damage = circumstances.at_damage == AtDamage::Pass;
     let sources = Sources { all, group, checkpoints, passes_damage };
-    let mut best = sources.run_from(ApplyState::default(), None)?;
-    let mut end = best.last;
-    let mut skipped = None;
-    // The end of a lagging replica's log is no damage.
     let trimmed = replicas.iter().map(|replica| replica.evidence.gone).fold(group.trimmed, Slot::max);
-    let mut earlier = EarlierRuns::default();
-    while let Some(run) = sources.run_after(end)? {
-        end = run.last;
-        let has_entries = best.confirmed.next_index > best.base.next_index || earlier.start.is_some();
-        // A log that begins later may have lost its start instead of trimming it, so the earlier entries are kept.
-        if passes_damage && has_entries {
-            let next = run.base.clone();
-            earlier.add(std::mem::replace(&mut best, run), &next);
-            continue;
-        }
-        // A catalog's apply state is all its state.
-        let is_whole = catalog_number(id).is_some() || sources.rebuilds_state(&run);
-        if is_whole || best.last < trimmed || !sources.rebuilds_state(&best) {
-            if best.last > best.base.slot {
-                skipped = Some(best.last.next());
-            }
-            best = run;
-        }
-    }
+    let Selection { earlier, best, skipped, from_slot } = sources.select(id, trimmed, circumstances)?;
     let Run { base, confirmed: apply, last, from, lost, .. } = best;
+    let joined = sources.prefix(from_slot, earlier, &base)?;
     let mut read = all.reader();
     let mut accepted = Vec::new();
     for slot in (apply.slot.0 + 1..=last.0).map(Slot) {
@@ -203,23 +295,12 @@ pub(super) fn merge(
         // At this ballot the plan prefers the value to every single replica's.
         accepted.push((group.promised, value_in(&header, &body, slot)?));
     }
-    // A group that has migrated between shards has entries before its first apply state.
-    let is_chosen = |slot| group.value(Slot(slot)).is_some_and(|value| value.is_chosen);
-    let earliest = replicas
-        .iter()
-        .filter(|replica| replica.base.slot == base.slot && (replica.evidence.gone.0 + 1..=base.slot.0).all(is_chosen))
-        .min_by_key(|replica| replica.evidence.gone);
-    let (gone, readable) = match (earlier.start, earliest) {
-        (Some(start), _) => (start, earlier.readable),
-        (None, Some(replica)) => (replica.evidence.gone, replica.readable.clone()),
-        (None, None) => (base.slot, Vec::new()),
-    };
     let evidence = ReplicaState {
         replica: MERGED,
         sound: false,
         promised: group.promised,
         configuration: apply.configuration.clone().unwrap_or_default(),
-        gone,
+        gone: joined.gone,
         chosen: apply.slot,
         told: group.commit.max(apply.slot),
         accepted,
@@ -230,6 +311,6 @@ pub(super) fn merge(
             requests.insert_page(page);
         }
     }
-    let group = FoundGroup { id, uid, stay: 0, evidence, base, readable, apply, requests, holes: earlier.holes };
-    Ok(MergedLog { group, from, skipped, lost: [earlier.lost, lost].concat() })
+    let group = FoundGroup { id, uid, stay: 0, evidence, base, prefix: joined.prefix, apply, requests };
+    Ok(MergedLog { group, from, skipped, lost: [joined.lost, lost].concat() })
 }

@@ -1,14 +1,14 @@
 //! Plans each group's repair from all sources: the survivors' WALs, those that they have set aside, and checkpoints.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;
 
-use synod_core::ReplicaId;
+use synod_core::{ReplicaId, Slot};
 use synod_wal::recover::Expect;
 
 use super::fragments::Fragments;
-use super::merge::merge;
+use super::merge::{AtDamage, Circumstances, merge};
 use super::plan::{Plan, plan};
 use super::set_aside::log_files;
 use super::survey::{FoundCheckpoint, FoundGroup, SourceGroup, Survivor, look_at_checkpoints};
@@ -19,6 +19,7 @@ use crate::api::outcome::NodeId;
 use crate::checkpoint::store::Store;
 use crate::config::Config;
 use crate::data_dir::meta::{self, MetaV8};
+use crate::data_dir::superblock::SuperblockFile;
 use crate::state::apply::ApplyState;
 use crate::state::payload::Payload;
 
@@ -51,6 +52,8 @@ pub(super) struct Sources {
     /// The nodes of which a damaged or set-aside WAL is used.
     damaged: Vec<NodeId>,
     ends_at_damage: bool,
+    /// By uid, the highest index before which a survivor was told to trim.
+    trims: BTreeMap<u128, u64>,
     /// The uids of the groups with a sole copy: their intact logs may begin after damage.
     pub(super) with_sole_copy: BTreeSet<u128>,
 }
@@ -64,6 +67,12 @@ impl Sources {
                 sources.add(meta, log.dir.clone(), Some(expect(shard, meta.logs[shard].log)))?;
                 if log.damage.is_some() {
                     sources.damaged.push(meta.node);
+                }
+                // Without the superblock, trimmed entries may only be reported as lost.
+                let superblock = SuperblockFile::new(&meta::era_dir(path, meta.era), shard).read().unwrap_or_default();
+                for (uid, before) in superblock.trims {
+                    let highest = sources.trims.entry(uid).or_default();
+                    *highest = before.max(*highest);
                 }
             }
             // The node may have had more shards when it set a WAL aside.
@@ -135,15 +144,30 @@ impl Sources {
         // A checkpoint shows that the group has a state machine, which cannot apply a log with holes.
         let has_machine = !checkpoints.is_empty() || has_lost_checkpoint;
         let is_plain = catalog_number(subject.id).is_none() && !has_machine && !subject.ending;
-        let has_damage = !self.damaged.is_empty() || self.with_sole_copy.contains(&uid);
-        let passes_damage = is_plain && !self.ends_at_damage && has_damage;
-        let mut merged = merge(&self.fragments, subject.id, uid, &logs, &checkpoints, passes_damage)?;
+        let has_sole_copy = self.with_sole_copy.contains(&uid);
+        let at_damage = if !is_plain || self.damaged.is_empty() && !has_sole_copy {
+            AtDamage::Choose
+        } else if self.ends_at_damage {
+            AtDamage::End
+        } else {
+            AtDamage::Pass
+        };
+        let trim_index = self.trims.get(&uid).copied().unwrap_or(0);
+        let circumstances = Circumstances { at_damage, has_sole_copy, trim_index };
+        let mut merged = merge(&self.fragments, subject.id, uid, &logs, &checkpoints, circumstances)?;
         if self.damaged.is_empty() {
             // The plan sees all votes, and knows which of them count.
             merged.group.evidence.accepted.clear();
         }
         logs.push(&merged.group);
-        let evidence = Vec::from_iter(logs.iter().map(|log| log.evidence.clone()));
+        let mut evidence = Vec::from_iter(logs.iter().map(|log| log.evidence.clone()));
+        if at_damage == AtDamage::End {
+            // The plan would prefer a replica that begins after the damage.
+            for short in evidence.iter_mut().filter(|state| state.gone > merged.group.evidence.chosen) {
+                short.chosen = Slot::ZERO;
+                short.accepted.clear();
+            }
+        }
         let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
         let base = logs[plan.base];
         let survivor = survivors.get(plan.base);

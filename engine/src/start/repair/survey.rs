@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::fs::File;
 use std::io;
-use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +16,7 @@ use synod_wal::segment_name;
 
 use super::RepairError;
 use super::plan::ReplicaState;
+use super::prefix::Prefix;
 use crate::api::groups::{catalog_group, catalog_number, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::{GroupId, NodeId};
@@ -115,13 +115,11 @@ pub(crate) struct FoundGroup {
     pub(crate) evidence: ReplicaState<Payload>,
     /// The apply state after the trimmed slots; for a migrated group, after the slots that migrated with it.
     pub(crate) base: ApplyState,
-    /// The still readable ranges of the slots that migrated with the group: first slot, slot count, first index.
-    pub(crate) readable: Vec<(Slot, u64, u64)>,
+    /// The slots up to `base` that are still readable.
+    pub(crate) prefix: Prefix,
     /// The apply state after the chosen slots.
     pub(crate) apply: ApplyState,
     pub(crate) requests: RequestTable,
-    /// The slots of a merged log that no WAL has a record for, or whose entries' indexes are unknown.
-    pub(crate) holes: Vec<RangeInclusive<Slot>>,
 }
 
 /// An intact checkpoint.
@@ -385,10 +383,9 @@ impl Replay {
             stay: found.incarnation,
             evidence,
             base,
-            readable,
+            prefix: Prefix { readable, ..Prefix::default() },
             apply: found.apply,
             requests: found.requests,
-            holes: Vec::new(),
         }
     }
 }
@@ -430,12 +427,12 @@ impl FoundGroup {
         let base = ApplyState::default();
         let apply = ApplyState::default();
         let requests = RequestTable::default();
-        Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply, requests, holes: Vec::new() }
+        Self { id, uid, stay: 0, evidence, base, prefix: Prefix::default(), apply, requests }
     }
 
     /// The first index in the log.
     pub(super) fn first_index(&self) -> u64 {
-        self.readable.first().map_or(self.base.next_index, |(_, _, index)| *index)
+        self.prefix.readable.first().map_or(self.base.next_index, |(_, _, index)| *index)
     }
 }
 

@@ -358,7 +358,7 @@ fn a_group_that_came_from_another_shard_keeps_its_entries() {
     let survivor = room.repaired();
     let log = &survivor.shards[0];
     let found = log.group(room.into.group_uid(1));
-    assert_eq!((found.evidence.gone, found.readable.len()), (Slot(2), 2));
+    assert_eq!((found.evidence.gone, found.prefix.readable.len()), (Slot(2), 2));
     let mut reader = survey::RecordReader::new(&log.dir);
     for (slot, bytes) in [(3, b"entry" as &[u8]), (4, b"entry"), (5, b"behind")] {
         let (_, body) = reader.read(log.index.get(found.uid, slot).unwrap().record()).unwrap();

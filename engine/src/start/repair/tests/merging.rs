@@ -95,7 +95,7 @@ fn a_vote_before_damage_is_chosen_only_if_a_checksum_confirms_it() {
         assert_eq!((finding.chosen, finding.lost + finding.kept as u64), expected);
         // Otherwise the log goes on after the unconfirmed votes, which are lost.
         let repair = examine(&room, &[]);
-        let holes = &repair.groups[0].merged.as_ref().unwrap().holes;
+        let holes = &repair.groups[0].merged.as_ref().unwrap().prefix.holes;
         assert_eq!(holes.iter().any(|hole| hole.contains(&Slot(3))), expected.1 > 0);
     }
 }
@@ -127,5 +127,56 @@ fn a_lagging_log_is_kept_beside_a_damaged_one_that_begins_later() {
     spoil(&other, 5, erase);
     let repair = examine(&room, &[other]);
     assert_eq!((repair.findings()[0].gone, repair.findings()[0].chosen), (0, SLOTS));
-    assert_eq!(repair.groups[0].merged.as_ref().unwrap().holes, [Slot(4)..=Slot(5)]);
+    assert_eq!(repair.groups[0].merged.as_ref().unwrap().prefix.holes, [Slot(4)..=Slot(5)]);
+}
+
+/// The first index of group 1's merged log, and its holes.
+fn merged_shape(repair: &Repair) -> (u64, Vec<std::ops::RangeInclusive<Slot>>) {
+    let merged = repair.groups[0].merged.as_ref().unwrap();
+    (merged.first_index(), merged.prefix.holes.clone())
+}
+
+/// Examines the repaired directory for a second repair.
+fn examine_again(room: &Room) -> Repair {
+    // As the node's first start would.
+    drop(DataDir::open(&room.into.dir, NEW_CLUSTER, 2, GROUPS, 0, false).unwrap());
+    Repair::examine(&room.into, &RepairOptions { damaged_too: true, ..RepairOptions::default() }).unwrap()
+}
+
+#[test]
+fn a_second_repair_keeps_a_trimmed_start_and_the_entries_between_holes() {
+    let room = Room::with_log(|writer, config| {
+        for (start, end) in [(2, 4), (6, 8), (10, 12)] {
+            push_summary(writer, config.group_uid(1), state_at(start));
+            push_pages(writer, config, chosen(start + 1..=end));
+        }
+    });
+    // A frame after the first values.
+    spoil(&room.config, 5, erase);
+    let repair = examine(&room, &[]);
+    let shape = (2, vec![Slot(5)..=Slot(6), Slot(9)..=Slot(10)]);
+    assert_eq!(merged_shape(&repair), shape);
+    repair.carry_out(&room.into, &note()).unwrap();
+    assert_eq!(merged_shape(&examine_again(&room)), shape);
+}
+
+#[test]
+fn a_migrated_log_keeps_the_entries_on_both_sides_of_damage_before_its_first_state() {
+    for (damage, holes) in [(erase as fn(&mut [u8]), vec![Slot(4)..=Slot(4)]), (flip, Vec::new())] {
+        let room = Room::with_log(|writer, config| {
+            let uid = config.group_uid(1);
+            writer.push(&arrival_header(uid, 5), &[]).unwrap();
+            push_summary(writer, uid, state_at(6));
+            push_pages(writer, config, (3..=6).map(|slot| (6, accept(slot, 3, value(slot)).1)));
+            let (header, body) = readable_record(uid, Slot(2), &[3, 4, 5, 6].map(|slot| (Slot(slot), 1, slot - 1)));
+            writer.push(&header, &body).unwrap();
+            push_pages(writer, config, chosen(7..=SLOTS));
+        });
+        spoil(&room.config, 2, damage);
+        let repair = examine(&room, &[]);
+        assert_eq!(merged_shape(&repair), (2, holes.clone()));
+        assert!(repair.warnings().concat().contains("1 entries of group 1 are lost, with the indexes 3 to 3"));
+        repair.carry_out(&room.into, &note()).unwrap();
+        assert_eq!(merged_shape(&examine_again(&room)), (2, holes));
+    }
 }
