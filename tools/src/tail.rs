@@ -110,13 +110,9 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Some(timeout) => find_end(&mut client, (node, group), timeout)?,
         None => u64::MAX,
     };
-    if let Ok(Some(log)) = client.log(node, group, RESPONSE_TIMEOUT.0)
-        && let Some((holder, before)) = log.sole_copy
-        && holder != node
-        && before <= log.first_index
-        && args.from.is_none_or(|from| from < before)
-    {
-        complain(format_args!("the entries of group {group} before index {before} are only on node {holder}"));
+    // A new reader begins at the node's first entry, and so gets no error.
+    if args.reader.is_some() && args.from.is_none() {
+        never_copied(&mut client, (node, group), 1).iter().for_each(complain);
     }
     let mut output = Output::new()?;
     let mut copier = Copier::new(&mut client, (node, group), end, timeout);
@@ -131,6 +127,24 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let copied = copier.copy(from, &output);
     output.drain();
     copied.and(updater.finish())
+}
+
+/// Says why a node lacks an entry that nobody trimmed: its log began after another node's damage.
+fn never_copied(client: &mut Client, (node, group): (NodeId, GroupId), index: u64) -> Option<String> {
+    let log = client.log(node, group, RESPONSE_TIMEOUT.0).ok()??;
+    let (holder, before) = log.sole_copy.filter(|(_, before)| index < *before && *before <= log.first_index)?;
+    let has_lost_them = |client: &mut Client| {
+        client.log(holder, group, RESPONSE_TIMEOUT.0).ok().flatten().is_some_and(|log| before <= log.first_index)
+    };
+    Some(if has_lost_them(client) {
+        format!(
+            "node {holder} has lost its sole copy of the entries of group {group} before index {before}: see `synod status`"
+        )
+    } else {
+        format!(
+            "the entries of group {group} before index {before} are only on node {holder}: read them with `--node {holder}`"
+        )
+    })
 }
 
 fn optional_with_archive(cluster: clap::Arg) -> clap::Arg {
@@ -367,6 +381,9 @@ impl<'a> Copier<'a> {
             }
             ClientError::Failed(_) => Stall::Refused,
             ClientError::Trimmed { first_index, .. } => {
+                if let Some(reason) = never_copied(self.client, (self.node, self.group), next) {
+                    return Err(ToolError::Failed(format!("entry {next} cannot be read: {reason}")));
+                }
                 return Err(ToolError::Failed(match &self.reader {
                     None => format!("{error}; read the remaining entries with `--from {first_index}`"),
                     Some(name) => format!(

@@ -239,7 +239,10 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
         let (_, remedy) = advice.split_once("`synod trim").unwrap();
         Some(format!("trim{}", remedy.split('`').next().unwrap()))
     });
-    assert!(text(command("tail --node 1 --group 1 --until-end")).contains("are only on node 2"));
+    for flags in ["", " --reader billing"] {
+        let refusal = text(command(&format!("tail --node 1 --group 1 --until-end{flags}")));
+        assert!(refusal.contains("are only on node 2") && !refusal.contains("trimmed"), "{refusal}");
+    }
     let export = format!("export --group 1 --out {}", arg(&file.with_file_name("all.export")));
     command(&export).check_failure(&["only node 2 has the entries", "synod trim"]);
     command(&format!("{export} --node 1")).check_failure(&["only node 2 has the entries", "`--from 5`"]);
@@ -310,6 +313,23 @@ fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
     wait_intact(&cluster);
     cluster.run(shrink).success();
     cluster.check_tails_at(&[1, 2], 1, &expected);
+}
+
+#[test]
+fn a_repair_that_ends_at_damage_does_not_prefer_a_replica_that_begins_after_it() {
+    let mut cluster = TestCluster::start_with(3, 1, 1, |config| config.keep = Retention::UntilTrimmed);
+    cluster.run("group place --group 1 --nodes 2").success();
+    append_nine_lines(&cluster);
+    cluster.stop(2);
+    let (segment, mut bytes, at) = find_in_segments(&cluster.node_dir(2).join("shard-0"), b"line number 4");
+    bytes[at] ^= 1;
+    fs::write(segment, bytes).unwrap();
+    cluster.serve(2);
+    cluster.run("group place --group 1 --nodes 2,1 --timeout 120").success();
+    (1..=3).for_each(|node| cluster.stop(node));
+
+    let (_, _node, file) = repair_node_2(&cluster, &["--end-at-damage", "--with", arg(&cluster.node_dir(1))]);
+    assert_eq!(tail_of_node_2(&file, &[]).success(), b"line number 1\nline number 2\nline number 3\n");
 }
 
 #[test]

@@ -140,9 +140,15 @@ impl Group {
             ));
         }
         let end = if pin.until_ns.is_some() { "unpin it" } else { "drop it (`synod reader drop`)" };
-        Some(format!(
-            "a reader named {name:?} has pinned the log of group {id} from index {index} on: {end}, or trim up to there"
-        ))
+        let pinned = format!("a reader named {name:?} has pinned the log of group {id} from index {index} on");
+        // A program may read at its own pace on each node, so the other replicas' cursor does not replace this one.
+        if let Some(elsewhere) = retention.pins.shared.get(name).index.filter(|elsewhere| *elsewhere > index) {
+            return Some(format!(
+                "{pinned}. On another node it is at index {elsewhere}: if this node has missed that, run the reader once \
+                 more. Otherwise {end}, or trim up to index {index}"
+            ));
+        }
+        Some(format!("{pinned}: {end}, or trim up to there"))
     }
 
     /// The indexes from which readers need the log.
