@@ -34,6 +34,7 @@ every catalog (`synod help member` explains catalogs).
      synod serve --config new-1.toml
      synod member add --cluster new-cluster.toml --group 1 --node 1
      synod member add --cluster new-cluster.toml --directory 0 --node 1
+   Archiving and truncation wait until each lost node is replaced, or forgotten with `synod member forget`.
 
 4. Give all clients the new cluster file.
 
@@ -54,8 +55,8 @@ With --damaged-too, a log without checkpoints keeps the entries on both sides of
 Readers get an error at a lost entry, until \
 `synod trim` gives it up. Named readers keep their places.
 
-The repair copies logs and checkpoints, but not a state machine's own storage. Step 1 names each group whose data you \
-must copy from another node.
+The repair copies logs and checkpoints, but not a state machine's own storage. Give the repaired node the survivor's, \
+unless step 1 names another node for a group.
 
 DIR/repairs.jsonl records the repair, and the repaired node logs a warning at every start.
 
@@ -202,7 +203,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             warn(&repair.warnings()[warnings.len()..]);
             say(format_args!(
                 "Node {} is the only voter of cluster {}, in {}. Start it, add the other nodes, and make them voters \
-                 (`synod help repair`, step 3). Never start a node on an old data directory again.\n",
+                 (`synod help repair`, step 3). Never start a node on an old data directory again. If a state machine \
+                 has storage of its own, keep it: the repaired node needs it.\n",
                 into.node,
                 into.cluster,
                 into.dir.display()

@@ -121,7 +121,7 @@ impl Shard {
             Some(Ok(_)) => AdminReply::Done,
             Some(Err(_)) => AdminReply::Exists { is_foreign: true },
             None if outdated_replica(&self.groups[idx], &self.peers).is_some() => {
-                retry("some node must be started or upgraded")
+                retry("some node must be started, upgraded, or forgotten (`synod member forget`)")
             }
             None => {
                 self.queue_claim(idx, command);

@@ -286,7 +286,8 @@ pub(super) fn outdated_replica(group: &Group, peers: &Peers) -> Option<LogOutcom
     }
     let node = node_with(None)?;
     Some(LogOutcome::retry(format_args!(
-        "a group's first log command must know the release of node {node}: start that node"
+        "a group's first log command must know the release of node {node}: start that node or its replacement, or \
+         `synod member forget` it"
     )))
 }
 

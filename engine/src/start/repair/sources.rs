@@ -186,7 +186,7 @@ impl Sources {
         let name = name_of(subject.id);
         let first = base.first_index();
         let has_entries = catalog_number(subject.id).is_none() && !subject.ending;
-        if has_entries && !self.damaged.is_empty() && first > 1 {
+        if has_entries && !self.damaged.is_empty() && first > trim_index.max(1) {
             self.warnings.push(match merged.skipped {
                 Some(slot) => {
                     format!("no WAL has an intact copy of slot {slot} of {name}: its log begins at index {first}")
@@ -202,8 +202,8 @@ impl Sources {
         }
         let checkpoint = checkpoints.into_iter().max_by_key(|checkpoint| checkpoint.state.slot);
         let is_covered = checkpoint.as_ref().map_or(1, |checkpoint| checkpoint.state.next_index) >= first;
-        // This node has trimmed only the entries that its own state machine or checkpoint held.
-        let is_in_doubt = first > logs[0].first_index() || has_lost_checkpoint;
+        // Without a checkpoint, nothing shows whether this node's own trims were those of a plain log.
+        let is_in_doubt = first > logs[0].first_index() || has_machine;
         let missing_state = if has_entries && !is_covered && is_in_doubt {
             Some(format!(
                 "the entries of {name} up to index {0} are in no log and no checkpoint. If the group has a state machine, it \
