@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use synod::client::log_requests::LogInfo;
 use synod::client::{Client, ClientError, Connector};
-use synod::{CommittedEntries, Consistency, GroupId, NodeId};
+use synod::{CommittedEntries, Consistency, ErrorKind, GroupId, NodeId};
 
 use super::pin::LogPin;
 use crate::clients::Clients;
@@ -165,8 +165,8 @@ impl Log {
         let start = Instant::now();
         self.waiting.update(true, true);
         loop {
-            let mut trimmed = 0;
-            let mut last = None;
+            let mut lacking = 0;
+            let mut last = None::<ClientError>;
             for _ in 0..self.nodes.len() {
                 match request(&mut self.client, self.nodes[0].0, self.group) {
                     Ok(response) => {
@@ -174,15 +174,16 @@ impl Log {
                         return Ok(response);
                     }
                     Err(error) => {
-                        trimmed += usize::from(matches!(error, ClientError::Trimmed { .. }));
-                        last = Some(error);
+                        lacking += usize::from(matches!(error.kind(), ErrorKind::Trimmed | ErrorKind::Damaged));
+                        // Damage explains a failure better than another node's absence.
+                        last = last.filter(|earlier| earlier.kind() == ErrorKind::Damaged).or(Some(error));
                     }
                 }
                 self.nodes.rotate_left(1);
             }
-            // Retrying is pointless if all nodes have trimmed the entry.
+            // Retrying is pointless if all nodes have trimmed or lost the entry.
             if let Some(error) = last
-                && (trimmed == self.nodes.len() || RETRY_TIMEOUT < start.elapsed())
+                && (lacking == self.nodes.len() || RETRY_TIMEOUT < start.elapsed())
             {
                 return Err(error);
             }

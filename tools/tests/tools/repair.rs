@@ -197,6 +197,8 @@ fn a_repair_keeps_the_entries_on_both_sides_of_damage_and_the_readers() {
         assert!(!reader.status.success() && reader.stdout == b"line number 3\n", "{reader:?}");
         assert!(reader.stderr.contains("The next intact entry has index"), "{reader:?}");
         assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
+        let out = file.with_file_name("export");
+        check(&["export", "--cluster", arg(&file), "--group", "1", "--node", "2", "--out", arg(&out)], &["damaged"]);
         let place = ["group", "place", "--cluster", arg(&file), "--group", "1", "--nodes", "1"];
         check(&place, &["cannot leave node 2", "First place the group on node 2"]);
         check(&["member", "forget", "--cluster", arg(&file), "--node", "2"], &["cannot leave node 2"]);
