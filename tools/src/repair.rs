@@ -53,7 +53,9 @@ applied nothing beyond the index shown in step 1, or restore it.
 
 With --damaged-too, a log without checkpoints keeps the entries on both sides of the damage. \
 Readers get an error at a lost entry, until \
-`synod trim` gives it up. Named readers keep their places.
+`synod trim` gives it up. Named readers keep their places. A log with checkpoints ends at damage that no checkpoint \
+follows. For a state machine, choose by its own storage: if that has applied the damaged entries, add \
+--continue-after-damage; if it has not, or there is none, add --end-at-damage.
 
 The repair copies logs and checkpoints, but not a state machine's own storage. Give the repaired node the survivor's, \
 unless step 1 names another node for a group.
@@ -105,6 +107,9 @@ pub(crate) struct Args {
     /// End a log without checkpoints before its first lost entry, for a state machine that is rebuilt from the log
     #[arg(long, requires = "damaged_too")]
     end_at_damage: bool,
+    /// Keep the entries after damage that no checkpoint follows, for a state machine whose own storage is past it
+    #[arg(long, requires = "damaged_too")]
+    continue_after_damage: bool,
     /// Restore intact WALs that an older release set aside as "cut short"; creates no new cluster
     #[arg(long, conflicts_with_all = ["with", "group", "target", "damaged_too", "without_vote_too"])]
     bring_back: bool,
@@ -175,6 +180,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         damaged_too: args.damaged_too,
         without_vote_too: args.without_vote_too,
         end_at_damage: args.end_at_damage,
+        continue_after_damage: args.continue_after_damage,
     };
     let repair = Repair::examine(&config, &options)?;
     if let Some(group) = args.group.filter(|group| repair.findings().iter().all(|finding| finding.group != *group)) {
@@ -284,6 +290,7 @@ fn flags(text: &str) -> String {
     text.replace("`damaged_too`", "--damaged-too")
         .replace("`without_vote_too`", "--without-vote-too")
         .replace("`end_at_damage`", "--end-at-damage")
+        .replace("`continue_after_damage`", "--continue-after-damage")
 }
 
 impl From<RepairError> for ToolError {

@@ -95,7 +95,7 @@ pub enum DataDirError {
     /// The data directory was retired by a repair: its groups now run from another data directory.
     #[error(
         "{path} was repaired: {text}. It must not be started again, or there would be two histories. If the repaired \
-         node is lost as well, remove {path}/repaired"
+         node is lost as well, or you discard it to repair with other options, remove {path}/repaired"
     )]
     Repaired {
         /// The retired data directory.

@@ -100,6 +100,9 @@ pub struct RepairOptions {
     /// End a log without checkpoints before its first entry that has no intact copy. A state machine that is rebuilt
     /// from the log alone needs that. By default, the intact entries after the damage are kept.
     pub end_at_damage: bool,
+    /// Keep the entries after damage that no checkpoint follows, and leave out the group's checkpoints. A state machine
+    /// needs that if its own storage has applied the damaged entries. By default, such a log ends at the damage.
+    pub continue_after_damage: bool,
 }
 
 /// Audit information for the repair history.

@@ -52,6 +52,7 @@ pub(super) struct Sources {
     /// The nodes of which a damaged or set-aside WAL is used.
     damaged: Vec<NodeId>,
     ends_at_damage: bool,
+    continues_after_damage: bool,
     /// By uid, the highest index before which a survivor was told to trim.
     trims: BTreeMap<u128, u64>,
     /// The uids of the groups with a sole copy: their intact logs may begin after damage.
@@ -60,7 +61,11 @@ pub(super) struct Sources {
 
 impl Sources {
     pub(super) fn read(survivors: &[Survivor], config: &Config, options: &RepairOptions) -> Result<Self, RepairError> {
-        let mut sources = Self { ends_at_damage: options.end_at_damage, ..Self::default() };
+        let mut sources = Self {
+            ends_at_damage: options.end_at_damage,
+            continues_after_damage: options.continue_after_damage,
+            ..Self::default()
+        };
         for Survivor { path, meta, shards, .. } in survivors {
             let expect = |shard: usize, incarnation| Expect::new(shard as u32, incarnation, config.segment_mib * MIB);
             for (shard, log) in shards.iter().enumerate().filter(|(_, log)| log.dir.is_dir()) {
@@ -139,13 +144,14 @@ impl Sources {
     ) -> Result<(Planned, GroupFinding, ApplyState), RepairError> {
         let uid = subject.uid(config);
         let home = subject.home(config);
-        let GroupCheckpoints { intact: checkpoints, has_lost_checkpoint } = self.checkpoints(&subject, uid);
+        let GroupCheckpoints { intact: mut checkpoints, has_lost_checkpoint } = self.checkpoints(&subject, uid);
         let mut logs = Vec::from_iter(survivors.iter().map(|survivor| survivor.group(uid)));
         // A checkpoint shows that the group has a state machine, which cannot apply a log with holes.
         let has_machine = !checkpoints.is_empty() || has_lost_checkpoint;
-        let is_plain = catalog_number(subject.id).is_none() && !has_machine && !subject.ending;
+        let has_entries = catalog_number(subject.id).is_none() && !subject.ending;
         let has_sole_copy = self.with_sole_copy.contains(&uid);
-        let at_damage = if !is_plain || self.damaged.is_empty() && !has_sole_copy {
+        let may_have_holes = has_entries && (!self.damaged.is_empty() || has_sole_copy);
+        let at_damage = if has_machine || !may_have_holes {
             AtDamage::Choose
         } else if self.ends_at_damage {
             AtDamage::End
@@ -153,8 +159,29 @@ impl Sources {
             AtDamage::Pass
         };
         let trim_index = self.trims.get(&uid).copied().unwrap_or(0);
-        let circumstances = Circumstances { at_damage, has_sole_copy, trim_index };
-        let mut merged = merge(&self.fragments, subject.id, uid, &logs, &checkpoints, circumstances)?;
+        let merge_with = |at_damage| {
+            let circumstances = Circumstances { at_damage, has_sole_copy, trim_index };
+            merge(&self.fragments, subject.id, uid, &logs, &checkpoints, circumstances)
+        };
+        let name = name_of(subject.id);
+        let mut merged = merge_with(at_damage)?;
+        if has_machine && may_have_holes {
+            // Only the operator knows whether the state machine has storage of its own that is past the damage.
+            let continued = merge_with(AtDamage::Pass)?;
+            if continued.group.evidence.last() > merged.group.evidence.last() {
+                if self.continues_after_damage {
+                    merged = continued;
+                    // No replay leads from them to the log's end.
+                    checkpoints.clear();
+                } else {
+                    self.warnings.push(format!(
+                        "the log of {name} ends at its damage, because no checkpoint follows it: later entries are left \
+                         out, although they are intact. If its state machine has storage of its own that has applied \
+                         the damaged entries, keep them with `continue_after_damage`"
+                    ));
+                }
+            }
+        }
         if self.damaged.is_empty() {
             // The plan sees all votes, and knows which of them count.
             merged.group.evidence.accepted.clear();
@@ -183,9 +210,7 @@ impl Sources {
             finding.votes = true;
         }
 
-        let name = name_of(subject.id);
         let first = base.first_index();
-        let has_entries = catalog_number(subject.id).is_none() && !subject.ending;
         if has_entries && !self.damaged.is_empty() && first > trim_index.max(1) {
             self.warnings.push(match merged.skipped {
                 Some(slot) => {
@@ -197,8 +222,16 @@ impl Sources {
                 ),
             });
         }
-        if survivor.is_none() && !merged.lost.is_empty() {
-            self.warnings.push(lost_entries(&name, &merged.lost));
+        let lost = if survivor.is_none() { &merged.lost[..] } else { &[] };
+        if !lost.is_empty() {
+            self.warnings.push(lost_entries(&name, lost, has_machine));
+        }
+        if has_entries && lacks_requests(base, lost, &after.request_span()) {
+            self.warnings.push(format!(
+                "some request ids of {name} are lost. So that no retry is applied twice, the group accepts no call with \
+                 a request id, and cannot be archived, until it has run for `request_id_seconds` ({} s)",
+                config.request_id_seconds
+            ));
         }
         let checkpoint = checkpoints.into_iter().max_by_key(|checkpoint| checkpoint.state.slot);
         let is_covered = checkpoint.as_ref().map_or(1, |checkpoint| checkpoint.state.next_index) >= first;
@@ -219,7 +252,14 @@ impl Sources {
     }
 }
 
-fn lost_entries(name: &str, lost: &[Range<u64>]) -> String {
+/// Whether the request ids of some indexes in `span` are neither saved with the log's base nor in an intact entry.
+fn lacks_requests(log: &FoundGroup, lost: &[Range<u64>], span: &Range<u64>) -> bool {
+    let saved = span.start..log.base.request_span().end;
+    let is_needed = |lost: &Range<u64>| lost.start.max(span.start).max(saved.end) < lost.end.min(span.end);
+    lost.iter().any(is_needed) || (!saved.is_empty() && log.requests.first_missing(saved).is_some())
+}
+
+fn lost_entries(name: &str, lost: &[Range<u64>], has_checkpoints: bool) -> String {
     let count: u64 = lost.iter().map(|range| range.end - range.start).sum();
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for range in lost {
@@ -230,10 +270,12 @@ fn lost_entries(name: &str, lost: &[Range<u64>]) -> String {
     }
     let listed = Vec::from_iter(ranges.iter().map(|range| format!("{} to {}", range.start, range.end - 1))).join(", ");
     let end = lost[lost.len() - 1].end;
+    let remedy = if has_checkpoints { "leave out `continue_after_damage`" } else { "use `end_at_damage`" };
     format!(
         "{count} entries of {name} are lost, with the indexes {listed}: their records are damaged, or follow a gap that \
          hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed before \
          index {end}. New replicas begin there too, so save the earlier entries before this node leaves. A state \
-         machine cannot apply such a log: for one, use `end_at_damage`"
+         machine needs storage of its own that has applied index {}; for one that has less, {remedy}",
+        end - 1
     )
 }

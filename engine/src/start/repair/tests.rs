@@ -276,6 +276,20 @@ fn a_long_log_comes_over_whole_segments() {
     }
 }
 
+/// Writes a checkpoint of group 1, and returns its file.
+fn write_checkpoint(config: &Config, state: ApplyState) -> PathBuf {
+    let uid = config.group_uid(1);
+    let dir = meta::log_dir(&config.dir, 0).join("checkpoints");
+    fs::create_dir(&dir).unwrap();
+    let path = dir.join(own_file_name(uid, state.slot.0));
+    let mut file = File::create(&path).unwrap();
+    let mut out = |piece: &[u8]| io::Write::write_all(&mut file, piece);
+    let mut encoder = Encoder::new(&Head::new(CLUSTER, uid, state), &mut out).unwrap();
+    io::Write::write_all(&mut encoder, &[9; 100_000]).unwrap();
+    encoder.finish().unwrap();
+    path
+}
+
 /// The beginning of the log is gone; a checkpoint has its effects, and those of more than the log has.
 #[test]
 fn what_only_a_checkpoint_says_comes_over() {
@@ -285,21 +299,11 @@ fn what_only_a_checkpoint_says_comes_over() {
     for slot in 2..=6 {
         state.apply(Slot(slot), &batch(3, b"x"));
     }
-    let uid = room.config.group_uid(1);
-    let dir = meta::log_dir(&room.config.dir, 0).join("checkpoints");
-    fs::create_dir(&dir).unwrap();
-    let mut bytes = Vec::new();
-    let mut out = |piece: &[u8]| {
-        bytes.extend_from_slice(piece);
-        Ok(())
-    };
-    let mut encoder = Encoder::new(&Head::new(CLUSTER, uid, state), &mut out).unwrap();
-    io::Write::write_all(&mut encoder, &[9; 100_000]).unwrap();
-    encoder.finish().unwrap();
-    fs::write(dir.join(own_file_name(uid, 6)), &bytes).unwrap();
+    let file = write_checkpoint(&room.config, state);
     // A damaged checkpoint is left out.
+    let mut bytes = fs::read(&file).unwrap();
     bytes[4000] ^= 1;
-    fs::write(dir.join(own_file_name(uid, 9)), &bytes).unwrap();
+    fs::write(file.with_file_name(own_file_name(room.config.group_uid(1), 9)), &bytes).unwrap();
 
     let repair = room.examine();
     let finding = &repair.findings()[0];

@@ -56,7 +56,7 @@ fn examine(room: &Room, others: &[Config]) -> Repair {
     let with = others.iter().map(|other| other.dir.clone()).collect();
     Repair::examine(
         &room.config,
-        &RepairOptions { with, damaged_too: true, without_vote_too: true, end_at_damage: false },
+        &RepairOptions { with, damaged_too: true, without_vote_too: true, ..RepairOptions::default() },
     )
     .unwrap()
 }
@@ -97,6 +97,31 @@ fn a_vote_before_damage_is_chosen_only_if_a_checksum_confirms_it() {
         let repair = examine(&room, &[]);
         let holes = &repair.groups[0].merged.as_ref().unwrap().prefix.holes;
         assert_eq!(holes.iter().any(|hole| hole.contains(&Slot(3))), expected.1 > 0);
+    }
+}
+
+#[test]
+fn a_log_with_an_old_checkpoint_ends_at_damage_with_a_warning_or_continues_without_the_checkpoint() {
+    for damage in [erase, flip] {
+        let room = Room::with_log(|writer, config| {
+            push_pages(writer, config, chosen(1..=6));
+            push_summary(writer, config.group_uid(1), state_at(6));
+            push_pages(writer, config, chosen(7..=SLOTS));
+        });
+        write_checkpoint(&room.config, state_at(2));
+        spoil(&room.config, 4, damage);
+
+        let ended = examine(&room, &[]);
+        assert!(ended.findings()[0].chosen < 5 && ended.groups[0].checkpoint.is_some());
+        assert!(ended.warnings().concat().contains("keep them with `continue_after_damage`"));
+        drop(ended);
+
+        let options = RepairOptions { damaged_too: true, continue_after_damage: true, ..RepairOptions::default() };
+        let continued = Repair::examine(&room.config, &options).unwrap();
+        assert!(continued.groups[0].checkpoint.is_none());
+        assert!(continued.warnings().concat().contains("leave out `continue_after_damage`"));
+        continued.carry_out(&room.into, &note()).unwrap();
+        assert_eq!(examine_again(&room).findings()[0].index, SLOTS - 1);
     }
 }
 
