@@ -108,7 +108,7 @@ pub(crate) struct Args {
     #[arg(long, requires = "damaged_too")]
     end_at_damage: bool,
     /// Keep the entries after damage that no checkpoint follows, for a state machine whose own storage is past it
-    #[arg(long, requires = "damaged_too")]
+    #[arg(long, requires = "damaged_too", conflicts_with = "end_at_damage")]
     continue_after_damage: bool,
     /// Restore intact WALs that an older release set aside as "cut short"; creates no new cluster
     #[arg(long, conflicts_with_all = ["with", "group", "target", "damaged_too", "without_vote_too"])]

@@ -224,7 +224,7 @@ impl Sources {
         }
         let lost = if survivor.is_none() { &merged.lost[..] } else { &[] };
         if !lost.is_empty() {
-            self.warnings.push(lost_entries(&name, lost, has_machine));
+            self.warnings.push(lost_entries(&name, lost, from, has_machine));
         }
         if has_entries && lacks_requests(base, lost, &after.request_span()) {
             self.warnings.push(format!(
@@ -259,7 +259,7 @@ fn lacks_requests(log: &FoundGroup, lost: &[Range<u64>], span: &Range<u64>) -> b
     lost.iter().any(is_needed) || (!saved.is_empty() && log.requests.first_missing(saved).is_some())
 }
 
-fn lost_entries(name: &str, lost: &[Range<u64>], has_checkpoints: bool) -> String {
+fn lost_entries(name: &str, lost: &[Range<u64>], from: NodeId, has_checkpoints: bool) -> String {
     let count: u64 = lost.iter().map(|range| range.end - range.start).sum();
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for range in lost {
@@ -275,7 +275,8 @@ fn lost_entries(name: &str, lost: &[Range<u64>], has_checkpoints: bool) -> Strin
         "{count} entries of {name} are lost, with the indexes {listed}: their records are damaged, or follow a gap that \
          hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed before \
          index {end}. New replicas begin there too, so save the earlier entries before this node leaves. A state \
-         machine needs storage of its own that has applied index {}; for one that has less, {remedy}",
+         machine needs storage of its own that has applied index {}: try that of node {from}. If no survivor's has, \
+         {remedy}",
         end - 1
     )
 }

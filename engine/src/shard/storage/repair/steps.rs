@@ -6,7 +6,9 @@ use synod_wal::record::RecordHeader;
 use super::damage::GroupDamage;
 use super::fetch::other_voters;
 use super::{GroupRepair, RepairState};
+use crate::api::outcome::GroupId;
 use crate::codec::wire::{self, Incoming, REPAIR_REQUEST_BYTES, ValueFields, kind};
+use crate::protocol::texts::NO_GOOD_COPY;
 use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
 use crate::shard::storage::disk_reads::ReadPurpose;
@@ -117,11 +119,10 @@ impl Shard {
         match state {
             Some(RepairState::Pending) => {}
             // A dropped group has no voters either, but nobody needs its entries.
-            Some(state @ RepairState::Failed)
+            Some(RepairState::Failed)
                 if other_voters(group, cx).is_empty() && !group.replica.configuration().is_end() =>
             {
-                let error = storage.damage_error(state, group, index).expect("a failed repair is an error");
-                cx.fail(format!("group {} cannot be replayed: {error}", group.ids.id));
+                cx.fail(cannot_replay(group.ids.id, index));
             }
             Some(_) => group.checkpoints.needs_fetch = group.checkpoints.supported,
             None => {
@@ -241,4 +242,13 @@ impl Shard {
         }
         true
     }
+}
+
+/// The fatal error for a state machine that needs a lost entry. Unlike a reader, it gains nothing from a trim.
+fn cannot_replay(group: GroupId, index: u64) -> String {
+    format!(
+        "group {group} cannot be replayed: the WAL record of index {index} is damaged on this node, and {NO_GOOD_COPY}. \
+         Restore the segment file from a backup, or give the state machine data that is past the damage, from another \
+         node. To give up the entries from there on, run `synod repair --damaged-too --end-at-damage`"
+    )
 }
