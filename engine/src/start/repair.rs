@@ -300,9 +300,12 @@ impl Repair {
         // A group that is being dropped need not be complete.
         let kept = || self.findings.iter().filter(|finding| !finding.ending);
         if kept().all(|finding| finding.quorum) {
-            return Some(
-                "in every group these replicas are a quorum of the voters: nothing is lost, so start them again".into(),
-            );
+            let advice = if self.groups.iter().any(|planned| planned.missing_state.is_some()) {
+                "start them again, and if a state machine then cannot serve, follow the warning about its data"
+            } else {
+                "nothing is lost, so start them again"
+            };
+            return Some(format!("in every group these replicas are a quorum of the voters: {advice}"));
         }
         let without: Vec<String> =
             kept().filter(|finding| !finding.votes).map(|finding| name_of(finding.group)).take(9).collect();

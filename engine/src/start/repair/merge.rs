@@ -199,19 +199,21 @@ impl Sources<'_> {
         for run in later {
             let Selection { earlier, best, skipped, from_slot } = &mut selection;
             // The end of a lagging replica's log is no damage.
-            let is_lagging = best.last < trimmed && !has_sole_copy;
+            let is_lagging = best.last < trimmed && !has_sole_copy && !self.is_earlier_hole(best.last.next());
             // A log that begins later may have lost its start, unless it was told to delete those entries.
             let is_released = best.last < trimmed && run.base.slot <= trimmed && run.base.next_index <= released_index;
             let has_entries = best.has_entries() || !earlier.is_empty();
             // A catalog's apply state is all its state.
             let is_whole = catalog_number(id).is_some() || self.rebuilds_state(&run);
+            // Without entries before the gap, a late start shows damage only if no WAL was trimmed past it.
+            let is_at_damage = if has_entries { !is_lagging } else { best.last >= trimmed && !is_whole };
             if is_released {
                 earlier.clear();
                 *from_slot = best.last;
                 *best = run;
             } else if at_damage == AtDamage::Pass && has_entries {
                 earlier.push(std::mem::replace(best, run));
-            } else if at_damage == AtDamage::End && has_entries && !is_lagging {
+            } else if at_damage == AtDamage::End && is_at_damage {
                 break;
             } else if is_whole || is_lagging || !self.rebuilds_state(best) {
                 if best.last > best.base.slot {
@@ -265,8 +267,18 @@ impl Sources<'_> {
             return is_chosen.then_some(fragment);
         }
         let remains = self.group.remains(slot).filter(|_| self.passes_damage)?;
-        let (header, body) = self.all.reader()(remains).ok()?;
-        (!is_placeholder(&value_in(&header, &body, slot).ok()?)).then_some(remains)
+        (!self.holds_placeholder(remains, slot)?).then_some(remains)
+    }
+
+    /// Whether an earlier repair has left a hole at this slot.
+    fn is_earlier_hole(&self, slot: Slot) -> bool {
+        self.group.remains(slot).and_then(|remains| self.holds_placeholder(remains, slot)) == Some(true)
+    }
+
+    /// `None` if the record is unreadable.
+    fn holds_placeholder(&self, record: &Fragment, slot: Slot) -> Option<bool> {
+        let (header, body) = self.all.reader()(record).ok()?;
+        Some(is_placeholder(&value_in(&header, &body, slot).ok()?))
     }
 }
 

@@ -236,12 +236,17 @@ impl Sources {
         let checkpoint = checkpoints.into_iter().max_by_key(|checkpoint| checkpoint.state.slot);
         let is_covered = checkpoint.as_ref().map_or(1, |checkpoint| checkpoint.state.next_index) >= first;
         // Without a checkpoint, nothing shows whether this node's own trims were those of a plain log.
-        let is_in_doubt = first > logs[0].first_index() || has_machine;
+        let is_in_doubt = first > logs[0].first_index() || has_machine || at_damage == AtDamage::End;
         let missing_state = if has_entries && !is_covered && is_in_doubt {
+            let lagging = survivors.iter().zip(&logs).filter(|(_, log)| log.first_index() == 1);
+            let rebuilt = lagging.map(|(survivor, log)| (log.apply.next_index - 1, survivor.meta.node)).max();
+            let alone = rebuilt.filter(|(last, _)| *last > 0).map_or_else(String::new, |(last, node)| {
+                format!(". Otherwise repair node {node} alone: its log rebuilds the state up to index {last}")
+            });
             Some(format!(
                 "the entries of {name} up to index {0} are in no log and no checkpoint. If the group has a state machine, it \
                  cannot serve until its own data on the repaired node holds index {0} or later: take that data from node \
-                 {from} or from a backup",
+                 {from} or from a backup{alone}",
                 first - 1
             ))
         } else {
@@ -274,7 +279,8 @@ fn lost_entries(name: &str, lost: &[Range<u64>], from: NodeId, has_checkpoints: 
     format!(
         "{count} entries of {name} are lost, with the indexes {listed}: their records are damaged, or follow a gap that \
          hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed before \
-         index {end}. New replicas begin there too, so save the earlier entries before this node leaves. A state \
+         index {end}. New replicas begin there too, so save the earlier entries before this node leaves; with checkpoints, the \
+         node may trim them by itself. A state \
          machine needs storage of its own that has applied index {}: try that of node {from}. If no survivor's has, \
          {remedy}",
         end - 1

@@ -137,6 +137,7 @@ fn a_trimmed_log_continues_this_nodes_or_its_state_is_reported_missing() {
         assert_eq!(repair.findings()[0].gone, gone);
         let advice = repair.missing_state(1).map(|text| text.contains("index 4") && text.contains("node 3"));
         assert_eq!(advice, (gone > 0).then_some(true));
+        assert!(repair.missing_state(1).is_none_or(|text| text.contains("repair node 2 alone")));
         room.carry_out(repair, SLOTS + 1, SLOTS - 1);
     }
 }
@@ -166,6 +167,36 @@ fn examine_again(room: &Room) -> Repair {
     // As the node's first start would.
     drop(DataDir::open(&room.into.dir, NEW_CLUSTER, 2, GROUPS, 0, false).unwrap());
     Repair::examine(&room.into, &RepairOptions { damaged_too: true, ..RepairOptions::default() }).unwrap()
+}
+
+/// The first and the last index of group 1 after a repair that ends at damage.
+fn ended_range(config: &Config) -> (u64, u64) {
+    let options =
+        RepairOptions { damaged_too: true, without_vote_too: true, end_at_damage: true, ..RepairOptions::default() };
+    let finding = Repair::examine(config, &options).unwrap().findings()[0].clone();
+    (state_at(finding.gone).next_index, finding.index)
+}
+
+#[test]
+fn a_log_ends_at_the_same_damage_before_and_after_a_repair_that_has_passed_it() {
+    for (damage, slot) in [(erase as fn(&mut [u8]), 2), (flip, 2), (erase, 3), (flip, 3)] {
+        let room = Room::with_log(|writer, config| {
+            // Each value is known to be chosen before the next page.
+            (1..=3).for_each(|slot| push_pages(writer, config, chosen(slot..=slot)));
+            push_summary(writer, config.group_uid(1), state_at(3));
+            push_pages(writer, config, chosen(4..=SLOTS));
+        });
+        // After the header, each slot has a page for its value, one for its commit index, and three more.
+        spoil(&room.config, 1 + 5 * (slot - 1), damage);
+        let expected = (1, slot as u64 - 2);
+        assert_eq!(ended_range(&room.config), expected);
+        // Without an entry before the damage, the repaired log would begin after it.
+        if expected.1 > 0 {
+            examine(&room, &[]).carry_out(&room.into, &note()).unwrap();
+            drop(examine_again(&room));
+            assert_eq!(ended_range(&room.into), expected);
+        }
+    }
 }
 
 #[test]
