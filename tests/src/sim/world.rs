@@ -405,6 +405,8 @@ impl World {
         let infos: Vec<_> = (0..self.plan.nodes).filter_map(|node| self.shard(node, group)?.info(group)).collect();
         let log = self.observer.log_len(group);
         infos.len() == self.plan.nodes
+            // After a restart, a committed entry may be known only as a vote, until a leader has begun its epoch.
+            && infos.iter().any(|info| info.epoch > 0)
             && infos.iter().all(|info| info.next_index == log + 1 && info.chain == infos[0].chain)
             && infos.iter().all(|info| info.applied_slot == infos[0].applied_slot)
             && (0..self.plan.nodes).all(|node| self.position(node, group) == log && self.votes(node, group))
