@@ -18,6 +18,7 @@
 //!   directory is unchanged; after it, the new one is complete.
 
 mod copy;
+mod ending;
 mod fragments;
 mod merge;
 mod plan;

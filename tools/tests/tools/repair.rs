@@ -335,9 +335,26 @@ fn a_repair_that_ends_at_damage_does_not_prefer_a_replica_that_begins_after_it()
 }
 
 #[test]
+fn a_repair_does_not_end_a_log_at_damage_in_its_truncated_entries() {
+    let mut cluster = TestCluster::start_with(3, 1, 1, |config| config.keep = Retention::UntilTrimmed);
+    append_nine_lines(&cluster);
+    cluster.run("log truncate --group 1 --before 8").success();
+    cluster.wait_whole();
+    (1..=3).for_each(|node| cluster.stop(node));
+    let (segment, mut bytes, at) = find_in_segments(&cluster.node_dir(2).join("shard-0"), b"line number 4");
+    bytes[at] ^= 1;
+    fs::write(segment, bytes).unwrap();
+
+    let (report, _node, file) = repair_node_2(&cluster, &["--end-at-damage"]);
+    assert!(report.contains("--end-at-damage does not apply to group 1"), "{report}");
+    assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
+}
+
+#[test]
 fn a_repair_can_end_the_log_at_its_damage() {
     let cluster = survivor_with_damage(|bytes, at| bytes[at] ^= 1);
-    let (_, _node, file) = repair_node_2(&cluster, &["--end-at-damage"]);
+    let (report, _node, file) = repair_node_2(&cluster, &["--end-at-damage"]);
+    assert!(report.contains("WARNING: the log of group 1 ends at its damage"), "{report}");
     assert_eq!(tail_of_node_2(&file, &[]).success(), b"line number 1\nline number 2\nline number 3\n");
 }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use synod_core::{ReplicaId, Slot};
 use synod_wal::recover::Expect;
 
+use super::ending::{Ending, EndingWish};
 use super::fragments::Fragments;
 use super::merge::{AtDamage, Circumstances, merge};
 use super::plan::{Plan, plan};
@@ -51,8 +52,7 @@ pub(super) struct Sources {
     stores: Vec<(NodeId, PathBuf, Store)>,
     /// The nodes of which a damaged or set-aside WAL is used.
     damaged: Vec<NodeId>,
-    ends_at_damage: bool,
-    continues_after_damage: bool,
+    wish: EndingWish,
     /// By uid, the highest index before which a survivor was told to trim.
     trims: BTreeMap<u128, u64>,
     /// The uids of the groups with a sole copy: their intact logs may begin after damage.
@@ -61,11 +61,7 @@ pub(super) struct Sources {
 
 impl Sources {
     pub(super) fn read(survivors: &[Survivor], config: &Config, options: &RepairOptions) -> Result<Self, RepairError> {
-        let mut sources = Self {
-            ends_at_damage: options.end_at_damage,
-            continues_after_damage: options.continue_after_damage,
-            ..Self::default()
-        };
+        let mut sources = Self { wish: EndingWish::of(options), ..Self::default() };
         for Survivor { path, meta, shards, .. } in survivors {
             let expect = |shard: usize, incarnation| Expect::new(shard as u32, incarnation, config.segment_mib * MIB);
             for (shard, log) in shards.iter().enumerate().filter(|(_, log)| log.dir.is_dir()) {
@@ -150,37 +146,21 @@ impl Sources {
         let has_machine = !checkpoints.is_empty() || has_lost_checkpoint;
         let has_entries = catalog_number(subject.id).is_none() && !subject.ending;
         let has_sole_copy = self.with_sole_copy.contains(&uid);
-        let may_have_holes = has_entries && (!self.damaged.is_empty() || has_sole_copy);
-        let at_damage = if has_machine || !may_have_holes {
-            AtDamage::Choose
-        } else if self.ends_at_damage {
-            AtDamage::End
-        } else {
-            AtDamage::Pass
-        };
         let trim_index = self.trims.get(&uid).copied().unwrap_or(0);
         let merge_with = |at_damage| {
             let circumstances = Circumstances { at_damage, has_sole_copy, trim_index };
             merge(&self.fragments, subject.id, uid, &logs, &checkpoints, circumstances)
         };
         let name = name_of(subject.id);
-        let mut merged = merge_with(at_damage)?;
-        if has_machine && may_have_holes {
-            // Only the operator knows whether the state machine has storage of its own that is past the damage.
-            let continued = merge_with(AtDamage::Pass)?;
-            if continued.group.evidence.last() > merged.group.evidence.last() {
-                if self.continues_after_damage {
-                    merged = continued;
-                    // No replay leads from them to the log's end.
-                    checkpoints.clear();
-                } else {
-                    self.warnings.push(format!(
-                        "the log of {name} ends at its damage, because no checkpoint follows it: later entries are left \
-                         out, although they are intact. If its state machine has storage of its own that has applied \
-                         the damaged entries, keep them with `continue_after_damage`"
-                    ));
-                }
-            }
+        let Ending { at_damage, mut merged, warning } = if has_entries && (!self.damaged.is_empty() || has_sole_copy) {
+            self.wish.choose(&name, has_machine, trim_index, merge_with)?
+        } else {
+            Ending { at_damage: AtDamage::Choose, merged: merge_with(AtDamage::Choose)?, warning: None }
+        };
+        self.warnings.extend(warning);
+        if at_damage == AtDamage::Pass {
+            // No replay leads from them to the log's end.
+            checkpoints.clear();
         }
         if self.damaged.is_empty() {
             // The plan sees all votes, and knows which of them count.
@@ -224,7 +204,7 @@ impl Sources {
         }
         let lost = if survivor.is_none() { &merged.lost[..] } else { &[] };
         if !lost.is_empty() {
-            self.warnings.push(lost_entries(&name, lost, from, has_machine));
+            self.warnings.push(lost_entries(&name, lost, from, self.wish.remedy(has_machine)));
         }
         if has_entries && lacks_requests(base, lost, &after.request_span()) {
             self.warnings.push(format!(
@@ -264,7 +244,7 @@ fn lacks_requests(log: &FoundGroup, lost: &[Range<u64>], span: &Range<u64>) -> b
     lost.iter().any(is_needed) || (!saved.is_empty() && log.requests.first_missing(saved).is_some())
 }
 
-fn lost_entries(name: &str, lost: &[Range<u64>], from: NodeId, has_checkpoints: bool) -> String {
+fn lost_entries(name: &str, lost: &[Range<u64>], from: NodeId, remedy: &str) -> String {
     let count: u64 = lost.iter().map(|range| range.end - range.start).sum();
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for range in lost {
@@ -275,7 +255,6 @@ fn lost_entries(name: &str, lost: &[Range<u64>], from: NodeId, has_checkpoints: 
     }
     let listed = Vec::from_iter(ranges.iter().map(|range| format!("{} to {}", range.start, range.end - 1))).join(", ");
     let end = lost[lost.len() - 1].end;
-    let remedy = if has_checkpoints { "leave out `continue_after_damage`" } else { "use `end_at_damage`" };
     format!(
         "{count} entries of {name} are lost, with the indexes {listed}: their records are damaged, or follow a gap that \
          hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed before \
