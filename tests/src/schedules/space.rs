@@ -211,6 +211,43 @@ fn elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment() 
     world.agree(&[0, 1, 2]);
 }
 
+/// Node 3 learns that half of a large entry of group 9 is chosen, loses that leader, and spends its last room on the
+/// elections of group 1.
+fn a_shard_that_has_stopped_voting_finishes_the_large_entry_in_its_oldest_segment() {
+    let setup = Setup { segment_bytes: SEGMENT_BYTES, part_bytes: 16, ..Setup::default() };
+    let mut world = Shards::new(setup).configured(|config| config.keep = Retention::UntilTrimmed).led();
+    create(&mut world, 9);
+    world.shard(0).transfer(9, 1, 100 * MS, |_| ());
+    world.run_until(1000, |world| world.leads_in(9, 0));
+    world.run(100);
+    let taken = world.nodes[2].disk.bytes();
+    world.nodes[2].disk.limit_bytes(taken);
+    let progress =
+        |world: &mut Shards| world.shard(2).info(9).map(|info| (info.applied_slot, info.next_index)).unwrap();
+    let before = progress(&mut world);
+    world.propose_in(9, 0, &[7; 16 * 70]);
+    while progress(&mut world) == before {
+        (0..3).for_each(|at| world.turn(at));
+        let (from, to) = world.due().expect("the entry is in flight");
+        world.deliver_one(from, to);
+    }
+    world.hold(0, 2);
+    for from in [0, 1].repeat(20) {
+        world.transfer(from, 2 - from as u64, 100);
+        world.run_until(100, |world| world.leads(1 - from));
+    }
+    assert!(world.promised(2) + 4 < world.promised(0), "node 3 has stopped voting");
+    assert_eq!(progress(&mut world).1, 1, "node 3 has only half of the entry");
+
+    world.held.clear();
+    for _ in 0..10 {
+        world.shard(2).trim(9, 2, 100 * MS);
+        world.run(500);
+    }
+    assert_eq!(progress(&mut world).1, 2);
+    world.agree(&[0, 1, 2]);
+}
+
 /// The learner's disk is small, so the learner takes no values beyond its spare segments.
 fn a_learner_that_keeps_its_reserve_catches_up_as_fast_as_it_gets_segments() {
     let mut world = Shards::new(Setup { segment_bytes: SEGMENT_BYTES, ..Setup::default() }).led();
@@ -320,6 +357,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_full_follower_keeps_room_to_drop_a_group_and_to_start shows FollowersTakeTheReserve,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment shows FreeSpaceIsIgnored,
     elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment shows VotesWaitForTheRefusal,
+    a_shard_that_has_stopped_voting_finishes_the_large_entry_in_its_oldest_segment shows HalfEntriesGetNoVotes,
     a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,
     a_leader_refuses_what_full_voters_cannot_choose,
 ];
