@@ -45,9 +45,8 @@ impl EndingWish {
         let (long, short) = (&continued.merged.group, &ended.merged.group);
         let is_cut = short.evidence.last() < long.evidence.last();
         let released_index = trim_index.max(long.apply.control().first_index());
-        let loses_live_start = released_index > 1
-            && (short.apply.next_index < released_index
-                || short.first_index() > long.first_index().max(released_index));
+        let loses_live_start =
+            short.apply.next_index < released_index || short.first_index() > long.first_index().max(released_index);
         Ok(match at_damage {
             AtDamage::Choose if is_cut && self.continues_after_damage => continued,
             AtDamage::Choose if is_cut => ended.with_warning(format!(
@@ -56,8 +55,8 @@ impl EndingWish {
                  entries, keep them with `continue_after_damage`"
             )),
             AtDamage::End if loses_live_start => continued.with_warning(format!(
-                "`end_at_damage` does not apply to {name}: after its trim or truncation before index {released_index}, \
-                 that would lose the entries from there on. The log keeps all its intact entries"
+                "`end_at_damage` does not apply to {name}, which would lose its first live entries: the log keeps all its \
+                 intact entries"
             )),
             AtDamage::End if is_cut => ended.with_warning(format!(
                 "the log of {name} ends at its damage: later entries are left out, although they are intact, and \
@@ -72,7 +71,7 @@ impl EndingWish {
         match (has_checkpoints, self.ends_at_damage) {
             (true, _) => "leave out `continue_after_damage`",
             (false, false) => "use `end_at_damage`",
-            (false, true) => "restore it from a backup",
+            (false, true) => "repair the repaired node with `end_at_damage`, or restore a backup",
         }
     }
 }

@@ -199,7 +199,7 @@ impl Sources<'_> {
         for run in later {
             let Selection { earlier, best, skipped, from_slot } = &mut selection;
             // The end of a lagging replica's log is no damage.
-            let is_lagging = best.last < trimmed && !has_sole_copy && !self.is_earlier_hole(best.last.next());
+            let is_lagging = best.last < trimmed && !has_sole_copy && !self.ends_at_evident_damage(best);
             // A log that begins later may have lost its start, unless it was told to delete those entries.
             let is_released = best.last < trimmed && run.base.slot <= trimmed && run.base.next_index <= released_index;
             let has_entries = best.has_entries() || !earlier.is_empty();
@@ -270,9 +270,12 @@ impl Sources<'_> {
         (!self.holds_placeholder(remains, slot)?).then_some(remains)
     }
 
-    /// Whether an earlier repair has left a hole at this slot.
-    fn is_earlier_hole(&self, slot: Slot) -> bool {
-        self.group.remains(slot).and_then(|remains| self.holds_placeholder(remains, slot)) == Some(true)
+    /// Whether a run ends at an earlier repair's hole, or rebuilds a state machine up to a damaged record. A replay drops
+    /// the compaction copies before such a slot, so the log looks trimmed.
+    fn ends_at_evident_damage(&self, run: &Run) -> bool {
+        let slot = run.last.next();
+        let Some(remains) = self.group.remains(slot) else { return false };
+        self.rebuilds_state(run) || self.holds_placeholder(remains, slot) == Some(true)
     }
 
     /// `None` if the record is unreadable.

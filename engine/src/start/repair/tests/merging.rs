@@ -3,6 +3,7 @@
 use synod_wal::{PAGE_BYTES, segment_name};
 
 use super::*;
+use crate::codec::persist::{base_record, kept_header};
 
 const SLOTS: u64 = 8;
 
@@ -196,6 +197,34 @@ fn a_log_ends_at_the_same_damage_before_and_after_a_repair_that_has_passed_it() 
             drop(examine_again(&room));
             assert_eq!(ended_range(&room.into), expected);
         }
+    }
+}
+
+#[test]
+fn a_log_that_ends_at_damage_keeps_the_compaction_copies_before_it() {
+    for (damage, expected) in [(flip as fn(&mut [u8]), (1, 2)), (erase, (1, SLOTS - 1))] {
+        let room = Room::with_log(|writer, config| {
+            let uid = config.group_uid(1);
+            push_summary(writer, uid, state_at(6));
+            push_pages(writer, config, chosen(7..=SLOTS));
+            let (header, body) = base_record(uid, &ApplyState::default(), true);
+            writer.push(&header, &body).unwrap();
+            for slot in 1..=6 {
+                let record = accept(slot, 3, value(slot)).1;
+                let header = kept_header(&record_header(uid, Slot(6), &record), slot - 1);
+                let body = if let Body::Batch(batch) = value(slot).body {
+                    batch.with_body(<[u8]>::to_vec)
+                } else {
+                    Vec::new()
+                };
+                writer.push(&header, &body).unwrap();
+                writer.end_frame();
+            }
+            push_pages(writer, config, []);
+        });
+        // The copy of slot 4, after the header and six pages of the later log.
+        spoil(&room.config, 1 + 6 + 3, damage);
+        assert_eq!(ended_range(&room.config), expected);
     }
 }
 
