@@ -54,9 +54,10 @@ impl EndingWish {
                  although they are intact. If its state machine has storage of its own that has applied the damaged \
                  entries, keep them with `continue_after_damage`"
             )),
+            AtDamage::End if loses_live_start && continued.merged.lost.is_empty() => continued,
             AtDamage::End if loses_live_start => continued.with_warning(format!(
-                "`end_at_damage` does not apply to {name}, which would lose its first live entries: the log keeps all its \
-                 intact entries"
+                "`end_at_damage` does not apply to {name}, which would lose its first live entries: the log keeps all \
+                 its intact entries"
             )),
             AtDamage::End if is_cut => ended.with_warning(format!(
                 "the log of {name} ends at its damage: later entries are left out, although they are intact, and \

@@ -270,8 +270,8 @@ impl Sources<'_> {
         (!self.holds_placeholder(remains, slot)?).then_some(remains)
     }
 
-    /// Whether a run ends at an earlier repair's hole, or rebuilds a state machine up to a damaged record. A replay drops
-    /// the compaction copies before such a slot, so the log looks trimmed.
+    /// Whether a run ends at an earlier repair's hole, or rebuilds a state machine up to a damaged record. A replay
+    /// drops the compaction copies before such a slot, so the log looks trimmed.
     fn ends_at_evident_damage(&self, run: &Run) -> bool {
         let slot = run.last.next();
         let Some(remains) = self.group.remains(slot) else { return false };

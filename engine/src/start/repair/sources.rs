@@ -258,10 +258,9 @@ fn lost_entries(name: &str, lost: &[Range<u64>], from: NodeId, remedy: &str) -> 
     format!(
         "{count} entries of {name} are lost, with the indexes {listed}: their records are damaged, or follow a gap that \
          hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed before \
-         index {end}. New replicas begin there too, so save the earlier entries before this node leaves; with checkpoints, the \
-         node may trim them by itself. A state \
-         machine needs storage of its own that has applied index {}: try that of node {from}. If no survivor's has, \
-         {remedy}",
+         index {end}. New replicas begin there too, so save the earlier entries before this node leaves; with \
+         checkpoints, the node may trim them by itself. A state machine needs storage of its own that has applied \
+         index {}: try that of node {from}. If no survivor's has, {remedy}",
         end - 1
     )
 }
