@@ -569,7 +569,8 @@ impl Shard {
 
     /// Handles a wire frame of records: Paxos messages and votes, and catch-up traffic.
     fn on_records(&mut self, peer: PeerIdx, body: &[u8]) -> Result<(), wire::Malformed> {
-        let takes_accepts = self.storage.may_vote(&self.cx, &self.peers) && self.storage.has_disk_for_all(&self.cx);
+        let may_vote = self.storage.may_vote(&self.cx, &self.peers);
+        let takes_accepts = may_vote && self.storage.has_disk_for_all(&self.cx);
         self.storage.expect_records(body.len());
         let resolved = self.groups.resolve(unchecked_uids(body).map(|uid| self.groups.find_uid(uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
@@ -585,7 +586,7 @@ impl Shard {
                 _ => false,
             };
             if !is_accepted {
-                self.on_record(idx, peer, body, range)?;
+                self.on_record(idx, peer, may_vote, body, range)?;
             }
         }
         self.storage.expect_records(0);
@@ -598,6 +599,7 @@ impl Shard {
         &mut self,
         idx: Option<GroupIdx>,
         peer: PeerIdx,
+        may_vote: bool,
         body: &[u8],
         range: Range<usize>,
     ) -> Result<(), wire::Malformed> {
@@ -631,7 +633,6 @@ impl Shard {
             return Ok(());
         }
         let member = self.peers.member_id_of(&self.groups[idx], peer);
-        let may_vote = self.storage.may_vote_in(&self.groups[idx], &self.cx, &self.peers);
         match incoming {
             _ if self.on_repair_record(idx, peer, &incoming, &header, record_body) => {}
             Incoming::Damaged(_) | Incoming::Doubtful => {}
@@ -639,7 +640,7 @@ impl Shard {
                 self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);
             }
             Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
-            Incoming::State(_) | Incoming::Checkpoint(_) if !self.storage.has_room_to_vote(&self.groups[idx]) => {}
+            Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.is_reserve_spent() => {}
             Incoming::Hint(hint) => self.step_replica(idx, &[], |replica, out| replica.receive_hint(member, hint, out)),
             Incoming::Vote(vote, _)
                 if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}

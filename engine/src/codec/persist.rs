@@ -132,6 +132,13 @@ pub(crate) fn kept_header(value: &RecordHeader, first_index: u64) -> RecordHeade
     RecordHeader { kind: kind::KEPT, numbers: [slot, ballot, origin, first_index, chosen, client, sequence], ..*value }
 }
 
+/// The header with which a chosen value is appended again. It has no ballot and no commit index, so its replay raises
+/// no promise and counts as no vote.
+pub(crate) fn relearned_header(value: &RecordHeader) -> RecordHeader {
+    let [slot, _, origin, _, _, client, sequence] = value.numbers;
+    RecordHeader { kind: kind::LEARNED, numbers: [slot, 0, origin, 0, 0, client, sequence], ..*value }
+}
+
 /// A page of the group's remembered requests, which outlives the slots that had them.
 pub(crate) fn page_record(uid: u128, page: &Page) -> (RecordHeader, Vec<u8>) {
     let body = page.encode_requests();

@@ -211,9 +211,9 @@ fn elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment() 
     world.agree(&[0, 1, 2]);
 }
 
-/// Node 3 learns that half of a large entry of group 9 is chosen, loses that leader, and spends its last room on the
-/// elections of group 1.
-fn a_shard_that_has_stopped_voting_finishes_the_large_entry_in_its_oldest_segment() {
+/// Node 3 learns that half of a large entry of group 9 is chosen, and loses that leader. The elections of group 1
+/// fill its disk.
+fn half_of_a_large_entry_does_not_keep_the_oldest_segment_of_a_full_disk() {
     let setup = Setup { segment_bytes: SEGMENT_BYTES, part_bytes: 16, ..Setup::default() };
     let mut world = Shards::new(setup).configured(|config| config.keep = Retention::UntilTrimmed).led();
     create(&mut world, 9);
@@ -235,16 +235,18 @@ fn a_shard_that_has_stopped_voting_finishes_the_large_entry_in_its_oldest_segmen
     for from in [0, 1].repeat(20) {
         world.transfer(from, 2 - from as u64, 100);
         world.run_until(100, |world| world.leads(1 - from));
+        world.run(5);
     }
-    assert!(world.promised(2) + 4 < world.promised(0), "node 3 has stopped voting");
-    assert_eq!(progress(&mut world).1, 1, "node 3 has only half of the entry");
+    let half = progress(&mut world);
+    assert_eq!(half.1, 1, "node 3 has only half of the entry");
+    world.kill(2);
+    world.start(2);
+    assert_eq!(progress(&mut world), half, "the moved parts are replayed");
 
     world.held.clear();
-    for _ in 0..10 {
-        world.shard(2).trim(9, 2, 100 * MS);
-        world.run(500);
-    }
+    world.run(5000);
     assert_eq!(progress(&mut world).1, 2);
+    assert_eq!(world.shard(2).info(9).unwrap().first_index, 1);
     world.agree(&[0, 1, 2]);
 }
 
@@ -357,7 +359,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_full_follower_keeps_room_to_drop_a_group_and_to_start shows FollowersTakeTheReserve,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment shows FreeSpaceIsIgnored,
     elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment shows VotesWaitForTheRefusal,
-    a_shard_that_has_stopped_voting_finishes_the_large_entry_in_its_oldest_segment shows HalfEntriesGetNoVotes,
+    half_of_a_large_entry_does_not_keep_the_oldest_segment_of_a_full_disk shows HalfEntriesStay,
     a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,
     a_leader_refuses_what_full_voters_cannot_choose,
 ];

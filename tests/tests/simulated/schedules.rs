@@ -126,7 +126,7 @@ tests! {
     a_full_witness_still_tells_what_is_chosen,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment,
     elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment,
-    a_shard_that_has_stopped_voting_finishes_the_large_entry_in_its_oldest_segment,
+    half_of_a_large_entry_does_not_keep_the_oldest_segment_of_a_full_disk,
     a_leader_refuses_what_full_voters_cannot_choose,
     a_group_moves_whole_or_not_at_all,
     a_guest_ends_whole_or_not_at_all,

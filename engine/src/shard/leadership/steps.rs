@@ -186,7 +186,7 @@ impl Shard {
         // The preferred leader is queued even while votes are blocked, so that it goes first.
         let is_early = is_election && self.leadership.timers[idx].early_tries > 0;
         let must_wait = self.storage.wal_stuck(&self.cx)
-            || (!self.storage.may_vote_in(&self.groups[idx], &self.cx, &self.peers) && !is_early)
+            || (!self.storage.may_vote(&self.cx, &self.peers) && !is_early)
             || self.catch_up.is_learn_queued(idx, timer);
         if must_wait {
             mark(Mark::TimerPutOff);
@@ -211,7 +211,7 @@ impl Shard {
     /// Starts queued elections, up to the limit on concurrent elections.
     fn begin_elections(&mut self) {
         if !self.leadership.elections.has_due()
-            || !self.storage.is_open_for_votes(&self.cx, &self.peers)
+            || !self.storage.may_vote(&self.cx, &self.peers)
             || self.storage.wal_stuck(&self.cx)
         {
             return;
@@ -235,7 +235,6 @@ impl Shard {
             self.leadership.timers[idx].state = ElectionState::None;
             // Lease promises are checked only now, since one may have been made while the group was queued.
             if self.leadership.must_not_campaign(group, &self.cx, &self.peers)
-                || !self.storage.has_room_to_vote(group)
                 || self.storage.yields_leadership(group, &self.cx, &self.peers)
                 || self.leadership.is_leaving()
             {

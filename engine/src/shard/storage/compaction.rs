@@ -8,6 +8,9 @@
 //! Compaction copies only chosen values, and deletes nothing: [retention](super::retention) reclaims the segment once
 //! the copies are durable. Votes for unchosen slots are re-appended by the replica instead (`Shard::rewrite_unchosen`).
 //!
+//! No summary covers a part of an unfinished large entry. On a full disk, where the entry may never end, compaction
+//! re-appends such parts as learned values.
+//!
 //! Invariants:
 //! - The index points to a copy only once it is durable, and the segment is reclaimed only after that, so a crash
 //!   always leaves one complete copy.
@@ -29,7 +32,7 @@ use super::position::WalPosition;
 use super::records::{split_record, split_value_record};
 use super::retention::RetentionWindow;
 use super::space::Pressure;
-use crate::codec::persist::{base_of, base_record, kept_header};
+use crate::codec::persist::{base_of, base_record, kept_header, relearned_header};
 use crate::codec::wire::{packed_ballot, record_slot, value_with};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -74,6 +77,8 @@ enum CopyItem {
     Base(LogPosition),
     /// Copies a chosen value. `first_index` is that of the first entry that took effect with it, or 0.
     Value { slot: Slot, first_index: u64 },
+    /// Re-appends a chosen part of an unfinished large entry.
+    Part(Slot),
 }
 
 /// A step in a batch, with its group.
@@ -248,6 +253,37 @@ impl Storage {
         self.compaction.queue = plans;
     }
 
+    /// Starts re-appending the parts of unfinished large entries that keep the oldest segment of a full disk.
+    pub(super) fn move_unfinished_entries(&mut self, oldest: SegmentInfo, cx: &Context, groups: &Groups) {
+        let is_paused = self.compaction.is_active() || cx.now_ns < self.compaction.resume_ns || cx.stopping;
+        let can_write = !self.memory_full() && self.writer.open_generation().is_some() && !self.repairs.is_busy();
+        if self.writer.out_of_space().is_none() || is_paused || !can_write {
+            return;
+        }
+        let mut parts = Vec::new();
+        for (idx, group) in groups.indexed().filter(|(_, group)| group.may_copy(group.ids.uid)) {
+            let uid = group.ids.uid;
+            for slot in group.apply.entry_boundary().0 + 1..=group.apply.slot.0 {
+                if let Some(location) = self.index.get(uid, slot).filter(|at| at.generation <= oldest.generation) {
+                    parts.push((BatchItem { idx, uid, item: CopyItem::Part(Slot(slot)) }, location.record()));
+                }
+            }
+        }
+        let bytes: u64 = parts.iter().map(|(_, location)| u64::from(location.bytes)).sum();
+        let is_worthwhile = || 4 * bytes <= oldest.bytes_used || self.account(cx, groups).needs_compaction(0);
+        if parts.is_empty() || !is_worthwhile() || !self.has_room_to_copy(|| bytes) {
+            return;
+        }
+        let mut taken = 0;
+        let batch = parts.into_iter().take(BATCH_RECORDS_MAX).take_while(|(_, location)| {
+            let has_room = taken < BATCH_BYTES_MAX;
+            taken += u64::from(location.bytes);
+            has_room
+        });
+        let (items, locations) = batch.unzip();
+        self.read_compaction_batch(items, locations, Vec::new(), cx, groups);
+    }
+
     /// An upper bound on the space that a group's slots after `start` up to `to` take, without those copied before.
     fn uncopied_bytes(&self, group: &Group, start: LogPosition, to: Slot, generation: u64) -> u64 {
         let has_copies = self.has_copy_after(group, start.slot.next(), generation);
@@ -389,6 +425,17 @@ impl Storage {
         if items.is_empty() && completed.is_empty() {
             return;
         }
+        self.read_compaction_batch(items, locations, completed, cx, groups);
+    }
+
+    fn read_compaction_batch(
+        &mut self,
+        items: Vec<BatchItem>,
+        mut locations: Vec<RecordPlace>,
+        completed: Vec<CompletedSlots>,
+        cx: &Context,
+        groups: &Groups,
+    ) {
         let mut records = Vec::with_capacity(locations.len());
         // Only the records that are not in memory are read from the disk.
         locations.retain(|location| {
@@ -435,6 +482,10 @@ impl Storage {
                 if let Some(batch) = &mut self.compaction.batch {
                     batch.completed.retain(|completed| completed.idx != idx);
                 }
+                continue;
+            }
+            // A summary may cover the entry by now. Recovery would ignore a part that follows that summary.
+            if matches!(item, CopyItem::Part(slot) if slot <= groups[idx].apply.entry_boundary()) {
                 continue;
             }
             let copied = match record.transpose() {
@@ -502,6 +553,10 @@ impl Storage {
                 let (header, body) = value_record(slot)?;
                 let ballot = Ballot::unpack(packed_ballot(&header));
                 (kept_header(&header, first_index), body.to_vec(), TrackedRecord::Copy { slot, ballot })
+            }
+            CopyItem::Part(slot) => {
+                let (header, body) = value_record(slot)?;
+                (relearned_header(&header), body.to_vec(), TrackedRecord::Copy { slot, ballot: Ballot::default() })
             }
         };
         let (open, span) = self.frames.push(&header, &[&body]);

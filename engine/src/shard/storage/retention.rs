@@ -295,8 +295,8 @@ impl Storage {
         group.retention.copied.contains(slot) && self.is_stored_after(group, slot, generation)
     }
 
-    /// A group's last slot with a record in the oldest segment; zero if none. Unchosen slots do not count if they were
-    /// all durably re-appended to a later segment.
+    /// A group's last slot with a record in the oldest segment; zero if none. Unchosen slots, and the parts of an
+    /// unfinished large entry, do not count if they were all durably re-appended to a later segment.
     pub(super) fn last_slot_in_segment(&self, group: &Group, generation: u64) -> Slot {
         let Some(highest) = self.index.highest_in(group.ids.uid, generation) else { return Slot::ZERO };
         let chosen = group.replica.log().chosen();
@@ -305,7 +305,10 @@ impl Storage {
         // old record of the vote.
         let are_durable = group.records.are_durable();
         let is_resolved = highest <= chosen.0 || are_durable && (chosen.0 + 1..=highest).all(is_reappended);
-        Slot(if is_resolved { highest.min(chosen.0) } else { highest })
+        let last = Slot(if is_resolved { highest.min(chosen.0) } else { highest });
+        let boundary = group.apply.entry_boundary();
+        let is_mid_entry = boundary < last && last <= group.apply.slot;
+        if is_mid_entry && are_durable && (boundary.0 + 1..=last.0).all(is_reappended) { boundary } else { last }
     }
 
     /// The slot after which a group's log would begin if the oldest segment were reclaimed without compaction: that of

@@ -123,17 +123,6 @@ impl Storage {
             && self.writer.room_bytes() < 2 * self.margin_bytes() + self.frames.open_bytes() as u64
     }
 
-    /// Whether a group's votes and installed states may take room. The last room goes to a group with half of a large
-    /// entry in the oldest segment: no summary can free that segment until the entry ends.
-    pub(crate) fn has_room_to_vote(&self, group: &Group) -> bool {
-        !self.is_reserve_spent() || self.has_half_entry_in_oldest_segment(group)
-    }
-
-    fn has_half_entry_in_oldest_segment(&self, group: &Group) -> bool {
-        let boundary = group.apply.entry_boundary();
-        boundary < group.apply.slot && boundary < self.last_slot_in_segment(group, self.oldest_generation())
-    }
-
     /// Whether the disk is full, or so nearly full that the preallocations in flight may fail.
     fn may_get_no_segment(&self) -> bool {
         self.writer.out_of_space().is_some() || self.disk_lacks(self.writer.segment_bytes())
@@ -162,13 +151,9 @@ impl Storage {
 
     /// Whether records of this size can be copied out of the oldest segment.
     pub(super) fn has_room_to_copy(&self, bytes: impl FnOnce() -> u64) -> bool {
-        if self.writer.out_of_space().is_none() {
-            return true;
-        }
-        // The segments of a full disk are filled to their ends. Half of the open segment's rest stays for padding.
-        let room = self.writer.room_bytes() + (self.writer.spares_ready() * self.writer.frame_bytes_max()) as u64;
-        let open_rest = self.writer.open_generation().map_or(0, |_| self.writer.segment_bytes() - self.end().offset);
-        bytes() <= room.max(open_rest / 2)
+        // The segments of a full disk are filled to their ends.
+        self.writer.out_of_space().is_none()
+            || bytes() <= self.writer.room_bytes() + (self.writer.spares_ready() * self.writer.frame_bytes_max()) as u64
     }
 
     /// Handles a report of free disk space, measured before and after a preallocation, and once a second. A follower can

@@ -237,6 +237,9 @@ impl Shard {
         if copies_suffice && !self.catalog.is_migrating() {
             self.storage.start_compaction(oldest, &retaining, window, &self.cx, &self.groups);
         }
+        if blockers.iter().any(|group| group.blocker == TrimBlocker::Summary) && !self.catalog.is_migrating() {
+            self.storage.move_unfinished_entries(oldest, &self.cx, &self.groups);
+        }
         // Missing summaries will be written soon.
         if blockers.iter().any(|group| group.blocker != TrimBlocker::Summary) {
             self.storage.report_log_full(&self.cx, &self.groups);

@@ -10,7 +10,6 @@ use synod_core::Message;
 
 use super::Storage;
 use crate::shard::context::Context;
-use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 use crate::state::payload::Payload;
 use crate::state::peer_idx::PeerIdx;
@@ -58,20 +57,10 @@ impl WalEnd {
 }
 
 impl Storage {
-    /// Whether all groups may send votes. Votes end before they take the last room on a full disk.
+    /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
+    /// votes. They also end before they take the last room on a full disk, and when the WAL closes.
     pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
-        !self.is_reserve_spent() && self.is_open_for_votes(cx, peers)
-    }
-
-    /// Like [`Self::may_vote`], for one group.
-    pub(crate) fn may_vote_in(&mut self, group: &Group, cx: &Context, peers: &Peers) -> bool {
-        self.has_room_to_vote(group) && self.is_open_for_votes(cx, peers)
-    }
-
-    /// After startup votes are withheld briefly, because a peer may know that this WAL lost votes. They end when the WAL
-    /// closes.
-    pub(crate) fn is_open_for_votes(&mut self, cx: &Context, peers: &Peers) -> bool {
-        if self.is_closing() {
+        if self.is_reserve_spent() || self.is_closing() {
             return false;
         }
         let Some(from) = self.wal_end.votes_from_ns else { return true };

@@ -9,8 +9,8 @@ use super::damage::{BorrowedValue, OwnedRecord, splice};
 use super::{AppendedReplacement, GroupRepair, RepairState, Replacement};
 use crate::api::keep::Retention;
 use crate::api::outcome::NodeId;
-use crate::codec::persist::{base_record, kept_header};
-use crate::codec::wire::{self, REPAIR_REQUEST_BYTES, kind, value_with};
+use crate::codec::persist::{base_record, kept_header, relearned_header};
+use crate::codec::wire::{self, REPAIR_REQUEST_BYTES, record_slot, value_with};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
@@ -191,11 +191,8 @@ impl Storage {
         body: &[u8],
         group: &Group,
     ) {
-        let [slot, _, origin, _, _, client, sequence] = header.numbers;
-        // The replacement has no ballot and no commit index, so its replay raises no promise and counts as no vote.
-        let learned =
-            RecordHeader { kind: kind::LEARNED, numbers: [slot, 0, origin, 0, 0, client, sequence], ..*header };
-        let slot = Slot(slot);
+        let learned = relearned_header(header);
+        let slot = record_slot(header);
         let other_forms = if group.replica.is_witness() { [BATCH, PART] } else { [BATCH_STUB, PART_STUB] };
         let is_wanted = header.uid == group.ids.uid
             && slot > group.retention.reclaimed_to
