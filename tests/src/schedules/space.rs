@@ -359,7 +359,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_full_follower_keeps_room_to_drop_a_group_and_to_start shows FollowersTakeTheReserve,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment shows FreeSpaceIsIgnored,
     elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment shows VotesWaitForTheRefusal,
-    half_of_a_large_entry_does_not_keep_the_oldest_segment_of_a_full_disk shows HalfEntriesStay,
+    half_of_a_large_entry_does_not_keep_the_oldest_segment_of_a_full_disk shows PartsAreNotMoved,
     a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,
     a_leader_refuses_what_full_voters_cannot_choose,
 ];
