@@ -42,7 +42,8 @@ impl EndingWish {
             (false, false) => return Ok(continued),
         };
         let ended = Ending { at_damage, merged: merge(at_damage)?, warning: None };
-        let (long, short) = (&continued.merged.group, &ended.merged.group);
+        let long = &continued.merged.group;
+        let short = &ended.merged.group;
         let is_cut = short.evidence.last() < long.evidence.last();
         let released_index = trim_index.max(long.apply.control().first_index());
         let loses_live_start =

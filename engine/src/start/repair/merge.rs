@@ -266,7 +266,10 @@ impl Sources<'_> {
         if let Some(FoundValue { fragment, is_chosen }) = self.group.value(slot) {
             return is_chosen.then_some(fragment);
         }
-        let remains = self.group.remains(slot).filter(|_| self.passes_damage)?;
+        if !self.passes_damage {
+            return None;
+        }
+        let remains = self.group.remains(slot)?;
         (!self.holds_placeholder(remains, slot)?).then_some(remains)
     }
 
