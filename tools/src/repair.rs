@@ -34,7 +34,8 @@ every catalog (`synod help member` explains catalogs).
      synod serve --config new-1.toml
      synod member add --cluster new-cluster.toml --group 1 --node 1
      synod member add --cluster new-cluster.toml --directory 0 --node 1
-   Archiving and truncation wait until each lost node is replaced, or forgotten with `synod member forget`.
+   Archiving and truncation wait until each lost node is replaced, or
+   forgotten with `synod member forget`.
 
 4. Give all clients the new cluster file.
 
