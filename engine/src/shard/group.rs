@@ -7,6 +7,7 @@ pub(crate) mod apply_job;
 pub(crate) mod apply_queue;
 pub(crate) mod checkpoints;
 pub(crate) mod delivery;
+pub(crate) mod move_pacer;
 mod requests;
 pub(crate) mod routes;
 pub(crate) mod stored;
@@ -31,6 +32,7 @@ use crate::state::placements::{Assignment, Stage};
 use crate::state::requests::table::RequestTable;
 use checkpoints::GroupCheckpoints;
 use delivery::GroupDelivery;
+use move_pacer::MovePacer;
 use routes::VoterRoutes;
 use stored::{GroupRecords, GroupRetention, LogExtent};
 
@@ -91,6 +93,7 @@ pub(crate) struct ReplicaPlacement {
     pub(crate) transfer_attempted: bool,
     /// The leader that is waiting for this replica to catch up.
     pub(crate) awaited_by: Option<PeerIdx>,
+    pub(crate) pacer: MovePacer,
 }
 
 impl ReplicaPlacement {

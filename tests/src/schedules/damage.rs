@@ -325,7 +325,7 @@ fn an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment() {
     check_healed(&mut world, 1, 80);
 }
 
-fn place(world: &mut Shards, group: GroupId, nodes: &[u64]) {
+pub(super) fn place(world: &mut Shards, group: GroupId, nodes: &[u64]) {
     let order = PlacementCommand::Place { group, replicas: Replicas::Nodes(nodes.to_vec()), force: true };
     world.shard(0).order(&order, 2000 * MS, |outcome| assert!(outcome.is_ok(), "{outcome:?}"));
 }

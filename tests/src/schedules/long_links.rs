@@ -2,9 +2,11 @@
 
 use std::sync::{Arc, Mutex};
 
-use synod::Entries;
 use synod::limits::{PEER_OUTBOX_BYTES_MAX, WINDOW_BYTES};
+use synod::{Entries, GroupId};
 
+use super::damage::place;
+use super::embedding::{outcome, submit};
 use super::{Schedule, schedules};
 use crate::shards::{Distance, MS, Setup, Shards};
 
@@ -194,6 +196,27 @@ fn a_changing_round_trip_and_a_stopped_follower_lose_nothing() {
     cluster.finish(&[0, 1, 2]);
 }
 
+fn forwarded_writes_commit_between_the_changes_of_a_move() {
+    const GROUP: GroupId = 9;
+    // A voter that stays, and one that leaves.
+    for at in [1, 2] {
+        let mut world = Shards::new(Setup { nodes: 7, ..Setup::default() }).led();
+        world.change_groups(0, GROUP, true, 1000);
+        world.run(1000);
+        place(&mut world, GROUP, &[1, 2, 3, 4, 5, 6, 7]);
+        world.run(3000);
+        world.distance = Some(Distance::new(ROUND_TRIP_MS, BYTES_PER_MS));
+        world.run(2500);
+        place(&mut world, GROUP, &[1, 2]);
+        // The move has five changes, each of about three round trips.
+        for _ in 0..20 {
+            let written = submit(&mut world, at, GROUP, b"entry", 10 * ROUND_TRIP_MS);
+            outcome(&mut world, &written).expect("a write waits for one change at most");
+        }
+        assert_eq!(world.shard(6).uid(GROUP), None, "the move completes");
+    }
+}
+
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     distant_nodes_elect_leaders_with_the_default_timeouts shows TimeoutsIgnoreTheLink,
@@ -206,4 +229,5 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_distant_follower_catches_up_under_load shows WindowsAreFixed CatchUpEndsAtTheCache,
     a_distant_follower_gains_on_a_load_that_takes_most_of_its_link shows CatchUpStopsAndWaits,
     a_changing_round_trip_and_a_stopped_follower_lose_nothing,
+    forwarded_writes_commit_between_the_changes_of_a_move shows MovesDoNotPause,
 };

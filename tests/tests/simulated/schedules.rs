@@ -249,6 +249,7 @@ tests! {
     a_new_leader_adopts_a_wide_window,
     a_distant_follower_catches_up_under_load,
     a_changing_round_trip_and_a_stopped_follower_lose_nothing,
+    forwarded_writes_commit_between_the_changes_of_a_move,
     a_node_is_not_ready_while_a_dropped_groups_machine_blocks_its_successor,
     a_submission_ends_with_its_group_although_its_node_sees_only_the_successor,
     a_dropped_group_is_removed_although_its_entry_cannot_be_repaired,

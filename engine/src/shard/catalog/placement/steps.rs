@@ -30,6 +30,7 @@ use crate::shard::clients::replies::Callback;
 use crate::shard::context::Notice;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
+use crate::shard::group::move_pacer::MovePacer;
 use crate::shard::group::{GroupKind, ReplicaPlacement};
 use crate::shard::peers::peer::Peer;
 use crate::shard::storage::pins::PINS_MAX;
@@ -490,6 +491,7 @@ impl Shard {
                 caught_up: Vec::new(),
                 transfer_attempted: false,
                 awaited_by: None,
+                pacer: MovePacer::default(),
             }));
         }
         if is_dropping && !group.dropping {
@@ -582,11 +584,16 @@ impl Shard {
             return self.report_move_if_done(idx, &assignment, &ready);
         }
         let Some(next) = self.next_configuration(idx, &assignment, &joining, leaving, &ready) else { return };
+        let version = current.version;
+        if !self.groups[idx].placed().pacer.allows_change(version, self.cx.now_ns) {
+            return;
+        }
         // A leadership transfer is faster than the election after a leader removes itself.
         let removes_leader = next.voter_on(self.cx.node).is_none();
         if removes_leader && self.try_transfer_once(idx, &assignment) {
             return;
         }
+        self.groups[idx].placed().pacer.on_change(version, self.cx.now_ns);
         self.reconfigure(idx, next);
     }
 
