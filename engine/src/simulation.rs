@@ -592,6 +592,11 @@ impl SimShard {
         groups[groups.find(group)?].cursors().find(|(reader, _)| *reader == name).map(|(_, index)| index)
     }
 
+    /// Whether a group is migrating to this shard.
+    pub fn has_arrivals(&self) -> bool {
+        self.shard.probe().catalog.has_arrivals()
+    }
+
     /// Whether the shard rejects all proposals for lack of space.
     pub fn is_full(&self) -> bool {
         self.shard.probe().storage.is_full()

@@ -37,7 +37,7 @@ impl World {
         }
         let mut crashed = disk.clone();
         crashed.crash(&mut false);
-        if self.keeps_vote(node, shard, crashed) != is_open {
+        if !self.has_arrivals(node, shard) && self.keeps_vote(node, shard, crashed) != is_open {
             self.mark(if is_open { "open segment deleted" } else { "sealed segment deleted" });
             self.nodes[node].disks[shard] = disk;
             self.nodes[node].logs[shard].is_rotten = true;

@@ -75,7 +75,7 @@ impl World {
         trial.crash(&mut false);
         // The superblock may show that the frame is redundant, but only until the running node's next vote.
         trial.lose_superblock();
-        let keeps_vote = self.keeps_vote(node, shard, trial);
+        let keeps_vote = !self.has_arrivals(node, shard) && self.keeps_vote(node, shard, trial);
         if keeps_vote {
             let state = &mut self.nodes[node];
             harm.apply(&mut state.disks[shard], target, &mut Dice::new(seed));
@@ -89,6 +89,12 @@ impl World {
     pub(super) fn relies_on_rotten_summary(&self, node: usize, shard: usize) -> bool {
         let log = &self.nodes[node].logs[shard];
         log.is_rotten && log.rotten_summary_in == Some(self.nodes[node].disks[shard].extent().oldest)
+    }
+
+    /// Whether a group is migrating to a running shard. A trial start ignores the group's copy, so the trial cannot show
+    /// whether damage will cost a vote once the migration has committed.
+    pub(super) fn has_arrivals(&self, node: usize, shard: usize) -> bool {
+        self.nodes[node].process.as_ref().is_some_and(|process| process.shards[shard].has_arrivals())
     }
 
     /// Whether a shard would vote if it started from this disk.

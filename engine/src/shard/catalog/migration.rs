@@ -327,6 +327,12 @@ impl Catalog {
         self.migrations.arriving.values().any(|arriving| arriving.idx == idx)
     }
 
+    /// Whether any group is migrating to this shard.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn has_arrivals(&self) -> bool {
+        !self.migrations.arriving.is_empty()
+    }
+
     /// Whether any group is migrating to or from this shard.
     pub(crate) fn is_migrating(&self) -> bool {
         self.migrations.is_busy()

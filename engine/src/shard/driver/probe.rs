@@ -2,6 +2,7 @@
 
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::shard::Shard;
+use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;
@@ -13,6 +14,7 @@ use crate::state::group_idx::GroupIdx;
 /// A read-only view of a shard.
 pub(crate) struct Probe<'a> {
     pub(crate) cx: &'a Context,
+    pub(crate) catalog: &'a Catalog,
     pub(crate) groups: &'a Groups,
     pub(crate) peers: &'a Peers,
     pub(crate) storage: &'a Storage,
@@ -21,8 +23,8 @@ pub(crate) struct Probe<'a> {
 
 impl Shard {
     pub(crate) fn probe(&self) -> Probe<'_> {
-        let Self { cx, groups, peers, storage, leadership, .. } = self;
-        Probe { cx, groups, peers, storage, leadership }
+        let Self { cx, catalog, groups, peers, storage, leadership, .. } = self;
+        Probe { cx, catalog, groups, peers, storage, leadership }
     }
 
     /// The names of the structures that hold state of dynamic groups.
