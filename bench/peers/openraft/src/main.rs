@@ -76,7 +76,7 @@ async fn serve(replica: Replica, settings: Settings) -> Result<Infallible> {
     if replica.leads() {
         try_join_all(groups.iter().map(lead)).await?;
         // The thread that blocks on this future is woken at a higher cost than a task.
-        tokio::spawn(async move { generate(&groups, &shared).await }).await??;
+        return tokio::spawn(async move { generate(&groups, &shared).await }).await?;
     }
     std::future::pending().await
 }
@@ -89,7 +89,7 @@ async fn lead(raft: &Raft) -> Result<()> {
 }
 
 /// Proposes the load. The state machine counts the entries, so nothing waits for their responses.
-async fn generate(groups: &[Raft], shared: &Shared) -> Result<()> {
+async fn generate(groups: &[Raft], shared: &Shared) -> Result<Infallible> {
     // tokio's timers round up to a millisecond, which an open loop would count as latency.
     let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK)?;
     // SAFETY: an `OwnedFd` keeps its one descriptor open until it is dropped.
@@ -107,7 +107,11 @@ async fn generate(groups: &[Raft], shared: &Shared) -> Result<()> {
             tasks.readable().await?.clear_ready();
             continue;
         }
-        let Some(idle) = shared.machine().idle_time() else { return Ok(()) };
+        let Some(idle) = shared.machine().idle_time() else {
+            // The load is over, or a backlog waits for room.
+            shared.applied.notified().await;
+            continue;
+        };
         // A time of zero would disarm the timer.
         let it_value = idle.max(Duration::from_nanos(1)).try_into()?;
         let once = Itimerspec { it_interval: Timespec::default(), it_value };
