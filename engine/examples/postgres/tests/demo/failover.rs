@@ -190,6 +190,8 @@ fn a_full_log_allows_a_truncation_and_a_failover() -> Result<()> {
     host.backup(1, "newer")?;
     host.run(1, &command("truncate newer"))?;
     assert_eq!(host.commit(1)?, 2);
+    // The receiver polls, and reports only changes. It must see the room, or it will not report the next full log.
+    host.await_log("the log takes WAL again")?;
 
     fill()?;
     host.backup(1, "fenced")?;
