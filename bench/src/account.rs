@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use crate::conditions::Load;
 use crate::histogram::LatencyHistogram;
 use crate::report::LatencyUs;
-use crate::trace::{CallTimes, Sampled};
 
 const NS_PER_SECOND: u64 = 1_000_000_000;
 
@@ -128,8 +127,6 @@ pub struct Ledger {
     /// How long the failed and the refused operations had waited. Most ledgers have none, and a histogram is large.
     error_waits: Option<LatencyHistogram>,
     periods: Vec<Period>,
-    /// A sample of the measurement's calls.
-    pub(crate) calls: Sampled<CallTimes>,
 }
 
 impl Ledger {
@@ -212,7 +209,6 @@ impl Ledger {
         for period in &other.periods {
             self.period(period.second).merge(period);
         }
-        self.calls.merge(&other.calls);
     }
 
     /// The sum of all periods, with the warm-up.
@@ -228,7 +224,7 @@ impl Ledger {
 /// The sum of a run's ledgers for one kind of operation. Its size does not grow with the length of the run.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
-    /// Has no periods and no calls.
+    /// Has no periods.
     counts: Ledger,
     /// The sum of the periods of the measured time.
     measured: Period,
@@ -238,7 +234,6 @@ impl Totals {
     /// Adds a ledger, and returns its periods.
     pub(crate) fn add(&mut self, mut ledger: Ledger) -> Vec<Period> {
         let periods = std::mem::take(&mut ledger.periods);
-        ledger.calls = Sampled::default();
         self.counts.merge(&ledger);
         for period in periods.iter().filter(|period| period.second.is_some()) {
             self.measured.merge(period);

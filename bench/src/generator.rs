@@ -17,7 +17,7 @@ pub(crate) use reader::{Cursor, LogRecord, Purpose, Readers};
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use crate::account::Timing;
 use crate::child::{log, requests, respond};
 use crate::conditions::Load;
 use crate::messages::{LoadPlan, Request, Response, Sample};
+use crate::trace::{CallTimes, Sampled, Traces};
 use crate::verify::{Acknowledged, Positions};
 use crate::workload::{EntrySource, SamplesError, Workload};
 
@@ -63,6 +64,8 @@ pub(crate) struct GroupOutcome {
 struct Shared {
     /// Locked once per wake-up.
     sample: Mutex<Sample>,
+    /// Set by a writer before it closes its account.
+    call_times: OnceLock<Sampled<CallTimes>>,
     stop: AtomicBool,
     /// Whether the thread has made its last record in `sample`.
     is_closed: AtomicBool,
@@ -249,6 +252,12 @@ impl Generator {
         sample
     }
 
+    /// After [`Self::close`]: the notes about the sampled calls.
+    pub(crate) fn traces(&self) -> Traces {
+        let calls = self.writers.0.iter().filter_map(|(shared, _)| shared.call_times.get().cloned()).collect();
+        Traces { calls, ..Traces::default() }
+    }
+
     /// After [`Self::close`]: waits for the requests in flight, and returns all outcomes.
     pub(crate) fn outcomes(self) -> Vec<GroupOutcome> {
         self.writers.join()
@@ -283,6 +292,7 @@ pub fn run_child(cluster: &Path) {
             }
             Request::Sample => Response::Sample(Sample::of_loads(generators.iter().map(Generator::sample)).into()),
             Request::Close => Response::Sample(Sample::of_loads(generators.iter().map(Generator::close)).into()),
+            Request::Traces => Response::Traces(generators.first().map(Generator::traces).unwrap_or_default()),
             Request::Outcomes => {
                 let outcomes = generators.drain(..).flat_map(Generator::outcomes);
                 Response::Outcomes(outcomes.map(|outcome| (outcome.group, outcome.acknowledged)).collect())

@@ -18,6 +18,7 @@ use self::shard_load::ShardLoad;
 use crate::account::{Ledger, Timing};
 use crate::messages::LoadPlan;
 use crate::stream::{Completion, Payloads};
+use crate::trace::{CallTimes, Sampled};
 use crate::verify::Acknowledged;
 
 thread_local! {
@@ -94,6 +95,10 @@ impl InsideLoad {
     #[must_use]
     pub fn sample(&self) -> Ledger {
         self.sum(ShardLoad::sample)
+    }
+
+    pub(crate) fn call_times(&self) -> Sampled<CallTimes> {
+        self.on_all(|load| load.call_times().clone()).collect()
     }
 
     /// Runs `during`, and returns the commits per second and the p99 latency in microseconds over that time. Entries that

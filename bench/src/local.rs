@@ -24,6 +24,7 @@ use crate::measure::{Measurement, NodeEvent, Outcome, Target};
 use crate::messages::{Request, Sample};
 use crate::output;
 use crate::report::{EventKind, Host, ReplicaMemory, Report};
+use crate::trace::Traces;
 use crate::verify::{Acknowledged, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 use cluster::Cluster;
 
@@ -129,6 +130,10 @@ impl Target for Loaded<'_> {
 
     fn close(&mut self) -> Result<Sample, ClusterError> {
         self.cluster.sample(&Request::Close)
+    }
+
+    fn traces(&mut self) -> Result<Traces, ClusterError> {
+        self.cluster.traces()
     }
 
     fn next_fault(&self) -> Option<Instant> {

@@ -24,6 +24,7 @@ use crate::live::{Live, Sample as Shown, Stage};
 use crate::messages::Sample;
 use crate::report::{Event, EventKind, PhaseUs, PhasesUs, Report, Verification, round3};
 use crate::stalls::StallMonitor;
+use crate::trace::Traces;
 use crate::verify::Verdict;
 
 /// The sampling interval of the progress line.
@@ -53,6 +54,9 @@ pub(crate) trait Target {
 
     /// Stops the load, and returns its last results, with all that has not ended as unfinished.
     fn close(&mut self) -> Result<Sample, Self::Error>;
+
+    /// After [`Target::close`]: the notes of all processes about the sampled entries.
+    fn traces(&mut self) -> Result<Traces, Self::Error>;
 
     /// When to call [`Target::inject_fault`].
     fn next_fault(&self) -> Option<Instant> {
@@ -97,6 +101,7 @@ pub(crate) struct Measurement<'a> {
     pub(crate) live: Live<Stderr>,
     pub(crate) interrupt: Interrupt,
     results: Results,
+    traces: Traces,
     /// The start of the measured time, once it has begun.
     start: Option<Instant>,
     /// The time of the previous sample.
@@ -118,6 +123,7 @@ impl<'a> Measurement<'a> {
             live,
             interrupt,
             results: Results::default(),
+            traces: Traces::default(),
             start: None,
             sampled: Instant::now(),
             errors: 0,
@@ -225,6 +231,7 @@ impl<'a> Measurement<'a> {
         }
         self.results.add(target.close()?);
         self.summarize(true);
+        self.traces = target.traces()?;
         Ok(())
     }
 
@@ -278,8 +285,9 @@ impl<'a> Measurement<'a> {
 
     /// Writes and prints the report. Without a verdict, the report says that the run was not verified.
     pub(crate) fn finish(self, verdict: Option<&Verdict>) -> Result<Outcome, FilesError> {
-        let Self { plan, mut report, mut live, interrupt, results, .. } = self;
+        let Self { plan, mut report, mut live, interrupt, results, traces, .. } = self;
         live.finish();
+        report.phases_us.add_caller(&traces.into_parts(), &report.conditions);
         report.events.sort_by(|one, other| one.at_seconds.total_cmp(&other.at_seconds));
         report.verification = verdict.map(Verification::from).unwrap_or_default();
         if let Some(text) = results.total_failure() {

@@ -13,7 +13,7 @@ use crate::conditions::{Client, Load};
 use crate::histogram::LatencyHistogram;
 use crate::load_results::ReaderResults;
 use crate::stream::Payloads;
-use crate::trace::Sampled;
+use crate::trace::Traces;
 use crate::verify::{Acknowledged, Observer};
 use crate::workload::Workload;
 
@@ -31,6 +31,8 @@ pub enum Request {
     Sample,
     /// Stop proposing, and count all that has not ended as unfinished. Response: the last [`Response::Sample`].
     Close,
+    /// After `Close`, or before a kill: report the notes about the sampled entries. Response: [`Response::Traces`].
+    Traces,
     /// After `Close`, wait for the entries in flight. Response: [`Response::Outcomes`].
     Outcomes,
     /// Report the commit phase latencies of the measurement. Response: [`Response::Phases`].
@@ -105,6 +107,8 @@ pub enum Response {
     Done,
     /// The load generator's counts and latencies since the last sample.
     Sample(Box<Sample>),
+    /// The notes about the sampled entries.
+    Traces(Traces),
     /// The outcomes of all proposals, by group.
     Outcomes(Vec<(u64, Acknowledged)>),
     /// Commit phase latencies.
@@ -122,8 +126,6 @@ pub struct Sample {
     pub entries: Ledger,
     /// The entries of each [`Class`](crate::workload::Class).
     pub classes: Vec<Ledger>,
-    /// When a replica applied the sampled entries.
-    pub applies: Sampled<u64>,
     /// The linearizable reads. Only the [`generator`](crate::generator) sets this and the following fields.
     pub reads: Ledger,
     /// Reads that missed an entry that was acknowledged before they began.
@@ -162,7 +164,6 @@ impl Sample {
         for (class, other) in self.classes.iter_mut().zip(&other.classes) {
             class.merge(other);
         }
-        self.applies.merge(&other.applies);
         self.reads.merge(&other.reads);
         self.stale_reads += other.stale_reads;
         self.bytes += other.bytes;

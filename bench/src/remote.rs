@@ -30,6 +30,7 @@ use crate::measure::{Measurement, Outcome, Target, unix_seconds};
 use crate::messages::Sample;
 use crate::output;
 use crate::report::{EventKind, Host, Report};
+use crate::trace::Traces;
 use crate::verify::Verdict;
 use crate::workload::SamplesError;
 use groups::OwnGroups;
@@ -268,6 +269,10 @@ impl Target for Loaded<'_, '_> {
 
     fn close(&mut self) -> Result<Sample, Self::Error> {
         Ok(self.generator.as_ref().map(Generator::close).unwrap_or_default())
+    }
+
+    fn traces(&mut self) -> Result<Traces, Self::Error> {
+        Ok(self.generator.as_ref().map(Generator::traces).unwrap_or_default())
     }
 }
 

@@ -17,6 +17,7 @@ use crate::load::InsideLoad;
 use crate::measure::unix_seconds;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
 use crate::task_load::{Api, Ids, TaskLoad};
+use crate::trace::{CallTimes, Sampled, Traces};
 use crate::verify::Acknowledged;
 use crate::watch::Observers;
 
@@ -78,6 +79,13 @@ impl Load {
         match self {
             Self::Inside(load) => load.close().into(),
             Self::Tasks(load) => load.close().into(),
+        }
+    }
+
+    fn call_times(&self) -> Sampled<CallTimes> {
+        match self {
+            Self::Inside(load) => load.call_times(),
+            Self::Tasks(load) => load.call_times(),
         }
     }
 
@@ -163,6 +171,10 @@ impl Replica {
             }
             Request::Sample => self.sample(Load::sample),
             Request::Close => self.sample(Load::close),
+            Request::Traces => Response::Traces(Traces {
+                calls: self.loads.first().map(Load::call_times).unwrap_or_default(),
+                applies: self.observers.apply_times(),
+            }),
             Request::Outcomes => Response::Outcomes(self.loads.iter().flat_map(Load::outcomes).collect()),
             Request::Phases => Response::Phases(self.phases()),
             Request::Status => Response::Status(self.status()),
@@ -171,9 +183,7 @@ impl Replica {
     }
 
     fn sample(&self, of_load: fn(&Load) -> Sample) -> Response {
-        let mut sample = Sample::of_loads(self.loads.iter().map(of_load));
-        sample.applies = self.observers.take_apply_times();
-        Response::Sample(sample.into())
+        Response::Sample(Sample::of_loads(self.loads.iter().map(of_load)).into())
     }
 
     fn elections_won(&self) -> u64 {

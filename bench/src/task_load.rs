@@ -24,6 +24,7 @@ use crate::files::CLUSTER_FILE;
 use crate::load::wait_for_outcomes;
 use crate::messages::LoadPlan;
 use crate::stream::{Completion, Payloads};
+use crate::trace::{CallTimes, Sampled};
 use crate::verify::Acknowledged;
 
 /// How long a task of a closed loop waits after a failure.
@@ -126,6 +127,10 @@ impl TaskLoad {
     #[must_use]
     pub fn close(&self) -> Ledger {
         self.sum(|calls| calls.close(now_ns()))
+    }
+
+    pub(crate) fn call_times(&self) -> Sampled<CallTimes> {
+        self.calls().map(|calls| calls.call_times().clone()).collect()
     }
 
     /// After [`Self::close`]: waits for the entries in flight, and returns all outcomes.

@@ -4,8 +4,11 @@
 //! resumed, each replica's state machine notes when it applied the entry, and the controller joins these notes by the
 //! entry's group and index.
 //!
-//! Invariant: all processes choose their samples by the same rule, from the group and the index alone. So the sample does not
-//! depend on an entry's latency, and a coarser sample is a subset of a finer one.
+//! Invariants:
+//! - all processes choose their samples by the same rule, from the group and the index alone. So the sample does not
+//!   depend on an entry's latency, and a coarser sample is a subset of a finer one;
+//! - a process keeps its notes until its load has ended. Sending them takes enough CPU time and fresh memory to show in the
+//!   p99 of a light load.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,14 +19,11 @@ use synod::GroupId;
 
 use crate::histogram::LatencyHistogram;
 
-/// The most entries in a sample. The controller takes one each second, so this bounds the cost at any rate.
-const SAMPLE_ENTRIES_MAX: usize = 4096;
+/// The most entries in a sample, which covers a whole run.
+const SAMPLE_ENTRIES_MAX: usize = 16_384;
 /// A full sample keeps every third entry. Not every second: windows are usually powers of two, and the sample would then
 /// always hit the same position in a batch.
 const STRIDE_FACTOR: u64 = 3;
-/// The controller forgets the older half of the apply times at this number. Entries of the warm-up and of classes have
-/// no call to join.
-const APPLY_TIMES_MAX: usize = 64 * SAMPLE_ENTRIES_MAX;
 
 /// Identifies an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl EntryId {
 
 /// A note about every `stride`-th entry of each group. The stride grows to keep the size bounded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Sampled<T> {
+pub(crate) struct Sampled<T> {
     stride: u64,
     notes: Vec<(EntryId, T)>,
 }
@@ -61,6 +61,11 @@ impl<T> Default for Sampled<T> {
 }
 
 impl<T: Clone> Sampled<T> {
+    /// An empty sample that never reallocates.
+    pub(crate) fn preallocated() -> Self {
+        Self { stride: 1, notes: Vec::with_capacity(SAMPLE_ENTRIES_MAX + 1) }
+    }
+
     /// Samples `count` consecutive entries. `note` gets the distance of each sampled entry from the `first`.
     #[inline]
     pub(crate) fn add(&mut self, first: EntryId, count: u64, mut note: impl FnMut(u64) -> T) {
@@ -82,15 +87,25 @@ impl<T: Clone> Sampled<T> {
         self.notes.retain(|(entry, _)| entry.is_sampled(stride));
     }
 
-    pub(crate) fn merge(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.notes.extend_from_slice(&other.notes);
         self.thin_out(other.stride);
     }
 }
 
+impl<T: Clone> FromIterator<Self> for Sampled<T> {
+    fn from_iter<I: IntoIterator<Item = Self>>(samples: I) -> Self {
+        let mut sum = Self::default();
+        for sample in samples {
+            sum.merge(&sample);
+        }
+        sum
+    }
+}
+
 /// A caller's times for one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CallTimes {
+pub(crate) struct CallTimes {
     /// From the entry's due time until the call.
     late_ns: u64,
     /// `None` for a producer, which runs on the leader's shard.
@@ -139,7 +154,7 @@ pub(crate) struct ApplyTimes {
 
 impl Default for ApplyTimes {
     fn default() -> Self {
-        Self { stride: AtomicU64::new(1), sample: Mutex::default() }
+        Self { stride: AtomicU64::new(1), sample: Mutex::new(Sampled::preallocated()) }
     }
 }
 
@@ -154,11 +169,8 @@ impl ApplyTimes {
         }
     }
 
-    /// The times since the last call.
-    pub(crate) fn take(&self) -> Sampled<u64> {
-        let mut sample = self.sample.lock().expect("no holder panics");
-        let next = Sampled { stride: sample.stride, notes: Vec::new() };
-        std::mem::replace(&mut sample, next)
+    pub(crate) fn copy(&self) -> Sampled<u64> {
+        self.sample.lock().expect("no holder panics").clone()
     }
 }
 
@@ -173,58 +185,43 @@ pub(crate) struct CallParts {
     pub(crate) after_applied: LatencyHistogram,
 }
 
-/// Joins the callers' times with the replicas'.
-#[derive(Debug, Default)]
-pub(crate) struct Traces {
-    /// The calls of the previous round. Their stride is the highest so far, so every process has all of their entries.
-    calls: Sampled<CallTimes>,
-    /// The earliest time at which any replica applied an entry, which is the leader's.
-    applied_ns: HashMap<EntryId, u64>,
-    parts: CallParts,
+/// The notes of one or more processes.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Traces {
+    /// The main load's calls of the measurement.
+    pub(crate) calls: Sampled<CallTimes>,
+    /// When replicas applied entries.
+    pub(crate) applies: Sampled<u64>,
 }
 
 impl Traces {
-    /// Adds a round of samples from all processes. Its calls wait for the next round, because a replica may have responded
-    /// before it applied their entries.
-    pub(crate) fn add(&mut self, calls: &Sampled<CallTimes>, applies: &Sampled<u64>) {
-        for &(entry, time_ns) in &applies.notes {
-            let earliest_ns = self.applied_ns.entry(entry).or_insert(time_ns);
+    pub(crate) fn merge(&mut self, other: &Self) {
+        self.calls.merge(&other.calls);
+        self.applies.merge(&other.applies);
+    }
+
+    /// Joins each call with the earliest time at which a replica applied its entry, which is the leader's.
+    pub(crate) fn into_parts(mut self) -> CallParts {
+        let mut applied_ns = HashMap::new();
+        for (entry, time_ns) in self.applies.notes {
+            let earliest_ns = applied_ns.entry(entry).or_insert(time_ns);
             *earliest_ns = time_ns.min(*earliest_ns);
         }
-        self.calls.thin_out(applies.stride);
-        self.join();
-        self.calls.merge(calls);
-        if APPLY_TIMES_MAX <= self.applied_ns.len() {
-            self.forget_older_half();
-        }
-    }
-
-    fn join(&mut self) {
+        self.calls.thin_out(self.applies.stride);
         let weight = self.calls.stride;
-        for (entry, CallTimes { late_ns, span }) in self.calls.notes.drain(..) {
-            self.parts.late.record_n(late_ns, weight);
+        let mut parts = CallParts::default();
+        for (entry, CallTimes { late_ns, span }) in self.calls.notes {
+            parts.late.record_n(late_ns, weight);
             if let Some(CallSpan { called_ns, resumed_ns }) = span
-                && let Some(applied_ns) = self.applied_ns.remove(&entry)
-                // Otherwise the leader was killed with its notes, and this time is a follower's.
+                && let Some(&applied_ns) = applied_ns.get(&entry)
+                // Otherwise the leader was killed with its last notes, and this time is a follower's.
                 && (called_ns..=resumed_ns).contains(&applied_ns)
             {
-                self.parts.until_applied.record_n(applied_ns - called_ns, weight);
-                self.parts.after_applied.record_n(resumed_ns - applied_ns, weight);
+                parts.until_applied.record_n(applied_ns - called_ns, weight);
+                parts.after_applied.record_n(resumed_ns - applied_ns, weight);
             }
         }
-    }
-
-    fn forget_older_half(&mut self) {
-        let mut times = Vec::from_iter(self.applied_ns.values().copied());
-        let middle = times.len() / 2;
-        let median_ns = *times.select_nth_unstable(middle).1;
-        self.applied_ns.retain(|_, time_ns| median_ns < *time_ns);
-    }
-
-    /// The parts of all calls, after the last round.
-    pub(crate) fn parts(&mut self) -> &CallParts {
-        self.join();
-        &self.parts
+        parts
     }
 }
 

@@ -92,9 +92,9 @@ impl Observers {
         Self { dir: dir.to_owned(), shards: shards as u64, apply_times: Arc::default() }
     }
 
-    /// When the sampled entries were applied, since the last call.
-    pub(crate) fn take_apply_times(&self) -> Sampled<u64> {
-        self.apply_times.take()
+    /// When the sampled entries were applied.
+    pub(crate) fn apply_times(&self) -> Sampled<u64> {
+        self.apply_times.copy()
     }
 
     fn path(&self, shard: u64) -> PathBuf {

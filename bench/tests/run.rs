@@ -184,6 +184,7 @@ fn a_workload_file_runs_over_tls_and_leaves_other_groups_alone() {
     assert_eq!((conditions.replicas, conditions.shards, conditions.tls), (3, 2, true));
     assert_eq!((conditions.retain_mib, report.label.as_deref()), (Some(512), Some("<b>")));
     assert!(report.phases_us.quorum.p50.is_some() && report.cpu_seconds.is_some(), "{text}");
+    assert!(report.phases_us.late.mean.is_some(), "{text}");
     assert!(!readers.reads.as_ref().unwrap().latencies.is_empty(), "{text}");
     assert!(!readers.tailers.as_ref().unwrap().latencies.is_empty(), "{text}");
     assert!(0 < readers.catch_up.as_ref().unwrap().entries, "{text}");

@@ -19,7 +19,7 @@ use crate::account::{Ending, Scope};
 use crate::load::OUTCOME_TIMEOUT;
 use crate::messages::Sample;
 use crate::stream::{Completion, Stream};
-use crate::trace::{CallTimes, EntryId};
+use crate::trace::{CallTimes, EntryId, Sampled};
 use crate::verify::{PAYLOAD_BYTES_MIN, Positions, Stamp};
 use crate::workload::{EntrySource, Piece};
 
@@ -72,6 +72,7 @@ pub(super) struct Writer {
     source: Arc<EntrySource>,
     /// The next entry, which may not have fitted into the last request.
     next_piece: Piece,
+    call_times: Sampled<CallTimes>,
     /// Buffers that are reused, to avoid allocations.
     pieces: Vec<Piece>,
     spare_due_times: Vec<Vec<u64>>,
@@ -108,6 +109,7 @@ impl Writer {
             operation_rng,
             entry_rng,
             source: Arc::clone(source),
+            call_times: Sampled::preallocated(),
             pieces: Vec::new(),
             spare_due_times: Vec::new(),
         }
@@ -140,6 +142,7 @@ impl Writer {
                 backlog.set_all_due();
             }
         }
+        shared.call_times.get_or_init(|| std::mem::take(&mut self.call_times));
         shared.close_account();
         self.outcomes()
     }
@@ -246,7 +249,7 @@ impl Writer {
                         if scope.measures(due_times[0], now_ns) {
                             let entry = EntryId { group: self.groups[group].stream.group, index: first_index };
                             let times = |offset| CallTimes::of_call(due_times[offset as usize], sent_ns, now_ns);
-                            sample.entries.calls.add(entry, count as u64, times);
+                            self.call_times.add(entry, count as u64, times);
                         }
                         backlog.adapt_spacing(now_ns.saturating_sub(due_times[count - 1]));
                         if scope.contains(now_ns) {

@@ -16,7 +16,7 @@ use crate::conditions::Load;
 use crate::messages::LoadPlan;
 use crate::pace::{Chunk, GroupSchedule, Schedule, Window};
 use crate::stream::{Completion, Payloads, Stream};
-use crate::trace::{CallTimes, EntryId};
+use crate::trace::{CallTimes, EntryId, Sampled};
 use crate::verify::{Acknowledged, Stamp};
 
 /// The interval for rechecking the groups that this node does not propose to. It grows with their number, to bound the CPU
@@ -140,6 +140,7 @@ pub(super) struct ShardLoad {
     seen: u64,
     payloads: Payloads,
     ledger: Ledger,
+    call_times: Sampled<CallTimes>,
     is_closed: bool,
 }
 
@@ -181,6 +182,7 @@ impl ShardLoad {
             seen: 0,
             payloads,
             ledger,
+            call_times: Sampled::preallocated(),
             is_closed: false,
         })
     }
@@ -319,7 +321,7 @@ impl ShardLoad {
             // An entry has no index yet. Its tag serves as well, because a producer's times are not joined with others.
             let first = EntryId { group: group.stream.group, index: tag };
             let times = |offset| CallTimes::of_producer(group.backlog_due_ns(offset), now_ns);
-            self.ledger.calls.add(first, accepted, times);
+            self.call_times.add(first, accepted, times);
         }
         group.stream.issue(accepted);
         // The entries that the shard did not take stay in the backlog, with their due times.
@@ -359,6 +361,10 @@ impl ShardLoad {
             }
         }
         self.sample_with_rest(now_ns)
+    }
+
+    pub(super) const fn call_times(&self) -> &Sampled<CallTimes> {
+        &self.call_times
     }
 
     pub(super) fn in_flight(&self) -> u64 {

@@ -17,6 +17,7 @@ use crate::account::Timing;
 use crate::conditions::{Client, Conditions, Disk, Leaders, SyncMode};
 use crate::files::{CLUSTER_FILE, RunDir};
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
+use crate::trace::Traces;
 use crate::verify::Acknowledged;
 use crate::workload::{Class, Workload};
 
@@ -87,11 +88,19 @@ struct Replica {
     down: bool,
 }
 
+/// The statistics that a killed replica reported just before its end.
+struct Killed {
+    node: u64,
+    phases: PhaseTimes,
+    traces: Traces,
+}
+
 /// All child processes; they are killed when this is dropped.
 pub(super) struct Cluster {
     dir: PathBuf,
     replicas: Vec<Replica>,
     client: Option<Process>,
+    killed: Option<Killed>,
     segments: usize,
     shards: u16,
     /// A replica's arguments after its config file.
@@ -112,6 +121,7 @@ impl Cluster {
             dir: dir.path().to_owned(),
             replicas: Vec::new(),
             client: None,
+            killed: None,
             segments,
             shards: conditions.shards,
             arguments: [conditions.state_machine.to_string()]
@@ -307,16 +317,23 @@ impl Cluster {
 
     /// The combined results of all loads since the last call, for [`Request::Sample`] or [`Request::Close`].
     pub(super) fn sample(&mut self, request: &Request) -> Result<Sample, ClusterError> {
-        // A replica without a load still has the times at which it applied entries.
-        let replicas = self.replicas.iter_mut().filter(|replica| !replica.down).map(|replica| &mut replica.process);
-        let mut processes = Vec::from_iter(self.client.iter_mut().chain(replicas));
-        let samples = call_all(&mut processes, request, |response| match response {
+        let samples = call_all(&mut self.loads(), request, |response| match response {
             Response::Sample(sample) => Some(sample),
             _ => None,
         })?;
         let mut sum = Sample::default();
         samples.iter().for_each(|sample| sum.merge(sample));
         Ok(sum)
+    }
+
+    /// The notes about the sampled entries. A replica without a load still has the times at which it applied them.
+    pub(super) fn traces(&mut self) -> Result<Traces, ClusterError> {
+        let replicas = self.replicas.iter_mut().filter(|replica| !replica.down).map(|replica| &mut replica.process);
+        let mut traces = traces_of(&mut Vec::from_iter(self.client.iter_mut().chain(replicas)))?;
+        if let Some(killed) = &self.killed {
+            traces.merge(&killed.traces);
+        }
+        Ok(traces)
     }
 
     /// The outcomes of the closed loads, by group.
@@ -332,15 +349,13 @@ impl Cluster {
         self.replicas.iter_mut().filter(|replica| !replica.down)
     }
 
-    /// The commit phase latencies and election counts of all running replicas.
+    /// The commit phase latencies and election counts of all running replicas, and of a killed one.
     pub(super) fn phases(&mut self) -> Result<Vec<(u64, PhaseTimes)>, ClusterError> {
         let nodes: Vec<u64> = self.up().map(|replica| replica.node).collect();
         let mut up: Vec<_> = self.up().map(|replica| &mut replica.process).collect();
-        let times = call_all(&mut up, &Request::Phases, |response| match response {
-            Response::Phases(times) => Some(times),
-            _ => None,
-        })?;
-        Ok(nodes.into_iter().zip(times).collect())
+        let times = phases_of(&mut up)?;
+        let killed = self.killed.as_ref().map(|killed| (killed.node, killed.phases.clone()));
+        Ok(nodes.into_iter().zip(times).chain(killed).collect())
     }
 
     /// The group statuses of each running node.
@@ -417,6 +432,9 @@ impl Cluster {
             return Ok(None);
         };
         let replica = self.replicas.iter_mut().find(|replica| replica.node == node).expect("it has answered");
+        let traces = traces_of(&mut [&mut replica.process])?;
+        let phases = phases_of(&mut [&mut replica.process])?.remove(0);
+        self.killed = Some(Killed { node, phases, traces });
         let cpu_seconds = replica.process.cpu_seconds().unwrap_or(0.0);
         replica.process.kill();
         replica.down = true;
@@ -473,6 +491,25 @@ fn call_all<T>(
         responses.push(want(response).ok_or_else(|| process.unexpected_response())?);
     }
     Ok(responses)
+}
+
+fn phases_of(processes: &mut [&mut Process]) -> Result<Vec<PhaseTimes>, ClusterError> {
+    call_all(processes, &Request::Phases, |response| match response {
+        Response::Phases(times) => Some(times),
+        _ => None,
+    })
+}
+
+fn traces_of(processes: &mut [&mut Process]) -> Result<Traces, ClusterError> {
+    let all = call_all(processes, &Request::Traces, |response| match response {
+        Response::Traces(traces) => Some(traces),
+        _ => None,
+    })?;
+    let mut sum = Traces::default();
+    for traces in &all {
+        sum.merge(traces);
+    }
+    Ok(sum)
 }
 
 fn write_toml(path: &Path, value: &impl serde::Serialize) -> Result<(), ClusterError> {

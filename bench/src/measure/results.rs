@@ -9,7 +9,6 @@ use crate::histogram::LatencyHistogram;
 use crate::load_results::{ClassResults, ReaderResults, Reads};
 use crate::messages::Sample;
 use crate::report::{LatencyUs, Report, Second, round3};
-use crate::trace::Traces;
 
 /// A thread with this share of a CPU delays the load.
 const BUSY_PERCENT: f64 = 85.0;
@@ -24,7 +23,6 @@ pub(crate) struct Results {
     reads: Totals,
     classes: Vec<Totals>,
     timeline: Vec<Second>,
-    traces: Traces,
     stale_reads: u64,
     bytes: u64,
     refused_by_machine: u64,
@@ -39,7 +37,6 @@ impl Results {
     /// Adds the next sample, and returns its entries for the progress line.
     pub(crate) fn add(&mut self, sample: Sample) -> Period {
         let recent = sample.entries.all_periods();
-        self.traces.add(&sample.entries.calls, &sample.applies);
         for period in self.entries.add(sample.entries) {
             self.add_to_timeline(period);
         }
@@ -107,7 +104,6 @@ impl Results {
         report.refused = Some(self.entries.account().refused);
         report.account = account(&self.entries);
         report.set_latencies(self.entries.latencies().clone());
-        report.phases_us.add_caller(self.traces.parts(), &report.conditions);
 
         let reads = (0.0 < report.conditions.workload.reads).then(|| Reads {
             latencies: self.reads.latencies().clone(),

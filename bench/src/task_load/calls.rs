@@ -8,7 +8,7 @@ use crate::account::{Ending, Ledger, Scope};
 use crate::messages::LoadPlan;
 use crate::pace::Schedule;
 use crate::stream::{Completion, Payloads, Stream};
-use crate::trace::{CallTimes, EntryId};
+use crate::trace::{CallTimes, EntryId, Sampled};
 use crate::verify::{Acknowledged, Order, Stamp};
 
 /// Identifies an entry that is due. In a closed loop, the entry's successor has the same id.
@@ -77,6 +77,7 @@ pub(super) struct Calls {
     free_ids: Vec<CallId>,
     payloads: Payloads,
     ledger: Ledger,
+    call_times: Sampled<CallTimes>,
     is_closed: bool,
 }
 
@@ -96,7 +97,17 @@ impl Calls {
                 schedule.of_group(group.offset).add_due(&mut ledger);
             }
         }
-        Self { scope, schedule, groups, tasks: Vec::new(), free_ids: Vec::new(), payloads, ledger, is_closed: false }
+        Self {
+            scope,
+            schedule,
+            groups,
+            tasks: Vec::new(),
+            free_ids: Vec::new(),
+            payloads,
+            ledger,
+            call_times: Sampled::preallocated(),
+            is_closed: false,
+        }
     }
 
     pub(super) const fn schedule(&self) -> Option<Schedule> {
@@ -168,7 +179,7 @@ impl Calls {
             group.acknowledged_index = group.acknowledged_index.max(index);
             if self.scope.measures(due_ns, now_ns) {
                 let entry = EntryId { group: group.stream.group, index };
-                self.ledger.calls.add(entry, 1, |_| CallTimes::of_call(due_ns, called_ns, now_ns));
+                self.call_times.add(entry, 1, |_| CallTimes::of_call(due_ns, called_ns, now_ns));
             }
         }
         self.ledger.record(&self.scope, outcome.completion.ending(), due_ns, now_ns, 1);
@@ -197,6 +208,10 @@ impl Calls {
             }
         }
         self.sample()
+    }
+
+    pub(super) const fn call_times(&self) -> &Sampled<CallTimes> {
+        &self.call_times
     }
 
     pub(super) fn in_flight(&self) -> u64 {

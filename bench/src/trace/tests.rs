@@ -38,40 +38,26 @@ fn check_means(parts: &CallParts) {
 fn a_sample_is_bounded_and_hits_every_position_of_a_batch() {
     let calls = calls(0..1 << 20);
     assert!((SAMPLE_ENTRIES_MAX / 4..=SAMPLE_ENTRIES_MAX).contains(&calls.notes.len()));
-    let mut traces = Traces::default();
-    traces.add(&calls, &applies(0..1 << 20, 0));
-    let parts = traces.parts();
-    check_means(parts);
-    assert!(parts.after_applied.count().abs_diff(GROUPS << 20) <= GROUPS * calls.stride);
+    let stride = calls.stride;
+    let parts = Traces { calls, applies: applies(0..1 << 20, 0) }.into_parts();
+    check_means(&parts);
+    assert!(parts.after_applied.count().abs_diff(GROUPS << 20) <= GROUPS * stride);
 }
 
 #[test]
-fn a_call_is_joined_with_the_earliest_replica_in_whichever_round_that_reports() {
-    let mut traces = Traces::default();
-    let mut replicas = applies(0..128, 900);
-    replicas.merge(&applies(0..256, 0));
-    traces.add(&calls(0..64), &replicas);
-    traces.add(&calls(64..512), &applies(128..256, 900));
-    traces.add(&Sampled::default(), &applies(256..512, 0));
-    check_means(traces.parts());
-    assert_eq!(traces.parts().after_applied.count(), GROUPS * 512);
+fn a_call_is_joined_with_the_earliest_replica_in_any_order() {
+    let mut traces = Traces { calls: calls(0..64), applies: applies(0..512, 900) };
+    traces.merge(&Traces { calls: calls(64..512), applies: applies(0..512, 0) });
+    traces.merge(&Traces { applies: applies(0..256, 900), ..Traces::default() });
+    let parts = traces.into_parts();
+    check_means(&parts);
+    assert_eq!(parts.after_applied.count(), GROUPS * 512);
 }
 
 #[test]
 fn a_follower_with_a_finer_sample_does_not_pass_for_the_leader() {
-    let mut replicas = applies(0..1 << 16, 0);
-    replicas.merge(&applies(0..512, 900));
-    let mut traces = Traces::default();
-    traces.add(&calls(0..512), &replicas);
-    assert!((traces.parts().until_applied.max_us().unwrap() - 20.0).abs() < 0.1);
-}
-
-#[test]
-fn apply_times_without_calls_are_forgotten() {
-    let mut traces = Traces::default();
-    for round in 0..200 {
-        traces.add(&Sampled::default(), &applies(round * 1000..(round + 1) * 1000, 0));
-    }
-    assert!(traces.applied_ns.len() < APPLY_TIMES_MAX);
-    assert!(traces.applied_ns.contains_key(&EntryId { group: 1, index: 199_999 }));
+    let replicas = Sampled::from_iter([applies(0..1 << 16, 0), applies(0..512, 900)]);
+    let parts = Traces { calls: calls(0..512), applies: replicas }.into_parts();
+    assert!((parts.until_applied.max_us().unwrap() - 20.0).abs() < 0.1);
+    assert_eq!(parts.late.count(), parts.until_applied.count());
 }
