@@ -165,10 +165,13 @@ impl Loaded<'_> {
             self.report_costs(run)?;
         }
         run.close(&mut self)?;
+        if run.end().is_some() {
+            self.report_phases(run)?;
+        }
         if run.interrupt.is_set() { Ok(None) } else { verify(&mut self.cluster, run).map(Some) }
     }
 
-    /// Puts the replicas' resource usage, phases and elections into the report. Restarts a replica that is still down.
+    /// Puts the replicas' resource usage into the report. Restarts a replica that is still down.
     fn report_costs(&mut self, run: &mut Measurement<'_>) -> Result<(), ClusterError> {
         let (cluster, report) = (&self.cluster, &mut run.report);
         report.cpu_seconds = cluster.cpu_seconds().zip(self.cpu_before).map(|(after, before)| after - before);
@@ -180,6 +183,11 @@ impl Loaded<'_> {
         {
             run.fault(self.inject_fault()?);
         }
+        Ok(())
+    }
+
+    /// Puts the replicas' phases and elections into the report. The load must be closed, or its slowest entries are missing.
+    fn report_phases(&mut self, run: &mut Measurement<'_>) -> Result<(), ClusterError> {
         let replicas = self.cluster.phases()?;
         run.report.elections = Some(replicas.iter().map(|(_, times)| times.elections).sum());
         let mut events = Vec::new();

@@ -50,15 +50,20 @@ fn check_phases(report: &Value, stdout: &str) {
     for line in top_level {
         let words = Vec::from_iter(line.split_whitespace());
         means.insert(words[0], words[words.len() - 2].replace(',', "").parse::<f64>().unwrap());
+        if words[0] == "latency" {
+            break;
+        }
     }
     let latency = means.remove("latency").unwrap();
     assert!((latency / report["latency_us"]["mean"].as_f64().unwrap() - 1.0).abs() < 0.01, "{stdout}");
     let rounding = 0.005 * means.values().map(|mean| mean.abs()).sum::<f64>();
     assert!((means.values().sum::<f64>() - latency).abs() <= rounding + 0.005 * latency, "{stdout}");
-    assert!(means.contains_key("leader"), "{stdout}");
 
     let client = report["client"].as_str().unwrap();
     let has_classes = report["classes"].as_array().is_some_and(|classes| !classes.is_empty());
+    assert_eq!(means.contains_key("leader"), !has_classes, "{stdout}");
+    assert!(stdout.contains("\n  leader  "), "{stdout}");
+    assert_eq!(stdout.contains("\n    thread  "), report["state_machine"] == "threads", "{stdout}");
     assert_eq!(means.contains_key("return"), client != "inside", "{stdout}");
     assert_eq!(report["phases_us"]["inbound"]["mean"].is_null(), has_classes || ["inside", "tasks"].contains(&client));
     // With every entry in the sample, the result does not depend on the host's timing.

@@ -163,7 +163,7 @@ fn rows_frame<'a, 'b>(
 pub(super) fn phases(report: &Report) -> Plot {
     const BAR_HALF: f64 = 0.33;
     let mut rows = report.phase_rows();
-    rows.retain(|row| row.depth == 0 && row.us.mean.is_some_and(|mean| 0.0 < mean));
+    rows.retain(|row| row.depth == 0 && row.is_of_main_load && row.us.mean.is_some_and(|mean| 0.0 < mean));
     let labels = Vec::from_iter(rows.iter().map(|row| row.label));
     let measured = rows.iter().flat_map(|row| [row.us.mean, row.us.p99]).flatten();
     let Some(most) = measured.reduce(f64::max) else { return Ok(None) };

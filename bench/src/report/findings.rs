@@ -97,7 +97,7 @@ impl Report {
     /// Stores the verdict for the readers of the JSON. The findings also lead `notes`, where programs that predate
     /// `findings` look for warnings.
     pub(crate) fn conclude(&mut self) {
-        self.other_us = self.latency_us.mean.map(|mean| self.phases_us.other_us(mean));
+        self.other_us = self.unexplained_us();
         self.findings = self.judge();
         self.passed = Some(self.findings.is_empty());
         self.notes.splice(..0, self.findings.iter().map(|finding| finding.text.clone()));

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Report, round3};
-use crate::conditions::{Client, Conditions};
+use crate::conditions::{Client, Conditions, Machine};
 use crate::format::{ABSENT, micros};
 use crate::histogram::LatencyHistogram;
 use crate::trace::CallParts;
@@ -198,12 +198,6 @@ impl PhasesUs {
         }
     }
 
-    /// The part of a mean latency that no phase explains.
-    pub(super) fn other_us(&self, latency_us: f64) -> f64 {
-        let top_level = Phase::ALL.into_iter().filter(|phase| phase.depth() == 0);
-        round3(latency_us - top_level.filter_map(|phase| self[phase].mean).sum::<f64>())
-    }
-
     fn applies(&self, phase: Phase) -> bool {
         // A producer's latency ends with the start of the turn that reports it.
         if phase == Phase::Complete && !self.applies(Phase::Return) {
@@ -219,9 +213,15 @@ pub(crate) struct PhaseRow {
     pub(crate) meaning: &'static str,
     pub(crate) depth: usize,
     pub(crate) us: PhaseUs,
+    /// Whether the row covers the same entries as the report's latency.
+    pub(crate) is_of_main_load: bool,
 }
 
 impl PhaseRow {
+    fn of_mean(label: &'static str, meaning: &'static str, depth: usize, mean: Option<f64>) -> Self {
+        Self { label, meaning, depth, us: PhaseUs { mean, ..PhaseUs::default() }, is_of_main_load: true }
+    }
+
     /// The p50, the p99, the mean, and the mean's share of the mean latency.
     pub(crate) fn cells(&self, report: &Report) -> [String; 4] {
         let mean = match self.us.mean {
@@ -229,7 +229,9 @@ impl PhaseRow {
             mean => micros(mean),
         };
         let share = match (self.us.mean, report.latency_us.mean) {
-            (Some(part), Some(whole)) if 0.0 < whole => format!("{}%", (100.0 * part / whole).round() as i64),
+            (Some(part), Some(whole)) if self.is_of_main_load && 0.0 < whole => {
+                format!("{}%", (100.0 * part / whole).round() as i64)
+            }
             _ => ABSENT.to_owned(),
         };
         [micros(self.us.p50), micros(self.us.p99), mean, share]
@@ -237,17 +239,57 @@ impl PhaseRow {
 }
 
 impl Report {
-    /// The phases that apply to the load, the time that none of them explains, and the whole latency.
+    /// The phases of the main load, the time that none of them explains, and the whole latency. The leader cannot tell
+    /// classes apart, so with classes its phases follow the latency.
     pub(crate) fn phase_rows(&self) -> Vec<PhaseRow> {
         let mut rows = Vec::new();
+        let mut of_all_classes = Vec::new();
         for phase in Phase::ALL.into_iter().filter(|phase| self.phases_us.applies(*phase)) {
-            let us = self.phases_us[phase];
-            rows.push(PhaseRow { label: phase.label(), meaning: phase.meaning(), depth: phase.depth(), us });
+            let is_of_main_load = self.is_of_main_load(phase);
+            let (label, meaning, depth) = (phase.label(), phase.meaning(), phase.depth());
+            let mut row = PhaseRow { label, meaning, depth, us: self.phases_us[phase], is_of_main_load };
+            if phase == Phase::Total && !is_of_main_load {
+                row.meaning = "of this load and all classes together";
+            }
+            let part = if is_of_main_load { &mut rows } else { &mut of_all_classes };
+            part.push(row);
+            if phase == Phase::Apply && self.conditions.state_machine == Machine::Threads {
+                let row = PhaseRow::of_mean("thread", "the apply thread, there and back", 1, self.apply_thread_us());
+                part.push(PhaseRow { is_of_main_load, ..row });
+            }
         }
-        let other = PhaseUs { mean: self.other_us, ..PhaseUs::default() };
-        rows.push(PhaseRow { label: "other", meaning: "not attributed", depth: 0, us: other });
-        let whole = PhaseUs { p50: self.latency_us.p50, p99: self.latency_us.p99, mean: self.latency_us.mean };
-        rows.push(PhaseRow { label: "latency", meaning: "the sum of the top-level rows", depth: 0, us: whole });
+        rows.push(PhaseRow::of_mean("other", self.meaning_of_other(), 0, self.other_us));
+        let us = PhaseUs { p50: self.latency_us.p50, p99: self.latency_us.p99, mean: self.latency_us.mean };
+        rows.push(PhaseRow { us, ..PhaseRow::of_mean("latency", "the sum of the top-level rows", 0, None) });
+        rows.append(&mut of_all_classes);
         rows
+    }
+
+    /// The part of the mean latency that no phase explains.
+    pub(super) fn unexplained_us(&self) -> Option<f64> {
+        let top_level = Phase::ALL.into_iter().filter(|phase| phase.depth() == 0 && self.is_of_main_load(*phase));
+        let explained_us: f64 = top_level.filter_map(|phase| self.phases_us[phase].mean).sum();
+        Some(round3(self.latency_us.mean? - explained_us))
+    }
+
+    fn is_of_main_load(&self, phase: Phase) -> bool {
+        self.conditions.classes.is_empty() || matches!(phase, Phase::Late | Phase::Inbound | Phase::Return)
+    }
+
+    fn meaning_of_other(&self) -> &'static str {
+        if !self.conditions.classes.is_empty() {
+            "this load's inbound and leader"
+        } else if self.conditions.client == Client::Process && self.phases_us.return_to_caller.mean.is_none() {
+            "inbound and return"
+        } else {
+            "not attributed"
+        }
+    }
+
+    /// The rest of the leader's time. Its `apply` ends when the shard hands the entry to the thread.
+    fn apply_thread_us(&self) -> Option<f64> {
+        let PhasesUs { total, queue, batch, quorum, apply, .. } = self.phases_us;
+        let on_shard_us: f64 = [queue, batch, quorum, apply].iter().filter_map(|phase| phase.mean).sum();
+        Some(round3((total.mean? - on_shard_us).max(0.0)))
     }
 }
