@@ -252,7 +252,7 @@ impl Generator {
         sample
     }
 
-    /// After [`Self::close`]: the notes about the sampled calls.
+    /// After [`Self::close`]: the times of the sampled calls.
     pub(crate) fn traces(&self) -> Traces {
         let calls = self.writers.0.iter().filter_map(|(shared, _)| shared.call_times.get().cloned()).collect();
         Traces { calls, ..Traces::default() }

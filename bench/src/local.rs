@@ -161,13 +161,13 @@ impl Loaded<'_> {
     /// There is no verdict after an interrupt. Ends the child processes.
     fn measure_and_verify(mut self, run: &mut Measurement<'_>) -> Result<Option<Verdict>, ClusterError> {
         run.run(&mut self)?;
-        if run.end().is_some() {
-            self.report_costs(run)?;
+        if run.end().is_none() {
+            // Interrupted in the warm-up.
+            return Ok(None);
         }
+        self.report_costs(run)?;
         run.close(&mut self)?;
-        if run.end().is_some() {
-            self.report_phases(run)?;
-        }
+        self.report_phases(run)?;
         if run.interrupt.is_set() { Ok(None) } else { verify(&mut self.cluster, run).map(Some) }
     }
 

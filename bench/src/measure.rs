@@ -55,7 +55,7 @@ pub(crate) trait Target {
     /// Stops the load, and returns its last results, with all that has not ended as unfinished.
     fn close(&mut self) -> Result<Sample, Self::Error>;
 
-    /// After [`Target::close`]: the notes of all processes about the sampled entries.
+    /// After [`Target::close`]: the times of the sampled entries, from all processes.
     fn traces(&mut self) -> Result<Traces, Self::Error>;
 
     /// When to call [`Target::inject_fault`].

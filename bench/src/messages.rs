@@ -31,7 +31,7 @@ pub enum Request {
     Sample,
     /// Stop proposing, and count all that has not ended as unfinished. Response: the last [`Response::Sample`].
     Close,
-    /// After `Close`, or before a kill: report the notes about the sampled entries. Response: [`Response::Traces`].
+    /// After `Close`, or before a kill: report the times of the sampled entries. Response: [`Response::Traces`].
     Traces,
     /// After `Close`, wait for the entries in flight. Response: [`Response::Outcomes`].
     Outcomes,
@@ -107,7 +107,7 @@ pub enum Response {
     Done,
     /// The load generator's counts and latencies since the last sample.
     Sample(Box<Sample>),
-    /// The notes about the sampled entries.
+    /// The times of the sampled entries.
     Traces(Traces),
     /// The outcomes of all proposals, by group.
     Outcomes(Vec<(u64, Acknowledged)>),

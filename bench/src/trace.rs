@@ -1,13 +1,13 @@
 //! Follows a sample of the entries from their due time until their caller runs again.
 //!
-//! The engine measures only an entry's time on the leader's shard. For the rest, a load notes when it called and when it
-//! resumed, each replica's state machine notes when it applied the entry, and the controller joins these notes by the
+//! The engine measures only an entry's time on the leader's shard. For the rest, a load records when it called and when it
+//! resumed, each replica's state machine records when it applied the entry, and the controller joins these records by the
 //! entry's group and index.
 //!
 //! Invariants:
 //! - all processes choose their samples by the same rule, from the group and the index alone. So the sample does not
 //!   depend on an entry's latency, and a coarser sample is a subset of a finer one;
-//! - a process keeps its notes until its load has ended. Sending them takes enough CPU time and fresh memory to show in the
+//! - a process keeps its records until its load has ended. Sending them takes enough CPU time and fresh memory to show in the
 //!   p99 of a light load.
 
 use std::collections::HashMap;
@@ -47,32 +47,32 @@ impl EntryId {
     }
 }
 
-/// A note about every `stride`-th entry of each group. The stride grows to keep the size bounded.
+/// A record of every `stride`-th entry of each group. The stride grows to keep the size bounded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Sampled<T> {
     stride: u64,
-    notes: Vec<(EntryId, T)>,
+    records: Vec<(EntryId, T)>,
 }
 
 impl<T> Default for Sampled<T> {
     fn default() -> Self {
-        Self { stride: 1, notes: Vec::new() }
+        Self { stride: 1, records: Vec::new() }
     }
 }
 
 impl<T: Clone> Sampled<T> {
     /// An empty sample that never reallocates.
     pub(crate) fn preallocated() -> Self {
-        Self { stride: 1, notes: Vec::with_capacity(SAMPLE_ENTRIES_MAX + 1) }
+        Self { stride: 1, records: Vec::with_capacity(SAMPLE_ENTRIES_MAX + 1) }
     }
 
-    /// Samples `count` consecutive entries. `note` gets the distance of each sampled entry from the `first`.
+    /// Samples `count` consecutive entries. `record` gets the distance of each sampled entry from the `first`.
     #[inline]
-    pub(crate) fn add(&mut self, first: EntryId, count: u64, mut note: impl FnMut(u64) -> T) {
+    pub(crate) fn add(&mut self, first: EntryId, count: u64, mut record: impl FnMut(u64) -> T) {
         let mut offset = first.distance_to_sampled(self.stride);
         while offset < count {
-            self.notes.push((EntryId { index: first.index + offset, ..first }, note(offset)));
-            if SAMPLE_ENTRIES_MAX < self.notes.len() {
+            self.records.push((EntryId { index: first.index + offset, ..first }, record(offset)));
+            if SAMPLE_ENTRIES_MAX < self.records.len() {
                 self.thin_out(self.stride * STRIDE_FACTOR);
             }
             let next = EntryId { index: first.index + offset + 1, ..first };
@@ -84,11 +84,11 @@ impl<T: Clone> Sampled<T> {
     fn thin_out(&mut self, stride: u64) {
         self.stride = self.stride.max(stride);
         let stride = self.stride;
-        self.notes.retain(|(entry, _)| entry.is_sampled(stride));
+        self.records.retain(|(entry, _)| entry.is_sampled(stride));
     }
 
     fn merge(&mut self, other: &Self) {
-        self.notes.extend_from_slice(&other.notes);
+        self.records.extend_from_slice(&other.records);
         self.thin_out(other.stride);
     }
 }
@@ -185,7 +185,7 @@ pub(crate) struct CallParts {
     pub(crate) after_applied: LatencyHistogram,
 }
 
-/// The notes of one or more processes.
+/// The records of one or more processes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Traces {
     /// The main load's calls of the measurement.
@@ -203,18 +203,18 @@ impl Traces {
     /// Joins each call with the earliest time at which a replica applied its entry, which is the leader's.
     pub(crate) fn into_parts(mut self) -> CallParts {
         let mut applied_ns = HashMap::new();
-        for (entry, time_ns) in self.applies.notes {
+        for (entry, time_ns) in self.applies.records {
             let earliest_ns = applied_ns.entry(entry).or_insert(time_ns);
             *earliest_ns = time_ns.min(*earliest_ns);
         }
         self.calls.thin_out(self.applies.stride);
         let weight = self.calls.stride;
         let mut parts = CallParts::default();
-        for (entry, CallTimes { late_ns, span }) in self.calls.notes {
+        for (entry, CallTimes { late_ns, span }) in self.calls.records {
             parts.late.record_n(late_ns, weight);
             if let Some(CallSpan { called_ns, resumed_ns }) = span
                 && let Some(&applied_ns) = applied_ns.get(&entry)
-                // Otherwise the leader was killed with its last notes, and this time is a follower's.
+                // Otherwise the leader was killed with its last records, and this time is a follower's.
                 && (called_ns..=resumed_ns).contains(&applied_ns)
             {
                 parts.until_applied.record_n(applied_ns - called_ns, weight);

@@ -326,7 +326,7 @@ impl Cluster {
         Ok(sum)
     }
 
-    /// The notes about the sampled entries. A replica without a load still has the times at which it applied them.
+    /// The times of the sampled entries. A replica without a load still has the times at which it applied them.
     pub(super) fn traces(&mut self) -> Result<Traces, ClusterError> {
         let replicas = self.replicas.iter_mut().filter(|replica| !replica.down).map(|replica| &mut replica.process);
         let mut traces = traces_of(&mut Vec::from_iter(self.client.iter_mut().chain(replicas)))?;

@@ -218,10 +218,6 @@ pub(crate) struct PhaseRow {
 }
 
 impl PhaseRow {
-    fn of_mean(label: &'static str, meaning: &'static str, depth: usize, mean: Option<f64>) -> Self {
-        Self { label, meaning, depth, us: PhaseUs { mean, ..PhaseUs::default() }, is_of_main_load: true }
-    }
-
     /// The p50, the p99, the mean, and the mean's share of the mean latency.
     pub(crate) fn cells(&self, report: &Report) -> [String; 4] {
         let mean = match self.us.mean {
@@ -254,13 +250,15 @@ impl Report {
             let part = if is_of_main_load { &mut rows } else { &mut of_all_classes };
             part.push(row);
             if phase == Phase::Apply && self.conditions.state_machine == Machine::Threads {
-                let row = PhaseRow::of_mean("thread", "the apply thread, there and back", 1, self.apply_thread_us());
-                part.push(PhaseRow { is_of_main_load, ..row });
+                let meaning = "the apply thread, there and back";
+                let us = PhaseUs { mean: self.apply_thread_us(), ..PhaseUs::default() };
+                part.push(PhaseRow { label: "thread", meaning, depth, us, is_of_main_load });
             }
         }
-        rows.push(PhaseRow::of_mean("other", self.meaning_of_other(), 0, self.other_us));
-        let us = PhaseUs { p50: self.latency_us.p50, p99: self.latency_us.p99, mean: self.latency_us.mean };
-        rows.push(PhaseRow { us, ..PhaseRow::of_mean("latency", "the sum of the top-level rows", 0, None) });
+        let top_level = |label, meaning, us| PhaseRow { label, meaning, depth: 0, us, is_of_main_load: true };
+        rows.push(top_level("other", self.meaning_of_other(), PhaseUs { mean: self.other_us, ..PhaseUs::default() }));
+        let whole = PhaseUs { p50: self.latency_us.p50, p99: self.latency_us.p99, mean: self.latency_us.mean };
+        rows.push(top_level("latency", "the sum of the top-level rows", whole));
         rows.append(&mut of_all_classes);
         rows
     }

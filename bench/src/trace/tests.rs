@@ -5,11 +5,11 @@ use super::*;
 const GROUPS: u64 = 4;
 
 /// A sample of the same entries of each group, in batches of 64.
-fn sample<T: Clone>(indexes: Range<u64>, note: impl Fn(u64) -> T) -> Sampled<T> {
+fn sample<T: Clone>(indexes: Range<u64>, record: impl Fn(u64) -> T) -> Sampled<T> {
     let mut sample = Sampled::default();
     for index in indexes.clone().step_by(64) {
         for group in 1..=GROUPS {
-            sample.add(EntryId { group, index }, 64.min(indexes.end - index), |offset| note(index + offset));
+            sample.add(EntryId { group, index }, 64.min(indexes.end - index), |offset| record(index + offset));
         }
     }
     sample
@@ -37,7 +37,7 @@ fn check_means(parts: &CallParts) {
 #[test]
 fn a_sample_is_bounded_and_hits_every_position_of_a_batch() {
     let calls = calls(0..1 << 20);
-    assert!((SAMPLE_ENTRIES_MAX / 4..=SAMPLE_ENTRIES_MAX).contains(&calls.notes.len()));
+    assert!((SAMPLE_ENTRIES_MAX / 4..=SAMPLE_ENTRIES_MAX).contains(&calls.records.len()));
     let stride = calls.stride;
     let parts = Traces { calls, applies: applies(0..1 << 20, 0) }.into_parts();
     check_means(&parts);
