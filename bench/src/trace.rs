@@ -17,6 +17,7 @@ use std::sync::{LazyLock, Mutex};
 use serde::{Deserialize, Serialize};
 use synod::GroupId;
 
+use crate::account::Scope;
 use crate::histogram::LatencyHistogram;
 
 /// The most entries in a sample, which covers a whole run.
@@ -90,6 +91,30 @@ impl<T: Clone> Sampled<T> {
     fn merge(&mut self, other: &Self) {
         self.records.extend_from_slice(&other.records);
         self.thin_out(other.stride);
+    }
+}
+
+impl Sampled<CallTimes> {
+    /// Samples the entries of a batch that belong to the measurement. The batch may begin in the warm-up. `due_ns` gets an
+    /// entry's distance from the `first`, and `times` its due time.
+    #[inline]
+    pub(crate) fn add_measured(
+        &mut self,
+        scope: &Scope,
+        first: EntryId,
+        count: u64,
+        now_ns: u64,
+        due_ns: impl Fn(u64) -> u64,
+        times: impl Fn(u64) -> CallTimes,
+    ) {
+        let is_measured = |offset: &u64| scope.measures(due_ns(*offset), now_ns);
+        // Asking for the last entry spares the warm-up a search of each batch.
+        if (0..count).next_back().as_ref().is_some_and(is_measured)
+            && let Some(skipped) = (0..count).find(is_measured)
+        {
+            let first = EntryId { index: first.index + skipped, ..first };
+            self.add(first, count - skipped, |offset| times(due_ns(skipped + offset)));
+        }
     }
 }
 

@@ -246,11 +246,10 @@ impl Writer {
                 self.groups[group].complete(first, count as u64, response.as_ref());
                 match response {
                     Some(ReplyV1::Committed { first_index, .. }) => {
-                        if scope.measures(due_times[0], now_ns) {
-                            let entry = EntryId { group: self.groups[group].stream.group, index: first_index };
-                            let times = |offset| CallTimes::of_call(due_times[offset as usize], sent_ns, now_ns);
-                            self.call_times.add(entry, count as u64, times);
-                        }
+                        let entry = EntryId { group: self.groups[group].stream.group, index: first_index };
+                        let due_ns = |offset| due_times[offset as usize];
+                        let times = |due_ns| CallTimes::of_call(due_ns, sent_ns, now_ns);
+                        self.call_times.add_measured(scope, entry, count as u64, now_ns, due_ns, times);
                         backlog.adapt_spacing(now_ns.saturating_sub(due_times[count - 1]));
                         if scope.contains(now_ns) {
                             sample.bytes += bytes;

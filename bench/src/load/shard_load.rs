@@ -317,12 +317,11 @@ impl ShardLoad {
             }
             accepted += 1;
         }
-        if self.scope.start_ns <= now_ns {
-            // An entry has no index yet. Its tag serves as well, because a producer's times are not joined with others.
-            let first = EntryId { group: group.stream.group, index: tag };
-            let times = |offset| CallTimes::of_producer(group.backlog_due_ns(offset), now_ns);
-            self.call_times.add(first, accepted, times);
-        }
+        // An entry has no index yet. Its tag serves as well, because a producer's times are not joined with others.
+        let first = EntryId { group: group.stream.group, index: tag };
+        let due_ns = |offset| group.backlog_due_ns(offset);
+        let times = |due_ns| CallTimes::of_producer(due_ns, now_ns);
+        self.call_times.add_measured(&self.scope, first, accepted, now_ns, due_ns, times);
         group.stream.issue(accepted);
         // The entries that the shard did not take stay in the backlog, with their due times.
         match rejection {

@@ -1,6 +1,7 @@
 use std::ops::Range;
 
 use super::*;
+use crate::account::arithmetic::{self, CLOSED, MS, OPEN};
 
 const GROUPS: u64 = 4;
 
@@ -60,4 +61,20 @@ fn a_follower_with_a_finer_sample_does_not_pass_for_the_leader() {
     let parts = Traces { calls: calls(0..512), applies: replicas }.into_parts();
     assert!((parts.until_applied.max_us().unwrap() - 20.0).abs() < 0.1);
     assert_eq!(parts.late.count(), parts.until_applied.count());
+}
+
+#[test]
+fn only_the_measured_entries_of_a_batch_are_sampled() {
+    // The warm-up ends at 1,000 ms. Ten entries are due 1 ms apart, and are proposed together.
+    let late_ms = |load, first_due_ms: u64, now_ms: u64| {
+        let (mut sample, first, now_ns) = (Sampled::default(), EntryId { group: 1, index: 1 }, now_ms * MS);
+        let due_ns = |offset| (first_due_ms + offset) * MS;
+        let times = |due_ns| CallTimes::of_producer(due_ns, now_ns);
+        sample.add_measured(&arithmetic::scope(load), first, 10, now_ns, due_ns, times);
+        Vec::from_iter(sample.records.iter().map(|(entry, times)| (entry.index, times.late_ns / MS)))
+    };
+    assert_eq!(late_ms(OPEN, 993, 1080), [(8, 80), (9, 79), (10, 78)]);
+    assert_eq!(late_ms(OPEN, 990, 1080), []);
+    assert_eq!(late_ms(CLOSED, 990, 1080).len(), 10);
+    assert_eq!(late_ms(CLOSED, 980, 999), []);
 }
