@@ -94,7 +94,7 @@ struct Loaded<'a> {
     cluster: Cluster,
     conditions: &'a Conditions,
     kill: Kill,
-    /// The replicas' CPU time at the start of the measurement, minus that of killed replicas.
+    /// The replicas' CPU time at the start of the measurement.
     cpu_before: Option<f64>,
     written_before: Option<u64>,
 }
@@ -148,10 +148,9 @@ impl Target for Loaded<'_> {
             self.cluster.restart(node)?;
             return Ok(format!("restarted node {node}"));
         }
-        let Some((node, cpu_seconds)) = self.cluster.kill_leader()? else {
+        let Some(node) = self.cluster.kill_leader()? else {
             return Ok("group 1 had no leader to kill".to_owned());
         };
-        self.cpu_before = self.cpu_before.map(|before| before - cpu_seconds);
         self.kill = Kill::RestartAt(Instant::now() + RESTART_AFTER, node);
         Ok(format!("killed node {node}, the leader of group 1"))
     }

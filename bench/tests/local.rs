@@ -238,6 +238,28 @@ fn a_killed_leader_comes_back_and_nothing_is_lost() {
     assert!(1 <= report["elections"].as_u64().unwrap());
 }
 
+#[test]
+fn a_leader_that_is_down_at_the_end_keeps_its_phases_and_its_cpu_time() {
+    // The last entry is due 0.3 s before the kill, so the next leader has none.
+    let (report, output) = run("--seconds 1.2 --groups 1 --rate 2 --kill-leader-after 1.1");
+    for figure in
+        [&report["phases_us"]["total"]["mean"], &report["phases_us"]["return"]["mean"], &report["cpu_seconds"]]
+    {
+        assert!(figure.is_number(), "{}", text(&output.stdout));
+    }
+}
+
+#[test]
+fn the_phases_include_the_entries_that_commit_after_the_measured_time() {
+    let _turn = turn();
+    let root = tempfile::tempdir().unwrap();
+    let line = "--retain-mib 64 --warmup 0 --seconds 0.2 --groups 1 --rate 50 --client process --rtt 400ms";
+    let stdout = text(&bench(root.path(), line).output().unwrap().stdout);
+    let report = read_report(root.path());
+    assert_eq!(report["commits"], 0, "{stdout}");
+    check_phases(&report, &stdout);
+}
+
 /// Runs a command line that must fail, and returns what it printed.
 fn fails(dir: &Path, line: &str, status: i32) -> String {
     let output = bench(dir, line).output().unwrap();

@@ -93,6 +93,8 @@ struct Killed {
     node: u64,
     phases: PhaseTimes,
     traces: Traces,
+    cpu_seconds: f64,
+    is_restarted: bool,
 }
 
 /// All child processes; they are killed when this is dropped.
@@ -406,9 +408,14 @@ impl Cluster {
         Ok(false)
     }
 
-    /// CPU time of all replica processes so far, in seconds.
+    /// CPU time of all replica processes so far, in seconds, including a killed one.
     pub(super) fn cpu_seconds(&self) -> Option<f64> {
-        self.replicas.iter().map(|replica| replica.process.cpu_seconds()).sum()
+        let mut seconds = self.killed.as_ref().map_or(0.0, |killed| killed.cpu_seconds);
+        let dead = self.killed.as_ref().filter(|killed| !killed.is_restarted).map(|killed| killed.node);
+        for replica in self.replicas.iter().filter(|replica| Some(replica.node) != dead) {
+            seconds += replica.process.cpu_seconds()?;
+        }
+        Some(seconds)
     }
 
     /// Bytes that all replica processes have written so far.
@@ -424,8 +431,8 @@ impl Cluster {
         })
     }
 
-    /// Kills the replica that leads group 1. Returns its node id, and the CPU time that it had used.
-    pub(super) fn kill_leader(&mut self) -> Result<Option<(u64, f64)>, ClusterError> {
+    /// Kills the replica that leads group 1. Returns its node id.
+    pub(super) fn kill_leader(&mut self) -> Result<Option<u64>, ClusterError> {
         let status = self.status()?;
         let leads = |groups: &[GroupStatus]| groups.iter().any(|group| group.group == 1 && group.leads);
         let Some(node) = status.iter().find(|(_, groups)| leads(groups)).map(|(node, _)| *node) else {
@@ -434,11 +441,11 @@ impl Cluster {
         let replica = self.replicas.iter_mut().find(|replica| replica.node == node).expect("it has answered");
         let traces = traces_of(&mut [&mut replica.process])?;
         let phases = phases_of(&mut [&mut replica.process])?.remove(0);
-        self.killed = Some(Killed { node, phases, traces });
         let cpu_seconds = replica.process.cpu_seconds().unwrap_or(0.0);
+        self.killed = Some(Killed { node, phases, traces, cpu_seconds, is_restarted: false });
         replica.process.kill();
         replica.down = true;
-        Ok(Some((node, cpu_seconds)))
+        Ok(Some(node))
     }
 
     /// Restarts a killed replica on its data directory. It gets no requests until [`Cluster::catch_up`].
@@ -447,6 +454,7 @@ impl Cluster {
         // The WAL already has enough segments, and preallocating more would disturb the measurement.
         replica.config.spare_segments = RESTART_SPARES;
         replica.process = start_replica(&self.dir, &replica.config, &self.arguments)?;
+        self.killed.as_mut().expect("a kill precedes a restart").is_restarted = true;
         Ok(())
     }
 }
