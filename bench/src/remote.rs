@@ -34,7 +34,7 @@ use crate::trace::Traces;
 use crate::verify::Verdict;
 use crate::workload::SamplesError;
 use groups::OwnGroups;
-use nodes::{Nodes, Statistics};
+use nodes::{Nodes, Snapshots, Statistics};
 use verification::Verifier;
 use watcher::Watcher;
 
@@ -199,12 +199,13 @@ fn measure(run: &mut Measurement<'_>, nodes: &Nodes, groups: &[GroupId], prepare
             // The measured time has not begun, so there are no results.
             return None;
         };
-        let after = scope.spawn(|| nodes.statistics());
+        let at_end = scope.spawn(|| nodes.statistics());
         let survey = scope.spawn(|| Survey::take(&mut nodes.all.client()));
         let events = scope.spawn(|| watcher.stop());
         let Ok(()) = run.close(&mut target);
 
-        join(after).report_since(&join(before), run);
+        let closed = nodes.statistics();
+        Snapshots { at_start: join(before), at_end: join(at_end), closed }.report(run);
         run.report.conditions.leaders = leaders(&join(survey), groups);
         let mut events = join(events);
         events.retain(|event| event.kind != EventKind::Election || groups.binary_search(&event.group).is_ok());

@@ -25,9 +25,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// A state machine without state, which takes checkpoints.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Machine {
     refuses: bool,
+    /// How long each batch takes, on an apply thread.
+    apply_time: Option<Duration>,
 }
 
 impl StateMachine for Machine {
@@ -36,6 +38,7 @@ impl StateMachine for Machine {
     }
 
     fn apply(&mut self, _: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        std::thread::sleep(self.apply_time.unwrap_or_default());
         Ok(())
     }
 
@@ -90,7 +93,8 @@ impl Cluster {
         };
         let configs = [1, 2, 3].map(config);
         let factory = |machine: Machine| -> MachineFactory { Arc::new(move |_| Ok(Some(Box::new(machine)))) };
-        let options = || Options { machines: machine.map(factory), ..Options::default() };
+        let apply_threads = usize::from(machine.is_some_and(|machine| machine.apply_time.is_some()));
+        let options = || Options { machines: machine.map(factory), apply_threads, ..Options::default() };
         let nodes = configs.iter().map(|config| Node::start(config.clone(), options()).unwrap()).collect();
         let cluster = Self { nodes, config: configs[0].clone(), root, _turn };
         cluster.write_file(tls.then_some(("certs", Access::Admin)));
@@ -360,7 +364,7 @@ fn generators_wait_for_their_start_time() {
 
 #[test]
 fn a_run_whose_entries_are_all_refused_fails() {
-    let cluster = Cluster::start_with(Some(Machine { refuses: true }), false, |_| ());
+    let cluster = Cluster::start_with(Some(Machine { refuses: true, ..Machine::default() }), false, |_| ());
     let text = ends_with(1, cluster.spawn("run --groups 2 --rate 200 --seconds 2 --warmup 0 --dir out"));
     assert!(text.contains("nothing was committed: the nodes' state machine refuses"), "{text}");
     assert_eq!(cluster.report("out").verification.clean, None);
@@ -369,8 +373,18 @@ fn a_run_whose_entries_are_all_refused_fails() {
 
 #[test]
 fn checkpoints_are_marked_in_the_report() {
-    let cluster = Cluster::start_with(Some(Machine { refuses: false }), false, |config| config.checkpoint_entries = 20);
+    let cluster = Cluster::start_with(Some(Machine::default()), false, |config| config.checkpoint_entries = 20);
     let text = ends_with(0, cluster.spawn("run --groups 2 --rate 400 --seconds 4 --warmup 0 --dir out"));
     assert!(cluster.report("out").events.iter().any(|event| event.kind == EventKind::Checkpoint), "{text}");
     assert!(std::fs::read_to_string(cluster.path("out/report.html")).unwrap().contains(" took "));
+}
+
+#[test]
+fn the_phases_include_the_entries_that_commit_after_the_measured_time() {
+    let machine = Machine { apply_time: Some(Duration::from_secs(1)), ..Machine::default() };
+    let cluster = Cluster::start_with(Some(machine), false, |_| {});
+    let text = ends_with(0, cluster.spawn("run --dir out --groups 1 --window 1 --warmup 0 --seconds 0.2"));
+    let report = cluster.report("out");
+    assert_eq!(report.commits, Some(0), "{text}");
+    assert!(report.phases_us.total.mean.is_some(), "{text}");
 }

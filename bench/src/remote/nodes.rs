@@ -148,21 +148,35 @@ impl Statistics {
             run.caveat(format!("node {node} did not respond, so its phases and CPU time are missing"));
         }
     }
+}
 
-    /// Puts the phases and the CPU time between two snapshots into the report.
-    pub(super) fn report_since(&self, before: &Self, run: &mut Measurement<'_>) {
-        before.explain_gaps(run);
-        self.explain_gaps(run);
+/// The nodes' statistics at three times of a run.
+pub(super) struct Snapshots {
+    /// At the start of the measured time.
+    pub(super) at_start: Statistics,
+    /// At the end of the measured time. The CPU time ends here, as the throughput does.
+    pub(super) at_end: Statistics,
+    /// After the wait for late entries. The phases end here, as the latencies do.
+    pub(super) closed: Statistics,
+}
+
+impl Snapshots {
+    /// Puts the phases and the CPU time into the report.
+    pub(super) fn report(&self, run: &mut Measurement<'_>) {
+        for statistics in [&self.at_start, &self.at_end, &self.closed] {
+            statistics.explain_gaps(run);
+        }
         let (mut phases, mut cpu_ns) = (Vec::new(), Some(0));
-        for (node, after) in &self.0 {
-            let (Ok(before), Ok(after)) = (&before.0[node], after) else {
+        for (node, at_start) in &self.at_start.0 {
+            let (Ok(at_start), Ok(at_end), Ok(closed)) = (at_start, &self.at_end.0[node], &self.closed.0[node]) else {
                 cpu_ns = None;
                 continue;
             };
             let cpu = |shards: &[ShardStatistics]| shards.first()?.process_cpu_ns;
-            let shards = before.iter().zip(after).flat_map(|(before, after)| before.phases.iter().zip(&after.phases));
+            let shards =
+                at_start.iter().zip(closed).flat_map(|(before, after)| before.phases.iter().zip(&after.phases));
             let added = shards.map(|((_, before), (name, after))| Some((name.clone(), difference(before, after)?)));
-            let used_ns = cpu(after).zip(cpu(before)).and_then(|(after, before)| after.checked_sub(before));
+            let used_ns = cpu(at_end).zip(cpu(at_start)).and_then(|(after, before)| after.checked_sub(before));
             if let Some((added, used_ns)) = added.collect::<Option<Vec<_>>>().zip(used_ns) {
                 phases.extend(added);
                 cpu_ns = cpu_ns.map(|sum| sum + used_ns);
