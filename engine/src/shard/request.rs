@@ -45,6 +45,8 @@ pub(crate) enum ShardRequest {
         from_index: u64,
         bytes_max: usize,
         wait_ns: u64,
+        /// How long the call has already waited for [lookups](super::catalog::lookups).
+        waited_ns: u64,
         /// Set for a handle: reassemble a large entry, and read at the leader if this node stores no entries.
         whole: bool,
         client: ClientLiveness,

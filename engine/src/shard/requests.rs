@@ -99,10 +99,14 @@ impl Shard {
                     binding.bind(self.groups[idx].ids.uid);
                 }
             }
-            ShardRequest::Read { binding, from_index, bytes_max, wait_ns, whole, client, reply } => {
+            ShardRequest::Read { binding, from_index, bytes_max, wait_ns, waited_ns, whole, client, reply } => {
                 let request =
                     ReadRequest { from_index, bytes_max, wait_until_ns: deadline(wait_ns), whole, client, reply };
-                if whole { self.read_anywhere(group, binding, request) } else { self.read(group, &binding, request) }
+                if whole {
+                    self.read_anywhere(group, binding, request, waited_ns)
+                } else {
+                    self.read(group, &binding, request)
+                }
             }
             ShardRequest::ReadPart { index, part, client, reply } => self.read_part(group, index, part, client, reply),
             ShardRequest::ReadPoint { consistency, wait_ns, client, reply } => {

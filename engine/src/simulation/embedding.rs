@@ -157,6 +157,7 @@ impl SimShard {
                 from_index,
                 bytes_max: 1 << 10,
                 wait_ns,
+                waited_ns: 0,
                 whole: true,
                 client,
                 reply,

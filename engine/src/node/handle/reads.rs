@@ -51,6 +51,7 @@ impl Handle {
             from_index: from_index.max(1),
             bytes_max: READ_BYTES_MAX,
             wait_ns: nanoseconds(wait),
+            waited_ns: 0,
             whole: true,
             client: ClientLiveness::default(),
             reply: reply.into(),

@@ -34,6 +34,7 @@ struct Lookup {
 /// A request whose timeout has begun.
 pub(crate) struct WaitingCall {
     request: ShardRequest,
+    since_ns: u64,
     deadline_ns: u64,
 }
 
@@ -42,6 +43,9 @@ impl WaitingCall {
     pub(crate) fn resume(mut self, cx: &Context) -> ShardRequest {
         if let ShardRequest::Read { wait_ns, .. } | ShardRequest::ReadPoint { wait_ns, .. } = &mut self.request {
             *wait_ns = self.deadline_ns.saturating_sub(cx.now_ns);
+        }
+        if let ShardRequest::Read { waited_ns, .. } = &mut self.request {
+            *waited_ns += cx.now_ns.saturating_sub(self.since_ns);
         }
         self.request
     }
@@ -147,7 +151,8 @@ impl Lookups {
             }
         }
         self.bytes += request.weight();
-        self.waiting.push(Lookup { id, uid, is_read, call: WaitingCall { request, deadline_ns } });
+        let call = WaitingCall { request, since_ns: cx.now_ns, deadline_ns };
+        self.waiting.push(Lookup { id, uid, is_read, call });
         None
     }
 

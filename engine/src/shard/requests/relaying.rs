@@ -100,9 +100,9 @@ impl Shard {
         if binding.bind(uid) { Some(uid) } else { None }
     }
 
-    /// Reads from this node's replica, or else from the leader.
-    pub(super) fn read_anywhere(&mut self, id: GroupId, binding: Binding, request: ReadRequest) {
-        let deadline_ns = request.wait_until_ns.max(self.cx.now_ns + READ_TIMEOUT_NS);
+    /// Reads from this node's replica, or else from the leader. The call began `waited_ns` ago.
+    pub(super) fn read_anywhere(&mut self, id: GroupId, binding: Binding, request: ReadRequest, waited_ns: u64) {
+        let deadline_ns = request.wait_until_ns.max(self.cx.now_ns + READ_TIMEOUT_NS.saturating_sub(waited_ns));
         self.attempt_read(id, RemoteRead { binding, request, deadline_ns, fallback: Err(ReadError::TimedOut) });
     }
 

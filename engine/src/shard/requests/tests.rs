@@ -132,6 +132,7 @@ fn wait_for_ever(shard: &mut Shard, id: u64) {
             from_index: 1,
             bytes_max,
             wait_ns,
+            waited_ns: 0,
             whole: false,
             client: client.clone(),
             reply,
