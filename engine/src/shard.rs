@@ -357,7 +357,6 @@ impl Shard {
 
         // Detect failures, elect leaders, and maintain leadership.
         self.check_peer_timeouts();
-        self.deliver_announcements();
         self.fire_timers();
         self.send_heartbeats();
         if self.cx.now_ns >= self.maintenance_due_ns {
@@ -636,9 +635,7 @@ impl Shard {
         match incoming {
             _ if self.on_repair_record(idx, peer, &incoming, &header, record_body) => {}
             Incoming::Damaged(_) | Incoming::Doubtful => {}
-            Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {
-                self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);
-            }
+            Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {}
             Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
             Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.is_reserve_spent() => {}
             Incoming::Hint(hint) => self.step_replica(idx, &[], |replica, out| replica.receive_hint(member, hint, out)),

@@ -262,6 +262,27 @@ fn a_lease_ends_before_voters_whose_clocks_run_fast_elect() {
     panic!("nobody else is elected");
 }
 
+/// Node 3 abandons its leader, while their connection survives and the leader notices nothing.
+pub(crate) fn abandon_leader(world: &mut Shards) {
+    world.run(1000);
+    world.held.push((0, 2));
+    world.run_until(2000, |world| world.info(2).leader == 0);
+    assert_eq!(world.info(2).leader, 0);
+    world.held.clear();
+}
+
+fn a_voter_under_a_lease_promise_finds_its_idle_leader_again() {
+    let mut world = with_lease();
+    abandon_leader(&mut world);
+    // The leader renews the lease promise before the voter's election timeout.
+    world.doubt_leases(0);
+    for _ in 0..100 {
+        world.read(0, Consistency::Linearizable, 1000);
+        world.run(10);
+    }
+    assert_eq!(world.info(2).leader, 1);
+}
+
 /// The schedules of this module.
 pub const SCHEDULES: &[Schedule] = schedules! {
     a_lease_counts_from_when_heartbeats_were_sent shows LeasesCountFromReceipt,
@@ -276,5 +297,6 @@ pub const SCHEDULES: &[Schedule] = schedules! {
     a_binding_in_a_lapsed_epoch_makes_no_lease,
     a_transfer_that_fails_leaves_no_lease shows LeaseIsKeptInTransfer,
     a_transfer_hands_over_and_loses_nothing,
+    a_voter_under_a_lease_promise_finds_its_idle_leader_again shows LeasePromisesHideTheLeader,
     a_round_that_was_asked_before_a_read_does_not_confirm_it shows OlderRoundsConfirm,
 };

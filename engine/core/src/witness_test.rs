@@ -237,9 +237,9 @@ fn who_does_not_answer_is_not_waited_for() {
 #[test]
 fn a_witness_never_leads() {
     let mut w = two_and_a_witness();
-    assert_eq!(w.node(3).replica.timer(), Timer::Off);
     w.act(3, Replica::timeout);
-    assert!(w.net.is_empty());
+    w.settle(&ALL);
+    assert_eq!(ALL.map(|me| w.node(me).replica.promised()), [Ballot::ZERO; 3]);
     let ballot = w.elect(1, &ALL);
     w.propose(1);
     w.settle(&ALL);
@@ -249,7 +249,9 @@ fn a_witness_never_leads() {
     w.settle(&ALL);
     assert!(w.net.is_empty() && w.node(3).replica.leader() == Some(ballot), "and it takes none");
     w.act(3, Replica::leader_lost);
-    assert_eq!(w.node(3).replica.timer(), Timer::Off);
+    w.act(3, Replica::timeout);
+    w.settle(&ALL);
+    assert_eq!(w.node(3).replica.leader(), Some(ballot), "its election only finds the leader");
     // Nor does it get a promise when it pretends to be a candidate.
     let ballot = Ballot::new(9, member(3));
     let prepare = Vote::Prepare { ballot, attempt: 1, version: 0, order: Ballot::ZERO };

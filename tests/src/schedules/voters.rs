@@ -1,6 +1,6 @@
 //! Membership changes.
 
-use synod::MembershipError;
+use synod::{Consistency, MembershipError};
 
 use super::{Schedule, schedules};
 use crate::disk::Dice;
@@ -118,13 +118,45 @@ fn a_node_that_stops_writes_what_it_has_learned() {
 
 /// Node 2 is down, so the witness may not vote yet when the leader announces itself.
 fn a_restarted_witness_knows_the_leader_of_an_idle_group() {
-    let mut world = Shards::new(Setup::default()).configured(|config| config.witnesses = vec![3]).led();
+    let mut world = with_witness();
     world.run(2000);
     world.kill(1);
     world.kill(2);
     world.start(2);
     world.run(2000);
     assert_eq!(world.info(2).leader, 1);
+}
+
+fn with_witness() -> Shards {
+    Shards::new(Setup::default()).configured(|config| config.witnesses = vec![3]).led()
+}
+
+fn a_witness_finds_its_idle_leader_again() {
+    let mut world = with_witness();
+    crate::leases::abandon_leader(&mut world);
+    world.run(2000);
+    assert_eq!(world.info(2).leader, 1);
+}
+
+/// Only the witness knows the candidate's ballot, so the old leader gets no confirmation for its reads.
+fn an_idle_group_recovers_after_its_witness_has_promised_a_candidate_that_dies() {
+    let mut world = with_witness();
+    world.run(1000);
+    let ballot = world.promised(0);
+    world.held.push((1, 0));
+    world.held.push((2, 1));
+    world.transfer(0, 2, 50);
+    world.run(10);
+    assert!(ballot < world.promised(2) && world.leads(0));
+    world.kill(1);
+    world.held.clear();
+    world.run(3000);
+    for at in [0, 2] {
+        assert_eq!(world.info(at).leader, 1, "node {}", at + 1);
+    }
+    let read = world.read(0, Consistency::Linearizable, 1000);
+    world.run(100);
+    assert_eq!(crate::leases::index(&read), Some(0));
 }
 
 /// The schedules of this module.
@@ -134,4 +166,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     one_who_knows_older_voters_is_promised_nothing shows OldConfigurationsVote,
     a_change_of_voters_that_is_lost_with_its_leader_is_answered,
     a_restarted_witness_knows_the_leader_of_an_idle_group shows WitnessesMissTheirLeader,
+    a_witness_finds_its_idle_leader_again shows WitnessesMissTheirLeader,
+    an_idle_group_recovers_after_its_witness_has_promised_a_candidate_that_dies shows WitnessesMissTheirLeader,
 };

@@ -23,6 +23,9 @@ macro_rules! tests {
 tests! {
     a_lease_counts_from_when_heartbeats_were_sent,
     a_lease_read_asks_nobody,
+    a_voter_under_a_lease_promise_finds_its_idle_leader_again,
+    a_witness_finds_its_idle_leader_again,
+    an_idle_group_recovers_after_its_witness_has_promised_a_candidate_that_dies,
     with_quorum_reads_a_lease_is_not_enough,
     a_leader_whose_machine_stood_still_asks_before_it_reads,
     a_follower_reads_at_its_leaders_point,

@@ -64,9 +64,11 @@ fn idle_placed_groups_cost_no_packet() {
 
 #[test]
 fn a_partitioned_database_keeps_its_promises() {
-    // The later seeds have found lost entries of an archive, and calls of a dropped group that never ended.
+    // The later seeds have found lost entries of an archive, calls of a dropped group that ended late or never, and a
+    // follower that never found its leader again.
     let runs: Vec<_> = (1..=8)
         .chain([44, 530, 928, 1141, 8_100_570, 8_100_790, 8_100_853, 8_101_995, 9_500_486, 9_700_005, 9_700_281])
+        .chain([11_101_113, 11_101_762])
         .map(synod_sim::database::run)
         .collect();
     assert!(runs.iter().map(|run| run.rows).sum::<u64>() > 1000, "{runs:?}");

@@ -117,8 +117,20 @@ impl<P: Payload> Replica<P> {
         self.conclude_pre_vote(out);
     }
 
-    /// Retries phase 1 at the same ballot while attempts remain, and otherwise starts a new pre-vote.
+    /// The message with which a voter that must not campaign finds the leader of an idle group. A leader responds to
+    /// every pre-vote with a Commit, and nobody grants this ballot.
+    pub fn leader_query(&self) -> Message<P> {
+        Message::PreVote { ballot: Ballot::ZERO, version: self.configuration.version }
+    }
+
+    /// Retries phase 1 at the same ballot while attempts remain, and otherwise starts a new pre-vote. A witness only asks
+    /// for the leader.
     pub(crate) fn on_election_timeout(&mut self, out: Out<'_, P>) {
+        if self.is_witness() {
+            self.broadcast(&self.leader_query(), out);
+            out.push(Action::RestartTimer);
+            return;
+        }
         if let Role::Candidate(candidate) = &mut self.role
             && let Stage::Phase1 { own, attempt, promises, .. } = &mut candidate.stage
             && *attempt < ATTEMPTS_MAX

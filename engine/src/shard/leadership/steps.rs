@@ -234,10 +234,11 @@ impl Shard {
             self.leadership.elections.due.pop_front();
             self.leadership.timers[idx].state = ElectionState::None;
             // Lease promises are checked only now, since one may have been made while the group was queued.
-            if self.leadership.must_not_campaign(group, &self.cx, &self.peers)
+            let must_not_campaign = self.leadership.must_not_campaign(group, &self.cx, &self.peers)
                 || self.storage.yields_leadership(group, &self.cx, &self.peers)
-                || self.leadership.is_leaving()
-            {
+                || self.leadership.is_leaving();
+            // A witness's election only asks for the leader.
+            if must_not_campaign && !group.replica.is_witness() {
                 mark(Mark::ElectionPutOff);
                 self.restart_timer(idx);
                 continue;

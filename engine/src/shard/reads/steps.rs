@@ -264,6 +264,11 @@ impl Shard {
                 && let Some(promised) = leadership.confirm_leader(&groups[idx], request, cx, peers, storage)
             {
                 confirmed.push(ListEntry { number: u64::from(promised), ..entry });
+                let group = &groups[idx];
+                // A renewed lease promise keeps this voter from the pre-vote that would find its leader again.
+                if promised && group.replica.leader().is_none() {
+                    peers.send_message(group, entry.ballot.member(), &group.replica.leader_query());
+                }
             }
         }
         let header = ListHeader { grant_id: peers.issued_grant_id(peer, cx), ..header };

@@ -1,5 +1,5 @@
-//! Storage steps that involve other components: deferred announcements, pins and cursors, completed disk reads, the
-//! retention scan, and trim requests.
+//! Storage steps that involve other components: pins and cursors, completed disk reads, the retention scan, and trim
+//! requests.
 
 use synod_core::Slot;
 use synod_wal::ops::DiskError;
@@ -17,7 +17,6 @@ use super::retention::{BlockingGroup, TrimBlocker};
 use super::sole_copies;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
-use super::wal_end::DeferredCommit;
 use crate::api::binding::Binding;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
@@ -34,20 +33,6 @@ use crate::shard::reads::entries::{on_part_read, response_to};
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
-    /// Delivers the deferred commit announcements once votes may be sent.
-    pub(crate) fn deliver_announcements(&mut self) {
-        if self.storage.wal_end.deferred.is_empty() || !self.storage.may_vote(&self.cx, &self.peers) {
-            return;
-        }
-        for (uid, DeferredCommit { connection, message }) in std::mem::take(&mut self.storage.wal_end.deferred) {
-            let peer = self.peers.peer_by_connection(connection);
-            if let Some((idx, peer)) = self.groups.find_uid(uid).zip(peer) {
-                let member = self.peers.member_id_of(&self.groups[idx], peer);
-                self.step_replica(idx, &[], |replica, out| replica.receive(member, message, out));
-            }
-        }
-    }
-
     /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
     pub(crate) fn pin(&mut self, id: GroupId, name: String, pin: Option<(u64, u64)>) -> Result<(), Error> {
         let idx = self.groups.find(id).ok_or(ReadError::UnknownGroup(id))?;

@@ -4,27 +4,14 @@
 //! - After startup no vote is sent until every peer has connected or [`VOTE_WAIT_NS`] has passed.
 //! - The WAL is durable at least up to `recovered_end`.
 
-use std::collections::BTreeMap;
-
-use synod_core::Message;
-
 use super::Storage;
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
-use crate::state::payload::Payload;
-use crate::state::peer_idx::PeerIdx;
 
 /// How long votes are withheld after startup, unless all peers connect sooner.
 pub(crate) const VOTE_WAIT_NS: u64 = 1_000_000_000;
 /// After the WAL has been idle this long, an empty marker frame is appended to prove the previous frame durable.
 const IDLE_MARKER_NS: u64 = 100_000_000;
-
-/// A commit announcement that arrived while votes were withheld.
-#[derive(Debug)]
-pub(super) struct DeferredCommit {
-    pub(super) connection: u64,
-    pub(super) message: Message<Payload>,
-}
 
 /// The end of the WAL at startup, and the votes that wait for peers to confirm it.
 #[derive(Debug)]
@@ -39,8 +26,6 @@ pub(super) struct WalEnd {
     pub(super) votes_from_ns: Option<u64>,
     /// When the last WAL frame was submitted, if that frame is essential and so needs a marker after it.
     pub(super) unmarked_since_ns: Option<u64>,
-    /// Each group's last deferred announcement, by uid.
-    pub(super) deferred: BTreeMap<u128, DeferredCommit>,
 }
 
 impl WalEnd {
@@ -51,7 +36,6 @@ impl WalEnd {
             essential: recovered_end,
             votes_from_ns: None,
             unmarked_since_ns: None,
-            deferred: BTreeMap::new(),
         }
     }
 }
@@ -68,24 +52,6 @@ impl Storage {
             self.wal_end.votes_from_ns = None;
         }
         self.wal_end.votes_from_ns.is_none()
-    }
-
-    /// Saves a commit announcement received while votes are withheld. An idle leader announces itself only once per
-    /// connection. Other voters would discover it by campaigning, but a witness never campaigns.
-    pub(crate) fn defer_announcement(
-        &mut self,
-        uid: u128,
-        peer: PeerIdx,
-        message: Message<Payload>,
-        cx: &Context,
-        peers: &Peers,
-    ) {
-        if cx.is_witness()
-            && matches!(message, Message::Commit { .. })
-            && let Some(connection) = peers[peer].connection
-        {
-            self.wal_end.deferred.insert(uid, DeferredCommit { connection, message });
-        }
     }
 
     /// Starts withholding votes: see [`Self::may_vote`].
