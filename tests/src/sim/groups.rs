@@ -91,10 +91,15 @@ impl World {
         let Some(uid) = self.shard(node, group).map(|shard| shard.uid(group)) else { return Ok(()) };
         match (step, uid) {
             (0, Some(_)) => {
-                // The drop may hit the uid that any node knows for this number.
+                // The drop may hit the uid that any node knows for this number. A catalog lists a group before any node has
+                // a replica of it.
                 let uids = (0..self.plan.nodes).filter_map(|node| self.shard(node, group)?.uid(group));
                 let uids: Vec<u128> = uids.collect();
-                self.groups.ending.extend(uids);
+                let shards =
+                    self.nodes.iter().filter_map(|node| node.process.as_ref()).flat_map(|process| &process.shards);
+                let listed = shards.flat_map(SimShard::made_groups).filter(|made| made.group == group);
+                let listed: Vec<u128> = listed.map(|made| made.uid).collect();
+                self.groups.ending.extend(uids.into_iter().chain(listed));
                 self.send_command(node, group, false);
             }
             (_, None) => self.send_command(node, group, true),
