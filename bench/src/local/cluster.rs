@@ -84,8 +84,22 @@ struct Replica {
     node: u64,
     config: Config,
     process: Process,
-    /// Set from a kill until the restarted replica is ready. The replica gets no requests meanwhile.
-    down: bool,
+    state: ReplicaState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReplicaState {
+    /// Only such a replica gets requests.
+    Up,
+    Killed,
+    /// The new process runs, but may not be ready yet.
+    Restarting,
+}
+
+impl Replica {
+    fn is_up(&self) -> bool {
+        self.state == ReplicaState::Up
+    }
 }
 
 /// The statistics that a killed replica reported just before its end.
@@ -94,7 +108,6 @@ struct Killed {
     phases: PhaseTimes,
     traces: Traces,
     cpu_seconds: f64,
-    is_restarted: bool,
 }
 
 /// All child processes; they are killed when this is dropped.
@@ -139,7 +152,7 @@ impl Cluster {
                 std::fs::create_dir(&path).map_err(|source| ClusterError::Write { path, source })?;
             }
             let process = start_replica(dir.path(), &config, &cluster.arguments)?;
-            cluster.replicas.push(Replica { node: config.node, config, process, down: false });
+            cluster.replicas.push(Replica { node: config.node, config, process, state: ReplicaState::Up });
         }
         for replica in &mut cluster.replicas {
             wait_ready(&mut replica.process)?;
@@ -259,7 +272,7 @@ impl Cluster {
 
     /// An error if a child has died unexpectedly.
     pub(super) fn check(&mut self) -> Result<(), ClusterError> {
-        for replica in self.replicas.iter_mut().filter(|replica| !replica.down) {
+        for replica in self.replicas.iter_mut().filter(|replica| replica.is_up()) {
             replica.process.check()?;
         }
         if let Some(client) = &mut self.client {
@@ -330,7 +343,7 @@ impl Cluster {
 
     /// The times of the sampled entries. A replica without a load still has the times at which it applied them.
     pub(super) fn traces(&mut self) -> Result<Traces, ClusterError> {
-        let replicas = self.replicas.iter_mut().filter(|replica| !replica.down).map(|replica| &mut replica.process);
+        let replicas = self.replicas.iter_mut().filter(|replica| replica.is_up()).map(|replica| &mut replica.process);
         let mut traces = traces_of(&mut Vec::from_iter(self.client.iter_mut().chain(replicas)))?;
         if let Some(killed) = &self.killed {
             traces.merge(&killed.traces);
@@ -348,7 +361,7 @@ impl Cluster {
     }
 
     fn up(&mut self) -> impl Iterator<Item = &mut Replica> {
-        self.replicas.iter_mut().filter(|replica| !replica.down)
+        self.replicas.iter_mut().filter(|replica| replica.is_up())
     }
 
     /// The commit phase latencies and election counts of all running replicas, and of a killed one.
@@ -387,9 +400,9 @@ impl Cluster {
     /// Waits until all replicas have applied the same entries. Returns false on timeout; verification then reports the
     /// difference.
     pub(super) fn catch_up(&mut self, mut alive: impl FnMut(Duration)) -> Result<bool, ClusterError> {
-        for replica in self.replicas.iter_mut().filter(|replica| replica.down) {
+        for replica in self.replicas.iter_mut().filter(|replica| !replica.is_up()) {
             wait_ready(&mut replica.process)?;
-            replica.down = false;
+            replica.state = ReplicaState::Up;
         }
         let start = Instant::now();
         while start.elapsed() < CATCH_UP_TIMEOUT {
@@ -411,8 +424,7 @@ impl Cluster {
     /// CPU time of all replica processes so far, in seconds, including a killed one.
     pub(super) fn cpu_seconds(&self) -> Option<f64> {
         let mut seconds = self.killed.as_ref().map_or(0.0, |killed| killed.cpu_seconds);
-        let dead = self.killed.as_ref().filter(|killed| !killed.is_restarted).map(|killed| killed.node);
-        for replica in self.replicas.iter().filter(|replica| Some(replica.node) != dead) {
+        for replica in self.replicas.iter().filter(|replica| replica.state != ReplicaState::Killed) {
             seconds += replica.process.cpu_seconds()?;
         }
         Some(seconds)
@@ -442,9 +454,9 @@ impl Cluster {
         let traces = traces_of(&mut [&mut replica.process])?;
         let phases = phases_of(&mut [&mut replica.process])?.remove(0);
         let cpu_seconds = replica.process.cpu_seconds().unwrap_or(0.0);
-        self.killed = Some(Killed { node, phases, traces, cpu_seconds, is_restarted: false });
+        self.killed = Some(Killed { node, phases, traces, cpu_seconds });
         replica.process.kill();
-        replica.down = true;
+        replica.state = ReplicaState::Killed;
         Ok(Some(node))
     }
 
@@ -454,7 +466,7 @@ impl Cluster {
         // The WAL already has enough segments, and preallocating more would disturb the measurement.
         replica.config.spare_segments = RESTART_SPARES;
         replica.process = start_replica(&self.dir, &replica.config, &self.arguments)?;
-        self.killed.as_mut().expect("a kill precedes a restart").is_restarted = true;
+        replica.state = ReplicaState::Restarting;
         Ok(())
     }
 }

@@ -264,7 +264,7 @@ impl<P: Payload> Replica<P> {
             Role::Candidate(_) => Timer::Election,
             Role::Follower if self.following.is_none() && !self.is_witness() => Timer::Election,
             Role::Follower if self.learning.is_some() => Timer::Learn,
-            // A witness only asks for the leader, which can wait until its catch-up has ended.
+            // A witness only sends a leader query, which can wait until its catch-up has ended.
             Role::Follower if self.following.is_none() => Timer::Election,
             Role::Follower => Timer::Off,
         }

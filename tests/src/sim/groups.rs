@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use synod::admin::catalog_group;
+use synod::admin::{DynamicGroup, catalog_group};
 use synod::simulation::{SimShard, creation_slot, directory_of, directory_uid};
 use synod::{Entries, GroupError, GroupId, GroupOutcome, Outcome, ProposeError, Rejection};
 
@@ -68,11 +68,15 @@ impl World {
         if self.plan.groups_ns > 0 {
             uids.extend((0..self.plan.shards).map(|shard| directory_uid(&self.nodes[0].config, shard)));
             uids.extend(self.groups.made.difference(&self.groups.ending));
-            for sim in self.nodes.iter().filter_map(|node| node.process.as_ref()).flat_map(|process| &process.shards) {
-                uids.extend(sim.made_groups().iter().map(|made| made.uid));
-            }
+            uids.extend(self.listed_groups().map(|made| made.uid));
         }
         (1..=self.plan.groups).chain(uids.into_iter().map(|uid| self.name_of(uid))).collect()
+    }
+
+    /// The groups that the running nodes' catalogs list, once for each catalog replica.
+    fn listed_groups(&self) -> impl Iterator<Item = DynamicGroup> {
+        let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        processes.flat_map(|process| &process.shards).flat_map(SimShard::made_groups)
     }
 
     /// Tells the observer that a group starts with the plan's quorum size. Catalogs use a majority instead.
@@ -94,12 +98,9 @@ impl World {
                 // The drop may hit the uid that any node knows for this number. A catalog lists a group before any node has
                 // a replica of it.
                 let uids = (0..self.plan.nodes).filter_map(|node| self.shard(node, group)?.uid(group));
-                let uids: Vec<u128> = uids.collect();
-                let shards =
-                    self.nodes.iter().filter_map(|node| node.process.as_ref()).flat_map(|process| &process.shards);
-                let listed = shards.flat_map(SimShard::made_groups).filter(|made| made.group == group);
-                let listed: Vec<u128> = listed.map(|made| made.uid).collect();
-                self.groups.ending.extend(uids.into_iter().chain(listed));
+                let listed = self.listed_groups().filter(|made| made.group == group).map(|made| made.uid);
+                let uids: Vec<u128> = uids.chain(listed).collect();
+                self.groups.ending.extend(uids);
                 self.send_command(node, group, false);
             }
             (_, None) => self.send_command(node, group, true),

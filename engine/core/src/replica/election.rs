@@ -123,8 +123,8 @@ impl<P: Payload> Replica<P> {
         Message::PreVote { ballot: Ballot::ZERO, version: self.configuration.version }
     }
 
-    /// Retries phase 1 at the same ballot while attempts remain, and otherwise starts a new pre-vote. A witness only asks
-    /// for the leader.
+    /// Retries phase 1 at the same ballot while attempts remain, and otherwise starts a new pre-vote. A witness only sends
+    /// a leader query.
     pub(crate) fn on_election_timeout(&mut self, out: Out<'_, P>) {
         if self.is_witness() {
             self.broadcast(&self.leader_query(), out);

@@ -237,7 +237,7 @@ impl Shard {
             let must_not_campaign = self.leadership.must_not_campaign(group, &self.cx, &self.peers)
                 || self.storage.yields_leadership(group, &self.cx, &self.peers)
                 || self.leadership.is_leaving();
-            // A witness's election only asks for the leader.
+            // A witness's election is only a leader query, which casts no vote.
             if must_not_campaign && !group.replica.is_witness() {
                 mark(Mark::ElectionPutOff);
                 self.restart_timer(idx);
