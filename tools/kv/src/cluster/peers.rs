@@ -13,7 +13,7 @@ use super::Cluster;
 use super::clock::keeper::Reading;
 use super::clock::monotonic_us;
 use super::requests::{self, Request};
-use super::topology::Status;
+use super::topology::{LocalReplica, Status};
 use crate::machine::entry::FORMAT_VERSION;
 use crate::machine::system_us;
 
@@ -49,13 +49,13 @@ pub(super) fn refresh(cluster: &Cluster, groups: u64, with_layout: bool) {
     if with_layout && let Ok(layout) = cluster.handle.layout() {
         cluster.topology.set_layout(&layout, groups);
     }
-    let mut infos = Vec::new();
+    let mut replicas = Vec::new();
     for first in (1..=groups).step_by(GROUPS_AT_ONCE) {
         let queries: Vec<_> =
             (first..=groups).take(GROUPS_AT_ONCE).map(|group| (group, cluster.handle.info_async(group))).collect();
-        infos.extend(queries.into_iter().map(|(group, info)| (group, info.wait())));
+        replicas.extend(queries.into_iter().map(|(group, info)| (group, info.wait().map(LocalReplica::from))));
     }
-    cluster.topology.set_replicas(&infos);
+    cluster.topology.set_replicas(&replicas);
 }
 
 pub(super) fn run(cluster: Arc<Cluster>) {

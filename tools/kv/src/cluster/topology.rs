@@ -62,6 +62,8 @@ struct Route {
     is_placed: bool,
     /// According to the local replica.
     leader: Option<NodeId>,
+    /// The last epoch in which this node has reported to lead; 0 if there is none.
+    led_epoch: u64,
     has_copy: bool,
     votes: bool,
 }
@@ -84,12 +86,28 @@ pub(crate) struct Topology {
     fell_silent: Notify,
 }
 
+/// The state of this node's replica of a group.
+pub(super) struct LocalReplica {
+    leader: Option<NodeId>,
+    /// 0 unless this node leads and accepts proposals.
+    epoch: u64,
+    votes: bool,
+    is_witness: bool,
+}
+
+impl From<GroupInfoV1> for LocalReplica {
+    fn from(GroupInfoV1 { leader, epoch, votes, witness, .. }: GroupInfoV1) -> Self {
+        Self { leader: (leader != 0).then_some(leader), epoch, votes, is_witness: witness }
+    }
+}
+
 /// A node, as Redis Cluster clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeView {
     pub(crate) node: NodeId,
     pub(crate) address: String,
     pub(crate) is_up: bool,
+    /// Sorted, like `holds`.
     pub(crate) leads: Vec<GroupId>,
     pub(crate) holds: Vec<GroupId>,
 }
@@ -172,6 +190,15 @@ impl Topology {
 
     pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
         self.state().leader(group)
+    }
+
+    /// Whether `node` has reported that it leads the group, in a later epoch than this node ever has. Along redirects
+    /// to successors the epoch rises, so they form no cycle, however stale each node's view is.
+    pub(super) fn is_successor(&self, node: NodeId, group: GroupId) -> bool {
+        let state = self.state();
+        let led_epoch = state.routes.get(&group).map_or(0, |route| route.led_epoch);
+        let claim = state.peers.get(&node).and_then(|peer| peer.status.leads.get(&group));
+        claim.is_some_and(|epoch| *epoch > led_epoch)
     }
 
     /// The nodes that can serve the group's reads, best first: this node if it votes, then the leader.
@@ -291,18 +318,19 @@ impl Topology {
     }
 
     /// Updates leaders and flags from the local replicas.
-    pub(super) fn set_replicas(&self, infos: &[(GroupId, Option<GroupInfoV1>)]) {
+    pub(super) fn set_replicas(&self, replicas: &[(GroupId, Option<LocalReplica>)]) {
         let State { own, peers, routes, .. } = &mut *self.state_mut();
-        for (group, info) in infos {
+        for (group, replica) in replicas {
             let mut gone = Route::default();
             let route = routes.get_mut(group).unwrap_or(&mut gone);
-            route.leader = info.as_ref().map(|info| info.leader).filter(|leader| *leader != 0);
-            route.has_copy = info.as_ref().is_some_and(|info| !info.witness);
-            route.votes = info.as_ref().is_some_and(|info| !info.witness && info.votes);
+            route.leader = replica.as_ref().and_then(|replica| replica.leader);
+            route.has_copy = replica.as_ref().is_some_and(|replica| !replica.is_witness);
+            route.votes = replica.as_ref().is_some_and(|replica| !replica.is_witness && replica.votes);
             let leads = route.leader == Some(self.node);
             own.leads.remove(group);
-            if leads && let Some(info) = info {
-                own.leads.insert(*group, info.epoch);
+            if leads && let Some(replica) = replica {
+                own.leads.insert(*group, replica.epoch);
+                route.led_epoch = route.led_epoch.max(replica.epoch);
             }
             let statuses = route.replicas.iter().filter_map(|node| match peers.get(node) {
                 Some(peer) => peer.is_up().then_some(&peer.status),
@@ -315,5 +343,41 @@ impl Topology {
             let bits = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, bit)| bit).sum();
             self.flags[*group as usize].store(bits, Ordering::Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GROUP: GroupId = 1;
+
+    fn topology(node: NodeId, peer: NodeId) -> Topology {
+        let topology = Topology::new(node, format!("db-{node}:7"), &BTreeMap::new());
+        topology.state_mut().peers.insert(peer, Peer::default());
+        topology.state_mut().routes.insert(GROUP, Route::default());
+        topology
+    }
+
+    /// `leader` leads in `epoch`, and reports that to `peer` before its replica is removed.
+    fn lead_and_leave(leader: &Topology, epoch: u64, peer: &Topology) {
+        let replica = LocalReplica { leader: Some(leader.node), epoch, votes: true, is_witness: false };
+        leader.set_replicas(&[(GROUP, Some(replica))]);
+        peer.set_status(leader.node, Some(leader.own_status()));
+        leader.set_replicas(&[(GROUP, None)]);
+    }
+
+    #[test]
+    fn former_leaders_do_not_redirect_to_each_other() {
+        let (first, second) = (topology(1, 2), topology(2, 1));
+        let redirects = || [first.is_successor(2, GROUP), second.is_successor(1, GROUP)];
+        assert_eq!(redirects(), [false, false]);
+        lead_and_leave(&first, 5, &second);
+        assert_eq!(redirects(), [false, true]);
+        lead_and_leave(&second, 6, &first);
+        assert_eq!((first.leader(GROUP), second.leader(GROUP)), (Some(2), Some(1)), "both views are stale");
+        assert_eq!(redirects(), [true, false]);
+        lead_and_leave(&first, 7, &second);
+        assert_eq!(redirects(), [false, true]);
     }
 }

@@ -240,10 +240,7 @@ fn cluster(session: &Session, args: Args<'_, '_>) -> Option<Reply> {
     Some(match args {
         [subcommand, key] if is(subcommand, "keyslot") => Reply::Whole(slot_of(key).into()),
         [subcommand] if is(subcommand, "myid") => Reply::text(&node_id(session.cluster.handle.node())),
-        [subcommand] if is(subcommand, "info") => {
-            let led: usize = session.cluster.topology.nodes().iter().map(|node| node.leads.len()).sum();
-            session.view().info(session.cluster.is_open() && led as u64 >= session.cluster.groups())
-        }
+        [subcommand] if is(subcommand, "info") => session.view().info(),
         [subcommand] if is(subcommand, "slots") => session.view().slots(),
         [subcommand] if is(subcommand, "shards") => session.view().shards(),
         [subcommand] if is(subcommand, "nodes") => session.view().nodes(),

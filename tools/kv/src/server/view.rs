@@ -4,6 +4,7 @@
 //! as a primary with their slots, and any other node as a replica of a primary whose groups it stores. With forwarding,
 //! one primary has all slots: every node serves every key, so a client would list each key once per primary.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::ops::Range;
 
@@ -23,6 +24,8 @@ struct Shard {
 pub(super) struct View {
     own: NodeId,
     groups: u64,
+    /// The groups whose leader is known.
+    led: BTreeSet<GroupId>,
     shards: Vec<Shard>,
 }
 
@@ -43,6 +46,16 @@ fn map<const N: usize>(pairs: [(&str, Reply); N]) -> Reply {
     Reply::Map(pairs.into_iter().flat_map(|(name, value)| [Reply::text(name), value]).collect())
 }
 
+/// Lists one of a group's nodes as its leader. Clients reject a map that lacks slots, and so could use no group. The
+/// node serves the group's commands by forwarding, once there is a leader.
+fn assign_stand_in(nodes: &mut [NodeView], group: GroupId) {
+    let holders = nodes.iter_mut().filter(|node| node.holds.binary_search(&group).is_ok());
+    if let Some(node) = holders.min_by_key(|node| !node.is_up) {
+        let position = node.leads.partition_point(|led| *led < group);
+        node.leads.insert(position, group);
+    }
+}
+
 impl View {
     pub(super) fn new(mut nodes: Vec<NodeView>, own: NodeId, groups: u64, forwards: bool) -> Self {
         let mut shards = Vec::new();
@@ -50,10 +63,14 @@ impl View {
         for node in &mut nodes {
             node.leads.retain(|group| *group <= groups);
         }
+        let led: BTreeSet<GroupId> = nodes.iter().flat_map(|node| &node.leads).copied().collect();
         if forwards {
             nodes.sort_by_key(|node| (!node.is_up, !node.leads.contains(&1), node.node != own));
             shards.push(Shard { nodes, groups: (1..=groups).collect() });
-            return Self { own, groups, shards };
+            return Self { own, groups, led, shards };
+        }
+        for group in (1..=groups).filter(|group| !led.contains(group)) {
+            assign_stand_in(&mut nodes, group);
         }
         nodes.sort_by_key(|node| node.leads.is_empty());
         for node in nodes {
@@ -67,7 +84,7 @@ impl View {
                 None => shards.push(Shard { groups: node.leads.clone(), nodes: vec![node] }),
             }
         }
-        Self { own, groups, shards }
+        Self { own, groups, led, shards }
     }
 
     fn own_shard(&self) -> Option<&Shard> {
@@ -88,13 +105,14 @@ impl View {
         runs.map(|run| slots_of(run[0], self.groups).start..slots_of(run[run.len() - 1], self.groups).end).collect()
     }
 
-    pub(super) fn info(&self, is_ok: bool) -> Reply {
+    pub(super) fn info(&self) -> Reply {
         let assigned: usize = self.shards.iter().flat_map(|shard| self.slots_of(shard)).map(|slots| slots.len()).sum();
-        let state = if is_ok && assigned == usize::from(SLOTS) { "ok" } else { "fail" };
+        let ok: usize = self.led.iter().map(|group| slots_of(*group, self.groups).len()).sum();
+        let state = if ok == usize::from(SLOTS) { "ok" } else { "fail" };
         let nodes: usize = self.shards.iter().map(|shard| shard.nodes.len()).sum();
         let primaries = self.shards.iter().filter(|shard| !shard.groups.is_empty()).count();
         Reply::text(&format!(
-            "cluster_enabled:1\r\ncluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{assigned}\r\n\
+            "cluster_enabled:1\r\ncluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{ok}\r\n\
              cluster_known_nodes:{nodes}\r\ncluster_size:{primaries}\r\nsynod_groups:{}\r\n",
             self.groups
         ))
@@ -170,15 +188,30 @@ impl View {
 mod tests {
     use super::*;
 
+    /// Node 4 is down.
+    fn node(node: NodeId, leads: &[GroupId], holds: &[GroupId]) -> NodeView {
+        NodeView { node, address: format!("db-{node}:7"), is_up: node != 4, leads: leads.into(), holds: holds.into() }
+    }
+
+    fn text(reply: Reply) -> String {
+        let Reply::Bytes(text) = reply else { panic!("it is text") };
+        String::from_utf8(text).unwrap().replace(&"0".repeat(39), "")
+    }
+
+    #[test]
+    fn a_group_without_a_known_leader_keeps_its_slots_in_the_map() {
+        let nodes = vec![node(1, &[], &[]), node(4, &[], &[1, 2, 3]), node(5, &[2], &[1, 2])];
+        let view = View::new(nodes, 5, 4, false);
+        // Group 3 has no node that is up, and group 4 was dropped.
+        let expected = "4 db-4:7@0 master,fail - 0 0 4 disconnected 8192-12287\n\
+            5 db-5:7@0 myself,master - 0 0 5 connected 0-8191\n1 db-1:7@0 master - 0 0 1 connected\n";
+        assert_eq!(text(view.nodes()), expected);
+        assert_eq!(view.own_groups(), [1, 2]);
+        assert!(text(view.info()).contains("state:fail\r\ncluster_slots_assigned:12288\r\ncluster_slots_ok:4096\r"));
+    }
+
     #[test]
     fn each_node_is_a_primary_or_the_replica_of_one() {
-        let node = |node: NodeId, leads: &[GroupId], holds: &[GroupId]| NodeView {
-            node,
-            address: format!("db-{node}:7"),
-            is_up: node != 4,
-            leads: leads.into(),
-            holds: holds.into(),
-        };
         let all = [1, 2, 3, 4];
         let nodes = vec![
             node(1, &[], &all),
@@ -187,10 +220,7 @@ mod tests {
             node(4, &[], &all),
             node(5, &[], &[1]),
         ];
-        let lines = |forwards| {
-            let Reply::Bytes(text) = View::new(nodes.clone(), 1, 4, forwards).nodes() else { panic!("it is text") };
-            String::from_utf8(text).unwrap().replace(&"0".repeat(39), "")
-        };
+        let lines = |forwards| text(View::new(nodes.clone(), 1, 4, forwards).nodes());
         let expected = "2 db-2:7@0 master - 0 0 2 connected 0-8191 12288-16383\n1 db-1:7@0 myself,slave 2 0 0 2 connected\n\
             3 db-3:7@0 master - 0 0 3 connected 8192-12287\n4 db-4:7@0 slave,fail 3 0 0 3 disconnected\n\
             5 db-5:7@0 master - 0 0 5 connected\n";
