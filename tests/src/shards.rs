@@ -94,6 +94,8 @@ pub struct Node {
     pub disk: SimDisk,
     /// The disk accepts operations, but completes none.
     pub stalled: bool,
+    /// Its checkpoint operations do not start.
+    pub holds_store: bool,
     /// How long each operation of the disk takes, in milliseconds.
     pub sync_ms: u64,
     /// The extra time to preallocate a segment.
@@ -157,6 +159,7 @@ impl Node {
             shard: None,
             disk: SimDisk::new(setup.segment_bytes),
             stalled: false,
+            holds_store: false,
             sync_ms: 0,
             prepare_ms: 0,
             blocked: Vec::new(),
@@ -576,7 +579,8 @@ impl Shards {
             self.kill(at);
             return false;
         }
-        let (disk_ops, store_ops) = (shard.take_disk_ops(), shard.take_store_ops());
+        let disk_ops = shard.take_disk_ops();
+        let store_ops = if node.holds_store { Vec::new() } else { shard.take_store_ops() };
         let asked = !disk_ops.is_empty() || !store_ops.is_empty() || shard.wants_turn();
         for op in disk_ops {
             if let DiskOp::Write { generation: 1.., data, .. } = &op {

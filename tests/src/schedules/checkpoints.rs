@@ -1,10 +1,11 @@
 //! Checkpoint transfer to lagging replicas, and the trimming that depends on checkpoints.
 
+use super::embedding::check_answer;
 use super::{Schedule, schedules};
-use synod::{Config, Consistency, Overload, ProposeError, ReadError, Rejection};
+use synod::{Config, Consistency, Entries, Overload, ProposeError, ReadError, Rejection, RequestId};
 
 use crate::disk::Dice;
-use crate::shards::{Setup, Shards};
+use crate::shards::{MS, Setup, Shards, answer};
 use crate::sim::machine::{Kind, SYNC_EVERY};
 
 const ENTRIES: u64 = 60;
@@ -252,6 +253,25 @@ fn a_fetched_checkpoint_that_rots_before_its_restore_is_fetched_again() {
     }
 }
 
+fn a_submission_at_a_node_that_restores_a_checkpoint_waits_for_its_response() {
+    for (apply_threads, has_id) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut world = far_behind(Setup { apply_threads, ..Setup::default() });
+        while world.info(2).checkpoint_index == 0 {
+            step(&mut world);
+        }
+        world.nodes[2].holds_store = true;
+        world.held.clear();
+        let (told, tell) = answer();
+        let id = has_id.then_some(RequestId { client: 7, sequence: 1 });
+        world.shard(2).submit(1, id, Entries::one(b"entry").unwrap(), 5000 * MS, tell);
+        world.run(200);
+        assert_eq!((world.info(2).next_index, world.machine_index(2)), (ENTRIES + 2, 0));
+        assert_eq!(*told.lock().unwrap(), None);
+        world.nodes[2].holds_store = false;
+        check_answer(&mut world, &told, ENTRIES + 1, b"entry");
+    }
+}
+
 /// Rots the checkpoints of nodes 1 and 2, the only ones that have the state. A second call flips the same bits back.
 fn rot_all_copies(world: &mut Shards) {
     (0..2).for_each(|at| world.rot_checkpoints(at));
@@ -297,6 +317,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     checkpoint_and_log_join_after_a_restart,
     who_lacks_a_state_lets_others_lead,
     a_fetched_checkpoint_that_rots_before_its_restore_is_fetched_again shows DamagedRestoresStopTheNode,
+    a_submission_at_a_node_that_restores_a_checkpoint_waits_for_its_response shows OutcomesOutrunRestores,
     the_last_copies_of_a_state_are_kept_and_callers_hear_of_their_damage shows DamagedCheckpointsAreDeleted,
     the_scrub_replaces_the_rotten_checkpoints_of_an_idle_group shows CheckpointsAreNotScrubbed,
     all_groups_that_keep_the_log_take_checkpoints_together shows CheckpointsWaitInLine,

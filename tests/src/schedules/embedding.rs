@@ -256,6 +256,33 @@ fn a_witness_gets_its_answer_although_the_leader_fails() {
     check_answer(&mut world, &second, 2, b"second");
 }
 
+fn a_witness_gets_its_response_although_a_replica_without_state_reports_first() {
+    let setup =
+        Setup { machines: Some(Kind::InMemory), apply_threads: true, segment_bytes: 256 << 10, ..Setup::default() };
+    let configure = |config: &mut synod::Config| {
+        (config.retain_mib, config.hold_entries, config.checkpoint_entries) = (0, 0, 5);
+        config.witnesses = vec![3];
+    };
+    let mut world = Shards::new(setup).configured(configure).led();
+    for _ in 0..60 {
+        world.propose_in(1, 0, &[1; 20 << 10]);
+        world.run(10);
+    }
+    world.kill(1);
+    world.rot_checkpoints(1);
+    world.start(1);
+    // Node 2 fetches a checkpoint, but cannot restore it before its disk responds.
+    world.nodes[1].stalled = true;
+    world.run(1000);
+    let index = world.info(0).next_index;
+    world.nodes[0].blocked = vec![1];
+    let told = submit(&mut world, 2, 1, b"entry", 5000);
+    world.run(200);
+    assert_eq!((world.info(1).next_index, world.machine_index(1)), (index + 1, 0));
+    world.nodes[0].blocked.clear();
+    check_answer(&mut world, &told, index, b"entry");
+}
+
 fn a_displaced_session_is_replaced_unnoticed() {
     let setup = Setup { machines: Some(Kind::OnDisk), ..Setup::default() };
     let mut world = Shards::new(setup).configured(|config| config.sessions_max = 1).led();
@@ -338,6 +365,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     an_entry_that_is_refused_or_grows_fails_no_other_in_its_batch,
     merged_calls_have_outcomes_of_their_own_also_across_a_failover shows ProposalsFailTogether SubmissionsFailTogether,
     a_witness_gets_its_answer_although_the_leader_fails,
+    a_witness_gets_its_response_although_a_replica_without_state_reports_first shows FirstReportsLoseResponses,
     a_displaced_session_is_replaced_unnoticed,
     timeouts_leave_no_sessions_behind shows TimeoutsAbandonSessions,
     a_follower_at_which_somebody_waits_hears_at_once,

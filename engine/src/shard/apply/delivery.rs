@@ -231,7 +231,8 @@ impl Applier {
         } else {
             // On the shard's thread an entry is applied as it is delivered.
             let is_unapplied = group.delivery.machine_next <= index;
-            is_unapplied && (group.delivery.replaying || (group.has_machine() && awaits_repair()))
+            let is_catching_up = || group.delivery.replaying || group.checkpoints.is_restore_pending();
+            is_unapplied && (is_catching_up() || (group.has_machine() && awaits_repair()))
         }
     }
 

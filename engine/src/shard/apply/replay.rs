@@ -27,8 +27,7 @@ impl Applier {
         let group = &groups[idx];
         // With apply threads, a migrating group must keep replaying: outcomes are waiting for its state machine.
         let is_paused = group.frozen && !self.scheduler.has_threads();
-        let is_restoring = group.checkpoints.restore.is_some() || group.checkpoints.restoring;
-        let must_wait = group.delivery.replaying || is_restoring || is_paused;
+        let must_wait = group.delivery.replaying || group.checkpoints.is_restore_pending() || is_paused;
         let is_caught_up = group.delivery.machine_next >= group.apply.next_index;
         if !group.has_machine() || must_wait || is_caught_up || cx.has_failed() {
             return;

@@ -295,7 +295,7 @@ impl CatchUp {
             && group.delivery.machine_next < group.apply.next_index
             && !checkpoints.needs_fetch;
         let is_ready = group.delivery.machine_next == group.apply.next_index || will_reach || is_ahead;
-        let is_restoring = checkpoints.restoring || checkpoints.restore.is_some();
+        let is_restoring = checkpoints.is_restore_pending();
         if !has_machine || !is_ready || group.frozen || is_restoring {
             // For example, the state machine lags or is about to be restored. A later trigger queues the group again.
             mark(Mark::CheckpointPutOff);

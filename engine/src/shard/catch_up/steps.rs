@@ -96,7 +96,7 @@ impl Shard {
             // The state machine takes no checkpoints or already has these entries: install only the apply state.
             return self.on_peer_state(idx, peer, offer.state);
         }
-        if !group.checkpoints.restoring && group.checkpoints.restore.is_none() {
+        if !group.checkpoints.is_restore_pending() {
             self.catch_up.fetch_offer(idx, peer, offer, &self.cx, &self.groups, &mut self.peers);
         }
     }
@@ -309,7 +309,7 @@ impl Shard {
         // A lagging state machine still needs the current log. The replica will retry.
         let is_behind =
             self.applier.is_applying(idx, &self.groups) && group.delivery.machine_next < group.apply.next_index;
-        let is_restoring = group.checkpoints.restoring || group.checkpoints.restore.is_some();
+        let is_restoring = group.checkpoints.is_restore_pending();
         if !group.replica.can_install(state.slot) || is_restoring || is_behind {
             return;
         }

@@ -88,7 +88,12 @@ impl GroupCheckpoints {
 
     /// Whether a checkpoint is being written or restored.
     pub(crate) fn is_in_progress(&self) -> bool {
-        self.writing || self.restoring || self.restore.is_some()
+        self.writing || self.is_restore_pending()
+    }
+
+    /// Whether the state machine is being restored, or is about to be.
+    pub(crate) fn is_restore_pending(&self) -> bool {
+        self.restoring || self.restore.is_some()
     }
 
     pub(crate) fn newest(&self) -> Option<&CheckpointInfo> {

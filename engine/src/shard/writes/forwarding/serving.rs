@@ -21,7 +21,7 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::writes::Writes;
 use crate::shard::writes::batches::{ProposalReply, WriteRequest};
-use crate::state::kind::is_session;
+use crate::state::kind::{KindFields, is_session};
 use crate::state::payload::BatchHeader;
 
 /// A batch whose submitter awaits this leader's verdict, or this replica's responses.
@@ -51,6 +51,12 @@ impl Group {
         let is_behind = self.has_machine() && self.applied_next() <= committed.first_index;
         is_behind || self.is_vacant() || committed.first_index < self.delivery.responses_from()
     }
+
+    /// Whether the replica is past a session's batch. Unless it has reported the batch's responses, it has none.
+    pub(super) fn has_passed(&self, batch: KindFields) -> bool {
+        let session = batch.session().toggle_prefix(self.kind.session_id_prefix());
+        self.apply.sessions.has_committed(session, batch.first_sequence(), 1)
+    }
 }
 
 impl Writes {
@@ -72,7 +78,7 @@ impl Writes {
         let ForwardedAttempt { origin, group, uid, attempt, ref refused, is_watched } = *forwarded;
         if is_watched && let Ok(committed) = outcome {
             let local = groups.find(group).map(|idx| &groups[idx]).filter(|local| local.ids.uid == uid);
-            // An empty list tells the submitter that the responses are lost.
+            // An empty list tells the submitter that this replica has no responses.
             let mut responses = Vec::new();
             if let Some(local) = local {
                 let taken = local.delivery.responses.take_all(committed);

@@ -70,7 +70,7 @@ enum BatchState {
     /// The outcome is not known yet, so the batch is resent when it is due.
     #[default]
     Open,
-    /// A leader reported the batch committed, at this local time.
+    /// A replica reported the batch committed, at this local time.
     Committed { position: Option<CommitPosition>, since_ns: u64 },
     /// The local state machine is about to apply the batch.
     Applying(CommitPosition),
@@ -537,8 +537,11 @@ impl SessionSubmitter {
         self.on_responses(kind_fields, position, &mut responses, now_ns)
     }
 
-    /// Called when a replica has applied a batch; `responses` is empty if the responses were too large. If the batch is
-    /// in flight, completes and removes it. So a second replica's report finds no batch, and no call completes twice.
+    /// Called when a replica has applied a batch. If the batch is in flight, completes and removes it. So a second
+    /// replica's report finds no batch, and no call completes twice.
+    ///
+    /// `responses` is empty if the replica has skipped the batch, or if they were too large. Another replica may still
+    /// have them, so only [`Self::fail_lost_responses`] gives up.
     pub(super) fn on_responses(
         &mut self,
         kind_fields: KindFields,
@@ -548,6 +551,10 @@ impl SessionSubmitter {
     ) -> Option<Completed> {
         let i = self.in_flight.iter().position(|batch| batch.kind_fields == kind_fields)?;
         self.on_progress(self.in_flight[i].attempt, now_ns);
+        if responses.is_empty() {
+            self.set_state(i, BatchState::Committed { position: Some(position), since_ns: now_ns });
+            return None;
+        }
         self.set_state(i, BatchState::Applying(position));
         let batch = &mut self.in_flight[i];
         if self.is_distant && batch.open_attempts == 1 && !batch.submissions[0].entries.is_large() {

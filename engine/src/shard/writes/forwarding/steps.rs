@@ -30,6 +30,7 @@ use crate::shard::writes::sessions::SessionRequest;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::KindFields;
 use crate::state::peer_idx::PeerIdx;
+use crate::state::placements::Assignment;
 use crate::state::requests::RequestKey;
 
 impl Shard {
@@ -105,28 +106,28 @@ impl Shard {
             Some(idx) if !self.cx.is_witness() => Some(&self.groups[idx]),
             _ => None,
         };
-        let has_replica = local.is_some();
-        let votes = local.is_some_and(|local| local.replica.votes());
+        // During a replica move, the local replica may be removed before it applies a batch, or skip the batch by
+        // restoring a checkpoint.
+        let needs_watchers = || {
+            let Some(local) = local else { return true };
+            let stays = |assignment: &Assignment| local.replica.votes() && assignment.wants(self.cx.node);
+            !self.groups.assignment_of(group).is_none_or(stays)
+        };
         match &mut submitter.machine {
             Machine::Requests(requests) => self.complete_applied_requests(local, requests),
-            Machine::Session(session) => session.fail_lost_responses(|kind_fields, since_ns| match local {
-                // The replica has passed the batch without reporting responses, for example by restoring a checkpoint.
-                Some(local) => {
-                    let session = kind_fields.session().toggle_prefix(local.kind.session_id_prefix());
-                    local.apply.sessions.has_committed(session, kind_fields.first_sequence(), 1)
-                }
-                None => since_ns + timeout_ns <= now_ns,
-            }),
+            Machine::Session(session) => {
+                let has_watchers = !session.watching.is_empty();
+                session.fail_lost_responses(|kind_fields, since_ns| {
+                    let awaits_watchers = || (has_watchers || needs_watchers()) && now_ns < since_ns + timeout_ns;
+                    local.is_none_or(|local| local.has_passed(kind_fields)) && !awaits_watchers()
+                })
+            }
         }
         submitter.expire(now_ns);
         if submitter.is_idle() {
             return;
         }
-        // During a replica move, the local replica may be removed before it applies a batch, or skip the batch by
-        // restoring a checkpoint.
-        let is_moving =
-            self.groups.assignment_of(group).is_some_and(|assignment| !(votes && assignment.wants(self.cx.node)));
-        if (!has_replica || is_moving)
+        if needs_watchers()
             && let Some(session) = submitter.session()
         {
             request_watches(group, session, &self.groups, &mut self.peers);
