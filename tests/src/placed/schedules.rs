@@ -1,6 +1,7 @@
 //! Replica moves with exact timing. Nodes 1 to 3 are the catalog's voters, and the group starts on nodes 4 to 6.
 
 use synod::placement::{PlacementCommand, Replicas};
+use synod::{Entries, RequestId};
 
 use super::admin::{
     a_banned_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
@@ -17,7 +18,7 @@ use super::{DIRECTORIES, World};
 use crate::disk::Dice;
 use crate::schedules::embedding::submit;
 use crate::schedules::{Schedule, schedules};
-use crate::shards::MS;
+use crate::shards::{MS, answer};
 use crate::sim::machine::answer_to;
 use crate::sim::observe::entry_of;
 
@@ -39,6 +40,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_move_survives_a_power_cut_at_any_step,
     a_node_that_has_just_connected_is_not_taken_for_an_older_release,
     a_node_without_a_replica_gets_answers_while_the_group_moves,
+    calls_do_not_wait_for_the_replica_that_is_arriving_at_their_node shows RequestsWaitForMoves,
     a_larger_node_gets_more_new_groups,
     a_node_gets_no_more_groups_than_its_segments_hold,
     what_cannot_be_placed_is_refused_with_what_can,
@@ -232,6 +234,24 @@ fn a_node_without_a_replica_gets_answers_while_the_group_moves() {
         }
         world.settle();
     }
+}
+
+fn calls_do_not_wait_for_the_replica_that_is_arriving_at_their_node() {
+    let mut world = World::new(7, 1, true, |_| {});
+    world
+        .order(PlacementCommand::Create { group: GROUP, replicas: Replicas::Nodes(vec![4, 5, 6]), phase_2: 0 })
+        .unwrap();
+    world.settle();
+    world.shards.nodes[6].misses = world.shards.shard(3).uid(GROUP);
+    world.place(GROUP, &[5, 6, 7]);
+    world.wait("the new replica", |world| world.shards.shard(6).info(GROUP).is_some());
+    for (index, id) in [(1, None), (2, Some(RequestId { client: 7, sequence: 1 }))] {
+        let (entry, (told, tell)) = (entry_of(index, 100), answer());
+        world.shards.shard(6).submit(GROUP, id, Entries::one(&entry).unwrap(), 5000 * MS, tell);
+        world.wait("an outcome", |_| told.lock().unwrap().is_some());
+        assert_eq!(told.lock().unwrap().take().unwrap().unwrap().answer, Some(answer_to(index, &entry)));
+    }
+    assert_eq!(world.shards.shard(6).info(GROUP).unwrap().next_index, 1);
 }
 
 fn a_larger_node_gets_more_new_groups() {

@@ -245,6 +245,7 @@ tests! {
     a_machine_ahead_of_its_log_gives_a_checkpoint_to_the_only_other_voter,
     a_checkpoint_stays_while_the_machine_has_not_synced_what_it_covers,
     a_node_without_a_replica_gets_answers_while_the_group_moves,
+    calls_do_not_wait_for_the_replica_that_is_arriving_at_their_node,
     distant_nodes_elect_leaders_with_the_default_timeouts,
     a_steady_load_commits_in_one_long_round_trip,
     replication_fills_a_long_link_and_leaves_room_for_another_group,

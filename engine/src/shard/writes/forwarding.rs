@@ -45,7 +45,7 @@ use crate::api::submit::SubmitError;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{CommitPosition, FORWARDING, ForwardMessage, Verdict};
 use crate::shard::context::Context;
-use crate::shard::group::GroupIds;
+use crate::shard::group::{Group, GroupIds};
 use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::fetch_one;
 use crate::shard::peers::{PeerConnection, Peers};
@@ -358,6 +358,12 @@ fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<PeerIdx>
         Some(idx) => peers.replica_peers(&groups[idx]),
         None => groups.assigned_nodes(group).filter_map(|node| peers.peer_for_absent(group, node)).collect(),
     }
+}
+
+/// Whether the local replica is arriving or leaving. Calls do not rely on it then: it may lag for as long as its copy
+/// takes, skip their entries by restoring a checkpoint, or be removed before it applies them.
+fn is_moving(local: &Group, cx: &Context, groups: &Groups) -> bool {
+    groups.assignment_of(local.ids.id).is_some_and(|assignment| !(local.replica.votes() && assignment.wants(cx.node)))
 }
 
 /// Asks the connected replicas to report the responses for a submitter's session.

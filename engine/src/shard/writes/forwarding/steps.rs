@@ -9,8 +9,8 @@ use super::serving::ForwardedAttempt;
 use super::session_submitter::SessionSubmitter;
 use super::submitter::{Machine, Route, Submitter};
 use super::{
-    AttemptVerdict, RESPONSE_TIMEOUT_NS, RequestVerdicts, SubmitterOrigin, request_watches, route, send_forwarding,
-    send_forwarding_with,
+    AttemptVerdict, RESPONSE_TIMEOUT_NS, RequestVerdicts, SubmitterOrigin, is_moving, request_watches, route,
+    send_forwarding, send_forwarding_with,
 };
 use crate::api::batch::Entries;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
@@ -30,7 +30,6 @@ use crate::shard::writes::sessions::SessionRequest;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::KindFields;
 use crate::state::peer_idx::PeerIdx;
-use crate::state::placements::Assignment;
 use crate::state::requests::RequestKey;
 
 impl Shard {
@@ -106,13 +105,7 @@ impl Shard {
             Some(idx) if !self.cx.is_witness() => Some(&self.groups[idx]),
             _ => None,
         };
-        // During a replica move, the local replica may be removed before it applies a batch, or skip the batch by
-        // restoring a checkpoint.
-        let needs_watchers = || {
-            let Some(local) = local else { return true };
-            let stays = |assignment: &Assignment| local.replica.votes() && assignment.wants(self.cx.node);
-            !self.groups.assignment_of(group).is_none_or(stays)
-        };
+        let needs_watchers = || local.is_none_or(|local| is_moving(local, &self.cx, &self.groups));
         match &mut submitter.machine {
             Machine::Requests(requests) => self.complete_applied_requests(local, requests),
             Machine::Session(session) => {

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::super::serving::{cached_responses, has_applied};
 use super::super::submitter::Route;
-use super::super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin};
+use super::super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin, is_moving};
 use super::RequestAttempt;
 use super::deduplication::admit_lone;
 use super::replies::{Occasion, RequestPosition, RequestReply, Sender, verdict_on};
@@ -82,14 +82,18 @@ impl Deciding {
 }
 
 impl Shard {
-    /// Completes the committed requests that this node has applied. `local` is its replica, unless that is a witness.
+    /// Completes the committed requests that need not wait for `local`: this node's replica, unless that is a witness.
     pub(in crate::shard::writes) fn complete_applied_requests(
         &self,
         local: Option<&Group>,
         submitter: &mut RequestSubmitter,
     ) {
         submitter.complete_applied(
-            |committed| local.is_none_or(|local| has_applied(local, committed, &self.applier)),
+            |committed, has_responses| {
+                let Some(local) = local else { return true };
+                has_applied(local, committed, &self.applier)
+                    || has_responses && is_moving(local, &self.cx, &self.groups)
+            },
             |committed| cached_responses(local?, committed, &self.cx),
         );
     }

@@ -399,16 +399,17 @@ impl RequestSubmitter {
         }
     }
 
-    /// Completes the committed calls that `is_applied` here. Without the leader's responses, they get the `cached` ones.
+    /// Completes the committed calls that are ready. `is_ready` is told whether a call has the leader's responses.
+    /// Without those, the call gets the `cached` ones.
     pub(crate) fn complete_applied(
         &mut self,
-        is_applied: impl Fn(Committed) -> bool,
+        is_ready: impl Fn(Committed, bool) -> bool,
         cached: impl Fn(Committed) -> Option<RequestResponses>,
     ) {
         for client in std::mem::take(&mut self.committed) {
             let Some(call) = self.calls.get_mut(&client) else { continue };
             let Some(committed) = call.committed() else { continue };
-            if !is_applied(committed) {
+            if !is_ready(committed, matches!(call.stage, Stage::Committed(_, Some(_)))) {
                 self.committed.push(client);
                 continue;
             }
