@@ -97,6 +97,7 @@ fn cluster_clients_find_the_nodes_with_their_keys_while_groups_move() {
         for count in (1..).take_while(|_| !moves.is_finished()) {
             assert_eq!(redis::cmd("incr").arg("b").query(&mut all), Ok(count));
             assert_eq!(redis::cmd("get").arg("b").query(&mut all), Ok(count));
+            assert!(client.ask("cluster info").contains("cluster_slots_assigned:16384"));
         }
     });
     assert_eq!(cluster.client(3).ask("info keyspace"), "# Keyspace\r\n", "the group has left this node");
