@@ -11,6 +11,7 @@ use super::sharded::{
     a_dropped_group_leaves_nothing_on_the_shards_that_it_has_visited,
     a_node_without_a_replica_follows_a_group_to_its_shard, a_placed_group_outlives_the_wal_of_either_shard,
     a_stale_catalog_on_another_shard_brings_no_replica_back,
+    a_static_group_that_is_placed_on_its_catalogs_shard_completes_the_move_at_home,
     an_archiver_reaches_a_migrated_group_that_is_being_dropped,
 };
 use super::sources::a_lagging_replica_turns_to_the_follower_that_can_take_a_checkpoint;
@@ -47,6 +48,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     an_archiver_reaches_a_migrated_group_that_is_being_dropped,
     a_stale_catalog_on_another_shard_brings_no_replica_back shows RostersGoBack StartsIgnoreTheRoster,
     a_placed_group_outlives_the_wal_of_either_shard,
+    a_static_group_that_is_placed_on_its_catalogs_shard_completes_the_move_at_home shows ListingsStayBehind,
     a_node_without_a_replica_follows_a_group_to_its_shard,
     a_dropped_group_leaves_nothing_on_the_shards_that_it_has_visited,
 };

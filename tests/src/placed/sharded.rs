@@ -70,6 +70,17 @@ pub(super) fn a_placed_group_outlives_the_wal_of_either_shard() {
     }
 }
 
+pub(super) fn a_static_group_that_is_placed_on_its_catalogs_shard_completes_the_move_at_home() {
+    let mut world = World::sharded(&[3; 5], 1, true, |_| ());
+    let is_on = |world: &mut World, shard| world.shards.nodes.iter().all(|node| node.moves.shard(STATIC) == shard);
+    let leader = world.leader(DIRECTORIES).unwrap();
+    world.shards.shard(leader).place_group(STATIC, 0, 10_000 * MS, Box::new(|outcome| assert!(outcome.is_ok())));
+    world.wait("the migration", |world| is_on(world, 0));
+    world.place(STATIC, &[3, 4, 5]);
+    world.settle();
+    assert!(is_on(&mut world, 1) && world.holders(STATIC) == [3, 4, 5]);
+}
+
 pub(super) fn a_node_without_a_replica_follows_a_group_to_its_shard() {
     let mut world = begin();
     for (index, shard) in (1..).zip([2, 0, 1]) {

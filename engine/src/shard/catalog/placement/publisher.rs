@@ -50,7 +50,8 @@ impl Catalog {
             host: cx.shard_table.away(id).filter(|to| to.created_slot == slot).map_or(home, |to| to.shard),
             target: cx.shard_map.shard_of(cx.shard_table.key(id)),
         });
-        let next = next.filter(|next| next.host != own || next.target != own);
+        // A group whose home is elsewhere stays tracked while it is here: it has no key once it returns home.
+        let next = next.filter(|next| next.host != own || next.target != own || home != own);
         if self.placing.publisher.sent.get(&id) == next.as_ref() {
             return true;
         }
