@@ -228,15 +228,15 @@ impl Cluster {
         }
     }
 
-    /// Fails with `MOVED` if another node is [known](Topology::is_successor) to lead the slot's group. Otherwise this
+    /// Fails with `MOVED` if another node is [known](Topology::is_newer_leader) to lead the slot's group. Otherwise this
     /// node serves the command, as any node can: clients follow `MOVED` without a pause, and only a few times.
     pub(crate) async fn redirect(&self, slot: u16) -> Result<(), Error> {
         let group = self.group_of(slot);
         if self.topology.leads(group) {
             return Ok(());
         }
-        let successor = self.leader(group).await.filter(|node| self.topology.is_successor(*node, group));
-        let address = successor.and_then(|node| self.topology.address(node));
+        let leader = self.leader(group).await.filter(|node| self.topology.is_newer_leader(*node, group));
+        let address = leader.and_then(|node| self.topology.address(node));
         address.map_or(Ok(()), |address| Err(Error::coded("MOVED", format_args!("{slot} {address}"))))
     }
 }

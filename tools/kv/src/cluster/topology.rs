@@ -193,8 +193,8 @@ impl Topology {
     }
 
     /// Whether `node` has reported that it leads the group, in a later epoch than this node ever has. Along redirects
-    /// to successors the epoch rises, so they form no cycle, however stale each node's view is.
-    pub(super) fn is_successor(&self, node: NodeId, group: GroupId) -> bool {
+    /// to such nodes the epoch rises, so they form no cycle, however stale each node's view is.
+    pub(super) fn is_newer_leader(&self, node: NodeId, group: GroupId) -> bool {
         let state = self.state();
         let led_epoch = state.routes.get(&group).map_or(0, |route| route.led_epoch);
         let claim = state.peers.get(&node).and_then(|peer| peer.status.leads.get(&group));
@@ -370,7 +370,7 @@ mod tests {
     #[test]
     fn former_leaders_do_not_redirect_to_each_other() {
         let (first, second) = (topology(1, 2), topology(2, 1));
-        let redirects = || [first.is_successor(2, GROUP), second.is_successor(1, GROUP)];
+        let redirects = || [first.is_newer_leader(2, GROUP), second.is_newer_leader(1, GROUP)];
         assert_eq!(redirects(), [false, false]);
         lead_and_leave(&first, 5, &second);
         assert_eq!(redirects(), [false, true]);

@@ -67,7 +67,7 @@ fn a_cluster_client_is_sent_to_the_announced_address_before_it_executes() {
     }
     wait_until("the transfer", || {
         cluster.lead(2);
-        cluster.client(1).ask("set a 1") == "-MOVED 15495 db-2.example:7002"
+        cluster.client(1).ask("del a") == "-MOVED 15495 db-2.example:7002"
     });
     let mut client = cluster.client(1);
     for (line, reply) in [

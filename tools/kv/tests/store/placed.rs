@@ -89,7 +89,7 @@ fn cluster_clients_find_the_nodes_with_their_keys_while_groups_move() {
     let cluster = start(false);
     let moved_to = |node: u64| format!("-MOVED 3300 {}", cluster.clients[&node]);
     let mut client = cluster.client(1);
-    wait_until("the redirection", || [client.ask("set b 1"), client.ask("get b")] == [moved_to(2), moved_to(2)]);
+    wait_until("the redirection", || [client.ask("del b"), client.ask("get b")] == [moved_to(2), moved_to(2)]);
     let nodes: Vec<String> = cluster.clients.values().map(|address| format!("redis://{address}")).collect();
     let mut all = redis::cluster::ClusterClient::new(nodes).unwrap().get_connection().unwrap();
     std::thread::scope(|scope| {
