@@ -22,14 +22,14 @@ fn begin() -> World {
     let replicas = Replicas::Nodes(vec![3, 4, 5]);
     world.order(PlacementCommand::Create { group: DYNAMIC, replicas, phase_2: 0 }).unwrap();
     world.place(STATIC, &[3, 4, 5]);
-    migrate(&mut world, 1);
+    migrate(&mut world, DYNAMIC, 1);
     world
 }
 
-fn migrate(world: &mut World, shard: usize) {
+fn migrate(world: &mut World, group: GroupId, shard: usize) {
     let leader = world.leader(DIRECTORIES).unwrap();
-    world.shards.shard(leader).place_group(DYNAMIC, shard, 10_000 * MS, Box::new(|outcome| assert!(outcome.is_ok())));
-    world.wait("the migration", |world| world.shards.nodes.iter().all(|node| node.moves.shard(DYNAMIC) == shard));
+    world.shards.shard(leader).place_group(group, shard, 10_000 * MS, Box::new(|outcome| assert!(outcome.is_ok())));
+    world.wait("the migration", |world| world.shards.nodes.iter().all(|node| node.moves.shard(group) == shard));
     world.settle();
 }
 
@@ -60,8 +60,8 @@ pub(super) fn a_placed_group_outlives_the_wal_of_either_shard() {
     for lost in [LAST + 1, LAST] {
         place_both(&mut world, &[2, 3, 4]);
         place_both(&mut world, &[3, 4, 5]);
-        migrate(&mut world, 2);
-        migrate(&mut world, 1);
+        migrate(&mut world, DYNAMIC, 2);
+        migrate(&mut world, DYNAMIC, 1);
         world.cut_power(LAST, &mut false);
         world.replace_wal(lost);
         world.start_all();
@@ -72,19 +72,17 @@ pub(super) fn a_placed_group_outlives_the_wal_of_either_shard() {
 
 pub(super) fn a_static_group_that_is_placed_on_its_catalogs_shard_completes_the_move_at_home() {
     let mut world = World::sharded(&[3; 5], 1, true, |_| ());
-    let is_on = |world: &mut World, shard| world.shards.nodes.iter().all(|node| node.moves.shard(STATIC) == shard);
-    let leader = world.leader(DIRECTORIES).unwrap();
-    world.shards.shard(leader).place_group(STATIC, 0, 10_000 * MS, Box::new(|outcome| assert!(outcome.is_ok())));
-    world.wait("the migration", |world| is_on(world, 0));
+    migrate(&mut world, STATIC, 0);
     world.place(STATIC, &[3, 4, 5]);
     world.settle();
-    assert!(is_on(&mut world, 1) && world.holders(STATIC) == [3, 4, 5]);
+    assert!(world.shards.nodes.iter().all(|node| node.moves.shard(STATIC) == 1));
+    assert_eq!(world.holders(STATIC), [3, 4, 5]);
 }
 
 pub(super) fn a_node_without_a_replica_follows_a_group_to_its_shard() {
     let mut world = begin();
     for (index, shard) in (1..).zip([2, 0, 1]) {
-        migrate(&mut world, shard);
+        migrate(&mut world, DYNAMIC, shard);
         // Unneeded connections close.
         world.run(8000);
         for group in BOTH {
@@ -99,7 +97,7 @@ pub(super) fn a_node_without_a_replica_follows_a_group_to_its_shard() {
 pub(super) fn a_dropped_group_leaves_nothing_on_the_shards_that_it_has_visited() {
     let mut world = begin();
     place_both(&mut world, &[2, 3, 4]);
-    migrate(&mut world, 2);
+    migrate(&mut world, DYNAMIC, 2);
     world.checker = super::Checker::default();
     let leader = world.leader(DIRECTORIES).unwrap();
     for group in BOTH {

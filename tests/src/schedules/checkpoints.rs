@@ -238,14 +238,20 @@ fn all_groups_that_keep_the_log_take_checkpoints_together() {
     }
 }
 
+/// Node 3 has fetched a checkpoint, and has yet to restore it.
+fn before_a_restore(apply_threads: bool) -> Shards {
+    let mut world = far_behind(Setup { apply_threads, ..Setup::default() });
+    let is_fetched = (0..5000).any(|_| {
+        step(&mut world);
+        world.info(2).checkpoint_index > 0
+    });
+    assert!(is_fetched && world.machine_index(2) == 0);
+    world
+}
+
 fn a_fetched_checkpoint_that_rots_before_its_restore_is_fetched_again() {
     for apply_threads in [false, true] {
-        let mut world = far_behind(Setup { apply_threads, ..Setup::default() });
-        let is_fetched = (0..5000).any(|_| {
-            step(&mut world);
-            world.info(2).checkpoint_index > 0
-        });
-        assert!(is_fetched && world.machine_index(2) == 0);
+        let mut world = before_a_restore(apply_threads);
         world.rot_checkpoints(2);
         world.held.clear();
         world.run_until(5000, |world| world.machine_index(2) == ENTRIES);
@@ -255,10 +261,7 @@ fn a_fetched_checkpoint_that_rots_before_its_restore_is_fetched_again() {
 
 fn a_submission_at_a_node_that_restores_a_checkpoint_waits_for_its_response() {
     for (apply_threads, has_id) in [(false, false), (false, true), (true, false), (true, true)] {
-        let mut world = far_behind(Setup { apply_threads, ..Setup::default() });
-        while world.info(2).checkpoint_index == 0 {
-            step(&mut world);
-        }
+        let mut world = before_a_restore(apply_threads);
         world.nodes[2].holds_store = true;
         world.held.clear();
         let (told, tell) = answer();

@@ -71,6 +71,7 @@ fn a_cluster_client_is_sent_to_the_announced_address_before_it_executes() {
     });
     let mut client = cluster.client(1);
     for (line, reply) in [
+        ("set a 1", "-MOVED 15495 db-2.example:7002"),
         ("watch a", "-MOVED 15495 db-2.example:7002"),
         ("multi", "+OK"),
         ("incr a", "-MOVED 15495 db-2.example:7002"),

@@ -89,9 +89,15 @@ fn cluster_clients_find_the_nodes_with_their_keys_while_groups_move() {
     let cluster = start(false);
     let moved_to = |node: u64| format!("-MOVED 3300 {}", cluster.clients[&node]);
     let mut client = cluster.client(1);
-    wait_until("the redirection", || [client.ask("del b"), client.ask("get b")] == [moved_to(2), moved_to(2)]);
+    // Until node 1 knows the leader it forwards writes, so each attempt has its own key.
+    let mut attempt = 0;
+    wait_until("the redirection", || {
+        attempt += 1;
+        [client.ask(&format!("set {{b}}{attempt} 1")), client.ask("get b")] == [moved_to(2), moved_to(2)]
+    });
     let nodes: Vec<String> = cluster.clients.values().map(|address| format!("redis://{address}")).collect();
     let mut all = redis::cluster::ClusterClient::new(nodes).unwrap().get_connection().unwrap();
+    assert_eq!(redis::cmd("exists").arg(format!("{{b}}{attempt}")).query(&mut all), Ok(0));
     std::thread::scope(|scope| {
         let moves = scope.spawn(|| [[1, 4, 3], [4, 2, 1]].iter().for_each(|nodes| cluster.place(1, nodes)));
         for count in (1..).take_while(|_| !moves.is_finished()) {
