@@ -120,6 +120,8 @@ pub struct Writer {
     bytes_live: u64,
     /// The spare (preallocated) segments, by generation.
     spares: BTreeMap<u64, Spare>,
+    /// Whether [`Self::discard_surplus`] still waits for a preparation.
+    is_discarding: bool,
     /// The last out-of-space error, while a preallocation remains to be retried.
     out_of_space: Option<DiskError>,
     /// Unused files found by recovery; consumed by `start`.
@@ -191,6 +193,7 @@ impl Writer {
             segments: recovery.segments.iter().copied().collect(),
             bytes_live: recovery.segments.iter().map(disk_usage).sum(),
             spares: BTreeMap::new(),
+            is_discarding: false,
             out_of_space: None,
             free: recovery.free.clone(),
             useless: recovery.useless.clone(),
@@ -366,7 +369,7 @@ impl Writer {
             {
                 self.move_spare_up(ops);
                 self.roll(ops);
-                self.drop_failed_surplus();
+                self.drop_surplus(ops);
                 return Ok(());
             }
             mark(Mark::Poisoned);
@@ -386,7 +389,7 @@ impl Writer {
                     self.out_of_space = None;
                 }
                 self.move_spare_up(ops);
-                self.drop_failed_surplus();
+                self.drop_surplus(ops);
             }
             DiskDone::Read { .. } => unreachable!("refused above"),
         }
@@ -508,38 +511,40 @@ impl Writer {
     /// Changes [`WriterConfig::spare_segments`].
     pub fn set_spare_segments(&mut self, segments: usize, ops: &mut Vec<DiskOp>) {
         self.config.spare_segments = segments;
-        self.drop_failed_surplus();
+        self.drop_surplus(ops);
         self.prepare_ahead(segments, ops);
     }
 
-    /// Deletes the files that are only kept for reuse.
+    /// Deletes the files that are only kept for reuse: at once, or when their preparations end.
     pub fn discard_surplus(&mut self, ops: &mut Vec<DiskOp>) {
-        while let Some(generation) = self.pop_surplus(Preparation::Ready) {
-            ops.push(DiskOp::Discard { generation });
-        }
+        self.is_discarding = true;
+        self.drop_surplus(ops);
     }
 
-    /// Removes the last spare segment, if it is not needed and has this state.
-    fn pop_surplus(&mut self, state: Preparation) -> Option<u64> {
-        if self.spares.len() <= self.files_wanted(self.config.spare_segments) {
-            return None;
+    /// Gives up the spare segments that are not needed: failed preallocations, for which the disk does not count as
+    /// full, and files that are to be discarded.
+    fn drop_surplus(&mut self, ops: &mut Vec<DiskOp>) {
+        while self.has_surplus()
+            && let Some(last) = self.spares.last_entry()
+        {
+            let generation = *last.key();
+            match last.get().state {
+                Preparation::Failed => {}
+                Preparation::Ready if self.is_discarding => ops.push(DiskOp::Discard { generation }),
+                Preparation::Ready | Preparation::InProgress => break,
+            }
+            last.remove();
+            // The next preallocation takes this number again, so generations have no gaps.
+            self.prepare_next = generation;
         }
-        let last = self.spares.last_entry()?;
-        if last.get().state != state {
-            return None;
-        }
-        let (generation, _) = last.remove_entry();
-        // The next preallocation takes this number again, so generations have no gaps.
-        self.prepare_next = generation;
-        Some(generation)
-    }
-
-    /// Gives up the failed preallocations of segments that are not needed. The disk does not count as full for them.
-    fn drop_failed_surplus(&mut self) {
-        while self.pop_surplus(Preparation::Failed).is_some() {}
+        self.is_discarding &= self.has_surplus();
         if self.spares_ready() == self.spares.len() {
             self.out_of_space = None;
         }
+    }
+
+    fn has_surplus(&self) -> bool {
+        self.spares.len() > self.files_wanted(self.config.spare_segments)
     }
 
     /// Preallocates until `segments` spares are ready or in progress, even beyond `spare_segments`.

@@ -185,6 +185,20 @@ fn a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment() {
     assert!(bytes <= 16 * SEGMENT_BYTES, "node 3 has {bytes} bytes for no entries");
 }
 
+/// The first freed segment replaces the spare that the disk has refused, and is still in progress when the last is freed.
+fn a_full_disk_gets_back_the_reserve_of_a_dropped_group() {
+    let mut world = with_small_disks(&[2]);
+    for _ in 0..300 {
+        append(&mut world, 9).unwrap();
+    }
+    world.run(3000);
+    world.nodes[2].prepare_ms = 30;
+    world.change_groups(0, 9, false, 5000);
+    let segments = |world: &Shards| world.nodes[2].disk.bytes() / SEGMENT_BYTES;
+    world.run_until(6000, |world| segments(world) <= 3);
+    assert_eq!(segments(&world), 3, "the open segment and two spares");
+}
+
 /// Another program takes all free space of node 3.
 fn elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment() {
     let mut world = with_small_disks(&[]);
@@ -358,6 +372,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_window_as_large_as_the_log_allows_moves_on,
     a_full_follower_keeps_room_to_drop_a_group_and_to_start shows FollowersTakeTheReserve,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment shows FreeSpaceIsIgnored,
+    a_full_disk_gets_back_the_reserve_of_a_dropped_group shows SurplusIsDiscardedOnce,
     elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment shows VotesWaitForTheRefusal,
     half_of_a_large_entry_does_not_keep_the_oldest_segment_of_a_full_disk shows PartsAreNotMoved,
     a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,

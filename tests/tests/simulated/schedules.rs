@@ -128,6 +128,7 @@ tests! {
     a_wal_leaves_room_for_the_next_checkpoint,
     a_full_witness_still_tells_what_is_chosen,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment,
+    a_full_disk_gets_back_the_reserve_of_a_dropped_group,
     elections_leave_room_for_a_trim_while_the_disk_is_slow_to_refuse_a_segment,
     half_of_a_large_entry_does_not_keep_the_oldest_segment_of_a_full_disk,
     a_leader_refuses_what_full_voters_cannot_choose,

@@ -129,6 +129,21 @@ fn spare_segments_are_kept_ready_and_more_can_be_asked_for() {
 }
 
 #[test]
+fn surplus_segments_are_discarded_when_their_preparations_end() {
+    let mut log = Log::open(MemoryDisk::default());
+    log.with_ops(|writer, ops| writer.prepare_ahead(4, ops));
+    log.drive();
+    log.with_ops(|writer, ops| writer.prepare_ahead(5, ops));
+    log.with_ops(synod_wal::Writer::discard_surplus);
+    log.drive();
+    assert_eq!(Vec::from_iter(log.disk.files.keys().copied()), [1, 2, 3]);
+    // Later spares are kept again.
+    log.with_ops(|writer, ops| writer.prepare_ahead(4, ops));
+    log.drive();
+    assert_eq!(Vec::from_iter(log.disk.files.keys().copied()), [1, 2, 3, 4, 5]);
+}
+
+#[test]
 fn without_spare_segments_each_is_made_when_it_is_wanted() {
     let mut log = Log::open(MemoryDisk::default());
     let config = synod_wal::WriterConfig { spare_segments: 0, ..config() };
