@@ -55,7 +55,7 @@ pub enum SubmitError {
     Unknown,
     /// The entry took effect once, at this position if still known, but the state machine's answer is unavailable:
     /// - this node skipped the entry by restoring a checkpoint, or did not apply it within the timeout;
-    /// - on a node without a replica: the answers exceeded 1 MiB, or no replica that had them was connected;
+    /// - on a node without a replica: an answer exceeded 64 MiB, or no replica that had the answers was connected;
     /// - for a retried request id: neither this node nor the leader still caches the answer.
     #[error("committed, but the state machine's answer is not available: do not submit it again")]
     AnswerLost(Option<Committed>),

@@ -107,7 +107,7 @@ impl Shard {
         };
         let needs_watchers = || local.is_none_or(|local| is_moving(local, &self.cx, &self.groups));
         match &mut submitter.machine {
-            Machine::Requests(requests) => self.complete_applied_requests(local, requests),
+            Machine::Requests(requests) => self.complete_committed_requests(local, requests),
             Machine::Session(session) => {
                 let has_watchers = !session.watching.is_empty();
                 session.fail_lost_responses(|kind_fields, since_ns| {

@@ -83,12 +83,12 @@ impl Deciding {
 
 impl Shard {
     /// Completes the committed requests that need not wait for `local`: this node's replica, unless that is a witness.
-    pub(in crate::shard::writes) fn complete_applied_requests(
+    pub(in crate::shard::writes) fn complete_committed_requests(
         &self,
         local: Option<&Group>,
         submitter: &mut RequestSubmitter,
     ) {
-        submitter.complete_applied(
+        submitter.complete_committed(
             |committed, has_responses| {
                 let Some(local) = local else { return true };
                 has_applied(local, committed, &self.applier)

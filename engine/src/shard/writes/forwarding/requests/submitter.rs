@@ -379,7 +379,7 @@ impl RequestSubmitter {
         call.sent_ns
     }
 
-    /// Records that a request has taken effect. The call ends in [`Self::complete_applied`].
+    /// Records that a request has taken effect. The call ends in [`Self::complete_committed`].
     pub(crate) fn on_committed(
         &mut self,
         stored: RequestKey,
@@ -401,7 +401,7 @@ impl RequestSubmitter {
 
     /// Completes the committed calls that are ready. `is_ready` is told whether a call has the leader's responses.
     /// Without those, the call gets the `cached` ones.
-    pub(crate) fn complete_applied(
+    pub(crate) fn complete_committed(
         &mut self,
         is_ready: impl Fn(Committed, bool) -> bool,
         cached: impl Fn(Committed) -> Option<RequestResponses>,
