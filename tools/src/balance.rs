@@ -2,6 +2,7 @@
 
 mod catalogs;
 mod drain_flags;
+mod layouts;
 mod shards;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,6 +22,7 @@ use crate::terminal::{Progress, say};
 use crate::waiting::{WaitFor, Waiting};
 use catalogs::Groups;
 use drain_flags::{DrainFlags, drained_nodes};
+use layouts::LayoutReader;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -85,36 +87,44 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
     let mut waiting = Waiting::new(&cluster, WaitFor::Leader(catalog_group(0)), "to report the placement");
-    let layout = with_flags(&client.current_layout()?, args)?;
+    let mut layouts = LayoutReader::new(&args.drain);
+    let layout = with_flags(&layouts.read(|| client.current_layout())?, args)?;
     let layout = with_voters(&mut client, layout)?;
     waiting.update(true, false);
     let loads = measure(&mut client, &layout);
     let moves = planned(&layout, &loads, args)?;
     check_sole_copies(&mut client, &moves)?;
     // A drain is often urgent, and must not fail for a migration.
-    let spread =
-        |client: &mut Client| if args.drain.is_empty() { shards::spread(client, &loads, args) } else { Ok(Vec::new()) };
+    let spread = |client: &mut Client, layouts: &mut LayoutReader| {
+        if args.drain.is_empty() { shards::spread(client, layouts, &loads, args) } else { Ok(Vec::new()) }
+    };
     if args.dry_run {
         moves.iter().for_each(|step| show(&layout, step));
         catalogs::show_plan(&mut client, &layout)?;
-        let groups = BTreeSet::from_iter(moves.iter().map(|step| step.group).chain(spread(&mut client)?));
+        let groups = BTreeSet::from_iter(moves.iter().map(|step| step.group).chain(spread(&mut client, &mut layouts)?));
         say(format_args!("groups that would move: {}\n", groups.len()));
         return Ok(());
     }
     let mut flags = DrainFlags::default();
-    let outcome = set_flags(&mut client, &mut flags, args).and_then(|()| balance(&mut client, loads.clone(), args));
+    let outcome = set_flags(&mut client, &mut layouts, &mut flags, args)
+        .and_then(|()| balance(&mut client, &mut layouts, loads.clone(), args));
     let mut groups = outcome.map_err(|error| flags.undo(&mut client, error))?;
-    groups.extend(spread(&mut client)?);
+    groups.extend(spread(&mut client, &mut layouts)?);
     say(format_args!("groups that have moved: {}\n", groups.len()));
     args.drain.iter().for_each(|node| say(format_args!("node {node} is drained: you can stop it\n")));
     Ok(())
 }
 
 /// Applies `--drain` and `--undrain`, if the replicas can still be placed afterwards.
-fn set_flags(client: &mut Client, flags: &mut DrainFlags, args: &Args) -> Result<(), ToolError> {
+fn set_flags(
+    client: &mut Client,
+    layouts: &mut LayoutReader,
+    flags: &mut DrainFlags,
+    args: &Args,
+) -> Result<(), ToolError> {
     let (mut refusals, mut tried) = (0, None);
     while args.flags().next().is_some() {
-        let before = client.current_layout()?;
+        let before = layouts.read(|| client.current_layout())?;
         let layout = with_voters(client, with_flags(&before, args)?)?;
         planned(&layout, &BTreeMap::new(), args)?;
         let Err(error) = args.flags().try_for_each(|flag| flags.set(client, (&before, &layout), flag, args.timeout()))
@@ -134,12 +144,13 @@ fn set_flags(client: &mut Client, flags: &mut DrainFlags, args: &Args) -> Result
 /// Plans and executes moves until none is left. Returns the groups whose moves it has started.
 fn balance(
     client: &mut Client,
+    layouts: &mut LayoutReader,
     mut loads: BTreeMap<GroupId, Load>,
     args: &Args,
 ) -> Result<BTreeSet<GroupId>, ToolError> {
     let mut moved = BTreeSet::new();
     loop {
-        let layout = client.current_layout()?;
+        let layout = layouts.read(|| client.current_layout())?;
         if let Some(node) = args.drain.iter().find(|node| layout.node(**node).is_some_and(|entry| !entry.drained)) {
             return Err(ToolError::Failed(format!("another command has undrained node {node}")));
         }

@@ -8,6 +8,7 @@ use synod::client::{Client, ClientError};
 use synod::placement::{Layout, Load};
 use synod::{GroupId, NodeId};
 
+use super::layouts::LayoutReader;
 use super::{Args, NODE_TIMEOUT};
 use crate::error::ToolError;
 use crate::placement::PAUSE;
@@ -29,10 +30,11 @@ const LARGE_BYTES: u64 = 1 << 20;
 /// Migrates groups, `--at-once` at a time, until the shards are even. Returns those groups.
 pub(super) fn spread(
     client: &mut Client,
+    layouts: &mut LayoutReader,
     loads: &BTreeMap<GroupId, Load>,
     args: &Args,
 ) -> Result<Vec<GroupId>, ToolError> {
-    let layout = client.current_layout()?;
+    let layout = layouts.read(|| client.current_layout())?;
     let Some((shards, groups)) = survey(client, &layout) else { return Ok(Vec::new()) };
     let is_large = |of: &Hosted| loads.get(&of.group).is_some_and(|load| load.bytes >= LARGE_BYTES);
     let (mut migrated, mut in_flight) = (Vec::new(), Vec::new());
