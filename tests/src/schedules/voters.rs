@@ -1,6 +1,6 @@
 //! Membership changes.
 
-use synod::{Consistency, MembershipError};
+use synod::{Consistency, MembershipChange, MembershipError};
 
 use super::{Schedule, schedules};
 use crate::disk::Dice;
@@ -159,12 +159,31 @@ fn an_idle_group_recovers_after_its_witness_has_promised_a_candidate_that_dies()
     assert_eq!(crate::leases::index(&read), Some(0));
 }
 
+/// The new voter's last poll has had no response, and the group commits nothing without its vote.
+fn a_new_voter_learns_of_its_promotion_at_once() {
+    let mut world = Shards::new(Setup::default()).led();
+    for node in [3, 2] {
+        world.remove_voter(0, node, 1000);
+        world.run(100);
+    }
+    // A learner that has just fetched an entry still polls often, so no report of progress redirects it.
+    world.propose(0);
+    world.run(10);
+    // Its next poll arrives before the configuration is chosen.
+    world.nodes[0].sync_ms = 5;
+    world.change_voters(0, MembershipChange::Add(2), 5000);
+    world.run_until(5000, |world| world.info(0).configuration == 3);
+    world.run(50);
+    assert!(world.info(1).votes && world.leads(0));
+}
+
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_node_that_stops_writes_what_it_has_learned shows StopsWriteNothing,
     a_change_of_voters_waits_for_what_was_proposed_before_it shows ConfigurationOvertakes,
     one_who_knows_older_voters_is_promised_nothing shows OldConfigurationsVote,
     a_change_of_voters_that_is_lost_with_its_leader_is_answered,
+    a_new_voter_learns_of_its_promotion_at_once shows NewVotersWaitForTheirNextPoll,
     a_restarted_witness_knows_the_leader_of_an_idle_group shows WitnessesMissTheirLeader,
     a_witness_finds_its_idle_leader_again shows WitnessesMissTheirLeader,
     an_idle_group_recovers_after_its_witness_has_promised_a_candidate_that_dies shows WitnessesMissTheirLeader,

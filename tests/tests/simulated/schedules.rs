@@ -172,6 +172,7 @@ tests! {
     a_change_of_voters_waits_for_what_was_proposed_before_it,
     one_who_knows_older_voters_is_promised_nothing,
     a_change_of_voters_that_is_lost_with_its_leader_is_answered,
+    a_new_voter_learns_of_its_promotion_at_once,
     a_restarted_witness_knows_the_leader_of_an_idle_group,
     a_node_that_is_introduced_under_load_becomes_a_voter,
     introductions_reach_who_was_away_and_one_of_them_counts,

@@ -182,6 +182,12 @@ impl<P: Payload> Replica<P> {
         if version < self.configuration.version {
             out.push(Action::Send { to: from, message: self.behind_message() });
         } else if version > self.configuration.version {
+            // Candidates address only voters, so a learner has been promoted. If it had caught up, its last poll may
+            // never get a response.
+            let is_polling = !self.votes() && self.sender_chosen <= self.log().chosen();
+            if is_polling {
+                self.learning = None;
+            }
             self.learn(from, self.log().chosen().next(), out);
         }
         version == self.configuration.version
