@@ -305,7 +305,7 @@ impl Shard {
         self.storage.write_summaries(&self.groups);
         self.storage.write_pages(&mut self.groups);
         if self.storage.is_compaction_urgent() {
-            self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
+            self.step_urgent_compaction();
         }
         self.start_wal_frames();
 

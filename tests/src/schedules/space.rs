@@ -118,6 +118,23 @@ fn a_log_that_cannot_shrink_is_not_copied_again_and_again() {
     append_patiently(&mut world, 1).unwrap();
 }
 
+/// Group 2 has a live entry in each segment, so each has to be compacted.
+fn a_full_log_compacts_many_segments_between_two_maintenance_ticks() {
+    let mut world = lone(|config| (config.groups, config.retain_mib, config.wal_mib_max) = (2, 0, 4));
+    for group in [1, 2] {
+        world.shard(0).pin(group, "slow", Some((1, 3_600_000 * MS))).unwrap();
+    }
+    while append_patiently(&mut world, 1).is_ok() {
+        world.propose_in(2, 0, b"small");
+    }
+    assert!(world.shard(0).log_bytes() > 4 << 20);
+    world.shard(0).pin(1, "slow", None).unwrap();
+    world.run(100);
+    assert!(world.shard(0).log_bytes() <= 3 << 20, "{} bytes", world.shard(0).log_bytes());
+    assert_eq!(world.shard(0).info(2).unwrap().first_index, 1);
+    check_stops_writing(&mut world);
+}
+
 fn a_full_group_leaves_room_for_a_window() {
     // One that is created at run time has entries before its first summary.
     for full in [2, 9] {
@@ -368,6 +385,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     summaries_larger_than_a_segment_take_a_bounded_share shows SummariesFillTheLog,
     sessions_are_refused_before_they_fill_the_log,
     a_log_that_cannot_shrink_is_not_copied_again_and_again,
+    a_full_log_compacts_many_segments_between_two_maintenance_ticks shows CompactionWaitsForTicks,
     a_full_group_leaves_room_for_a_window,
     a_window_as_large_as_the_log_allows_moves_on,
     a_full_follower_keeps_room_to_drop_a_group_and_to_start shows FollowersTakeTheReserve,

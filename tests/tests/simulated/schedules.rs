@@ -103,6 +103,7 @@ tests! {
     summaries_larger_than_a_segment_take_a_bounded_share,
     sessions_are_refused_before_they_fill_the_log,
     a_log_that_cannot_shrink_is_not_copied_again_and_again,
+    a_full_log_compacts_many_segments_between_two_maintenance_ticks,
     a_full_group_leaves_room_for_a_window,
     a_window_as_large_as_the_log_allows_moves_on,
     a_full_follower_keeps_room_to_drop_a_group_and_to_start,

@@ -169,6 +169,16 @@ impl Shard {
         self.unblock_oldest_segment();
     }
 
+    /// Advances compaction between ticks, and continues with the next segment at once. At one segment per maintenance
+    /// tick, other leaders' values could keep the WAL at its limit, and the groups led here would never commit.
+    pub(crate) fn step_urgent_compaction(&mut self) {
+        self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
+        if !self.storage.compaction.is_active() {
+            self.scan_retention();
+            self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
+        }
+    }
+
     /// Unblocks the oldest segment of a WAL over budget: renews summaries, requests checkpoints, re-appends unchosen
     /// values, and compacts the remaining live records.
     fn unblock_oldest_segment(&mut self) {
