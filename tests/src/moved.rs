@@ -5,7 +5,7 @@ use synod::{Consistency, GroupId, GroupOutcome, Outcome, ProposeError};
 use synod_wal::Expect;
 
 use crate::disk::Dice;
-use crate::disk::harm::{Harm, records};
+use crate::disk::harm::{Harm, Stored, records};
 use crate::schedules::{Schedule, schedules};
 use crate::shards::{MS, Setup, Shards, Told, answer};
 use crate::sim::machine::{Kind, hash_after};
@@ -168,6 +168,32 @@ impl Cluster {
         let told = [0, 1].map(|node| self.migrate(node, to));
         self.run_until("a command gets no response", |_| told.iter().all(|told| told.lock().unwrap().is_some()));
         told.iter().any(is_ok)
+    }
+
+    fn migrate_without_node_1(&mut self) {
+        self.run_until("the others do not migrate", |cluster| {
+            (1..3).for_each(|node| drop(cluster.migrate(node, 1)));
+            (1..3).all(|node| cluster.shard_of(node, GROUP) == 1)
+        });
+    }
+
+    fn pin_first_entry(&mut self, node: usize) {
+        self.host(node, GROUP).pin(GROUP, "reader", Some((1, 3_600_000 * MS))).unwrap();
+    }
+
+    /// Flips the same bit on every node, so that two damaged copies cannot be spliced.
+    fn kill_and_rot_first_entry(&mut self, node: usize) {
+        let (shards, host) = (self.shards(node), self.shard_of(node, GROUP));
+        shards.iter().for_each(|at| self.world.kill(*at));
+        let shard = &mut self.world.nodes[shards[host]];
+        let stored = records(&shard.disk, Expect::new(host as u32, shard.replica, 64 << 10));
+        let entries = stored.iter().filter(|of| of.header.body_len as usize > entry(1).len());
+        // Compaction may have left several copies of a slot.
+        let slot_of = |of: &Stored| of.header.numbers[0];
+        let first = entries.clone().map(slot_of).min().expect("an entry's record");
+        for copy in entries.filter(|of| slot_of(of) == first) {
+            Harm::BodyBit.apply(&mut shard.disk, copy, &mut Dice::new(1));
+        }
     }
 
     fn drop_dynamic(&mut self) -> Told<GroupOutcome> {
@@ -378,19 +404,59 @@ fn a_group_moves_although_a_record_has_rotted() {
         cluster.acknowledged(2) == 2
     });
     cluster.world.run(2000);
-    (0..SHARDS).for_each(|at| cluster.world.kill(at));
-    let node = &mut cluster.world.nodes[0];
-    let stored = records(&node.disk, Expect::new(0, node.replica, 64 << 10));
-    let first = stored.iter().find(|of| of.header.body_len as usize > entry(1).len()).expect("an entry's record");
-    Harm::BodyBit.apply(&mut node.disk, first, &mut Dice::new(1));
-    cluster.run_until("the others do not migrate", |cluster| {
-        (1..3).for_each(|node| drop(cluster.migrate(node, 1)));
-        (1..3).all(|node| cluster.shard_of(node, GROUP) == 1)
-    });
+    cluster.kill_and_rot_first_entry(0);
+    cluster.migrate_without_node_1();
     cluster.start(0);
+    // Or a trim could take the place of the repair.
+    cluster.pin_first_entry(0);
     cluster.run_until("node 1 does not migrate", |cluster| cluster.shard_of(0, GROUP) == 1);
     cluster.world.run(1000);
     assert_eq!(cluster.world.machine_state(GROUP, 0), cluster.world.machine_state(GROUP, 2));
+}
+
+/// The group has migrated to shard 1 without node 1, which is down. Only these nodes keep its first entry, for a
+/// reader, and node 1's record of that entry is damaged.
+fn migrated_without_a_damaged_replica(keepers: &[usize]) -> Cluster {
+    let mut cluster = led();
+    keepers.iter().for_each(|node| cluster.pin_first_entry(*node));
+    cluster.run_until("node 3 does not trim its log", |cluster| {
+        cluster.propose(2);
+        cluster.host(2, GROUP).info(GROUP).unwrap().first_index > 40
+    });
+    cluster.world.run(2000);
+    cluster.kill_and_rot_first_entry(0);
+    cluster.migrate_without_node_1();
+    cluster
+}
+
+fn a_group_returns_to_a_replica_that_cannot_be_repaired() {
+    let mut cluster = migrated_without_a_damaged_replica(&[0]);
+    cluster.start(0);
+    cluster.pin_first_entry(0);
+    cluster.run_until("the group does not return", |cluster| (0..3).all(|node| cluster.shard_of(node, GROUP) == 0));
+    // The damaged replica is part of a quorum again, and still has the reader's entries.
+    cluster.cut_off(1);
+    let before = cluster.acknowledged(2);
+    cluster.run_until("nothing is committed", |cluster| {
+        cluster.propose(2);
+        cluster.acknowledged(2) > before
+    });
+    assert_eq!(cluster.host(0, GROUP).info(GROUP).unwrap().first_index, 1);
+}
+
+fn a_group_does_not_alternate_between_two_damaged_replicas() {
+    let mut cluster = migrated_without_a_damaged_replica(&[0, 1]);
+    cluster.world.run(2000);
+    cluster.kill_and_rot_first_entry(1);
+    for node in 0..2 {
+        cluster.start(node);
+        cluster.pin_first_entry(node);
+    }
+    cluster.run_until("the group does not return", |cluster| cluster.shard_of(2, GROUP) == 0);
+    for _ in 0..1000 {
+        cluster.world.run(20);
+        assert_eq!([0, 1, 2].map(|node| cluster.shard_of(node, GROUP)), [0, 1, 0]);
+    }
 }
 
 /// Node 3 has four shards, two of which share the replica id that votes in the group. Node 1 must address the one that
@@ -479,4 +545,6 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_group_moves_although_its_checkpoint_has_rotted shows DamagedCheckpointsStay,
     a_machine_ahead_of_its_log_moves_without_its_rotted_checkpoint shows MachinesAheadAwaitCheckpoints,
     a_group_moves_although_a_record_has_rotted shows RepairsStayOnTheirShard,
+    a_group_returns_to_a_replica_that_cannot_be_repaired shows StrandedReplicasStayAlone,
+    a_group_does_not_alternate_between_two_damaged_replicas shows ReturnsAreUndone,
 };

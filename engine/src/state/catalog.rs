@@ -123,6 +123,11 @@ impl TargetShard {
 }
 
 impl CatalogCommand {
+    /// Assigns a group to a shard. `made` is the slot of its create command, or zero for a static group.
+    pub(crate) fn migrate(id: GroupId, made: Slot, on: TargetShard) -> Self {
+        if made == Slot::ZERO { Self::MigrateStatic { id, on } } else { Self::MigrateDynamic { made, on } }
+    }
+
     /// The header fields of the batch that encodes this command.
     pub(crate) fn kind_fields(self) -> KindFields {
         match self {

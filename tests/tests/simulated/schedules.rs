@@ -161,6 +161,8 @@ tests! {
     a_group_that_stays_after_all_follows_nobody_who_is_gone,
     a_group_moves_although_its_checkpoint_has_rotted,
     a_group_moves_although_a_record_has_rotted,
+    a_group_returns_to_a_replica_that_cannot_be_repaired,
+    a_group_does_not_alternate_between_two_damaged_replicas,
     a_machine_that_is_ahead_of_its_groups_history_stops_its_node,
     dropped_groups_do_not_grow_the_table,
     a_machine_resumes_in_the_middle_of_a_batch,

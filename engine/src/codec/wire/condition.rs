@@ -63,6 +63,8 @@ impl Release {
     pub(crate) const SHARED_CURSORS: Self = Self::SharedRequests;
     /// The first release that tells later nodes the cluster's initial members.
     pub(crate) const INITIAL_MEMBERS: Self = Self::SharedRequests;
+    /// The first release that returns a group to a replica that cannot migrate.
+    pub(crate) const STRANDED_REPLICAS: Self = Self::SharedRequests;
 
     /// A later release counts as the current one.
     pub(crate) fn of_number(number: u8) -> Self {

@@ -45,6 +45,17 @@ pub(crate) struct Profile {
     pub(crate) groups_everywhere: bool,
 }
 
+/// A replica that cannot follow its group to another shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct StrandedReplica {
+    pub(crate) id: GroupId,
+    /// The slot of the group's create command; 0 for a static group.
+    pub(crate) created_slot: u64,
+    /// The replica's shard, and its node's shard count.
+    pub(crate) shard: u16,
+    pub(crate) shards: u16,
+}
+
 /// New variants go last.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum PlacementMessage {
@@ -68,12 +79,15 @@ pub(crate) enum PlacementMessage {
     InitialMembers { first_shard: u64, members: Vec<(u64, u128)> },
     /// The nodes that have the only copy of a group's first entries.
     SoleCopies { uid: u128, copies: SoleCopies },
+    /// To the catalog: the group should return to this replica's shard.
+    Stranded(StrandedReplica),
 }
 
 impl PlacementMessage {
     pub(crate) fn decode(body: &[u8]) -> Result<Self, Malformed> {
         let is_valid = |message: &Self| match message {
             Self::Profile(Profile { zone: Some(zone), .. }) => check_zone(zone).is_ok(),
+            Self::Stranded(StrandedReplica { shard, shards, .. }) => shard < shards,
             _ => true,
         };
         varint::decode(body).filter(is_valid).ok_or(Malformed("a placement message"))

@@ -48,7 +48,8 @@ impl Handle {
     /// group is unavailable on that node while its part of the WAL is copied. See [`Handle::shard_of`] and
     /// [`Event::GroupMoved`](crate::Event::GroupMoved).
     ///
-    /// A node with another shard count takes `shard` modulo its count.
+    /// A node with another shard count takes `shard` modulo its count. If a replica has damaged WAL records whose repair
+    /// stalls, the group returns to that replica's shard.
     ///
     /// Fails with [`Overload::Log`] if this node's replica would not fit into that shard's WAL; the node logs the sizes.
     /// Fails with [`GroupError::Busy`] if shard counts differ and a node runs release 0.1.2 or earlier. So it does for a

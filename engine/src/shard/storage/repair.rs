@@ -217,6 +217,11 @@ impl Storage {
         self.repairs.groups.get(&idx).is_some_and(|repair| repair.damage.count() > 0)
     }
 
+    /// Whether the repair of a group's records has made no progress for about 10 s.
+    pub(crate) fn is_repair_stalled(&self, idx: GroupIdx) -> bool {
+        self.repairs.groups.get(&idx).is_some_and(|repair| repair.search.is_slow())
+    }
+
     /// The state of the repair that a read of these slots from the WAL must wait for, if any.
     pub(crate) fn repair_of_slots(&self, idx: GroupIdx, slots: Range<u64>, group: &Group) -> Option<RepairState> {
         let GroupRepair { damage, search, .. } = self.repairs.groups.get(&idx)?;

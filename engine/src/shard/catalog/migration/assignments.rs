@@ -82,10 +82,7 @@ pub(super) fn recalls(catalog: &Group, cx: &Context, peers: &Peers) -> Vec<Catal
         let is_placed = catalog.apply.catalog.assignment(id).is_some();
         let is_ignored = needs_keys(current, is_placed, cx) || (recalls_placed && current.is_for_placed());
         if on != current && (recalls_all || is_ignored) {
-            commands.push(match made {
-                Slot::ZERO => CatalogCommand::MigrateStatic { id, on },
-                _ => CatalogCommand::MigrateDynamic { made, on },
-            });
+            commands.push(CatalogCommand::migrate(id, made, on));
         }
     }
     commands

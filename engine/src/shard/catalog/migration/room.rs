@@ -53,7 +53,7 @@ fn refusal(group: &Group, needed: u64, to: usize, room: u64) -> String {
     )
 }
 
-/// The last migration that could not start for lack of room.
+/// The last migration that could not start.
 pub(super) struct Blocked {
     reason: String,
     at_ns: u64,

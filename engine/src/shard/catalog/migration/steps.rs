@@ -22,7 +22,7 @@ use crate::checkpoint::export::Exported;
 use crate::checkpoint::format::FormatError;
 use crate::codec::persist::{Summary, arrival_header};
 use crate::codec::wire;
-use crate::codec::wire::placement::PlacementMessage;
+use crate::codec::wire::placement::{PlacementMessage, StrandedReplica};
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::catalog::dynamic_groups::CreationKey;
@@ -335,14 +335,11 @@ impl Shard {
     fn start_migration(&mut self, id: GroupId, created_slot: Slot, to: usize) {
         let Some(idx) = self.groups.find(id) else { return };
         let group = &self.groups[idx];
-        // A frozen group is not repaired.
-        let awaits_repair = self.storage.has_damaged_records(idx) || self.catch_up.awaits_checkpoint_repair(group);
         let may_start = group.kind == GroupKind::from_creation_slot(created_slot)
             && (group.kind != GroupKind::Static || !self.is_placed_here(group))
             && to < self.cx.shards
             && to != self.cx.shard
             && !group.frozen
-            && !awaits_repair
             && !self.catalog.placing.roster_writer.is_unconfirmed((id, created_slot))
             && self.catalog.migrations.departing.len() < MIGRATIONS_MAX
             && self.catalog.migrations.retry_ns.get(&id).is_none_or(|retry_ns| *retry_ns <= self.cx.now_ns);
@@ -354,6 +351,14 @@ impl Shard {
         {
             return;
         }
+        // A frozen group is not repaired.
+        let is_damaged = self.storage.has_damaged_records(idx);
+        if is_damaged && self.storage.is_repair_stalled(idx) {
+            return self.report_stranded_replica(id, created_slot);
+        }
+        if is_damaged || self.catch_up.awaits_checkpoint_repair(group) {
+            return;
+        }
         if let Err(reason) = room::check(group, to, &self.cx, &self.storage) {
             return self.catalog.migrations.postpone(id, reason, &self.cx);
         }
@@ -363,6 +368,28 @@ impl Shard {
         let departing = Departing { idx, to, number, stage: DepartureStage::Draining, progress_ns: self.cx.now_ns };
         let earlier = self.catalog.migrations.departing.insert(id, departing);
         assert!(earlier.is_none(), "a departing group is frozen, and starts no second migration");
+    }
+
+    /// Asks the catalog to return a group to this shard, where its replica is [stranded](super::stranded).
+    fn report_stranded_replica(&mut self, id: GroupId, created_slot: Slot) {
+        let (shard, shards) = (self.cx.shard as u16, self.cx.shards as u16);
+        let reason = format!(
+            "group {id} has damaged records, and no good copy has arrived: asking its other replicas to return to shard \
+             {shard}"
+        );
+        self.catalog.migrations.postpone(id, reason, &self.cx);
+        let replica = StrandedReplica { id, created_slot: created_slot.0, shard, shards };
+        self.send_to_catalog(id, PlacementMessage::Stranded(replica));
+    }
+
+    /// Proposes a group's return to its stranded replica, if this node leads the catalog.
+    pub(crate) fn on_stranded_replica(&mut self, replica: StrandedReplica) {
+        if let Some((idx, _)) = self.groups.catalog_of(replica.id)
+            && let Some(command) = self.catalog.migrations.returns.command_for(replica, &self.groups[idx], &self.peers)
+        {
+            // The replica repeats its request.
+            let _ = self.propose_catalog_command(idx, command, drop);
+        }
     }
 
     /// Whether this node has acted on a placement of the group.

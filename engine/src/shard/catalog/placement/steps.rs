@@ -20,6 +20,7 @@ use crate::api::placement::{
 };
 use crate::api::reads::ReadError;
 use crate::codec::wire::Malformed;
+use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::protocol::log_requests::check_reader_name;
 use crate::protocol::texts::ALREADY_MOVING;
@@ -55,8 +56,10 @@ impl Shard {
             return self.catalog.mail.forward(id, shard, MigrationBody::ToCatalog(Box::new(message)), &self.cx);
         };
         let knows_voters = !self.groups[idx].replica.members().is_empty();
+        let is_new_message = matches!(message, PlacementMessage::Stranded(_));
         for peer in self.peers.replica_peers(&self.groups[idx]) {
-            if !knows_voters || self.peers.member_id_of(&self.groups[idx], peer).learner_peer().is_none() {
+            let may_vote = !knows_voters || self.peers.member_id_of(&self.groups[idx], peer).learner_peer().is_none();
+            if may_vote && (!is_new_message || self.peers.both_run(peer, Release::STRANDED_REPLICAS)) {
                 self.peers.send_placement(peer, &message);
             }
         }
@@ -103,7 +106,8 @@ impl Shard {
             PlacementMessage::Reached { uid, chosen } => {
                 on_reached(peer, uid, Slot(chosen), &mut self.groups, &self.peers)
             }
-            message @ (PlacementMessage::Settled { .. } | PlacementMessage::Wish(_)) => {
+            message
+            @ (PlacementMessage::Settled { .. } | PlacementMessage::Wish(_) | PlacementMessage::Stranded(_)) => {
                 self.on_catalog_message(message)
             }
         }
@@ -251,9 +255,10 @@ impl Shard {
         }
     }
 
-    /// Handles a group leader's message to the catalog's leader. The sender retries until it sees the effect.
+    /// Handles a replica's message to the catalog's leader. The sender retries until it sees the effect.
     fn on_catalog_message(&mut self, message: PlacementMessage) {
         let validated = match message {
+            PlacementMessage::Stranded(replica) => return self.on_stranded_replica(replica),
             PlacementMessage::Wish(wish) => self.command_for(&PlacementCommand::Move(wish), Some(Policy::Pinned)).ok(),
             PlacementMessage::Settled { id, version } => {
                 let Ok(idx) = self.led_catalog_idx(id) else { return };
