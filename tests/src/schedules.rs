@@ -6,6 +6,7 @@
 mod any_node;
 mod ballots;
 mod checkpoints;
+mod claims;
 mod compression;
 mod damage;
 mod dead_ends;
@@ -75,6 +76,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
         .chain([
             any_node::SCHEDULES,
+            claims::SCHEDULES,
             compression::SCHEDULES,
             neighbours::SCHEDULES,
             damage::SCHEDULES,

@@ -105,6 +105,7 @@ tests! {
     a_log_that_cannot_shrink_is_not_copied_again_and_again,
     a_full_log_compacts_many_segments_between_two_maintenance_ticks,
     a_full_group_leaves_room_for_a_window,
+    a_new_group_gets_the_claim_although_its_first_slot_is_slow,
     a_window_as_large_as_the_log_allows_moves_on,
     a_full_follower_keeps_room_to_drop_a_group_and_to_start,
     a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,

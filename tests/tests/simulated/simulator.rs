@@ -68,7 +68,7 @@ fn a_partitioned_database_keeps_its_promises() {
     // follower that never found its leader again, and a damaged replica that its group had left on another shard.
     let runs: Vec<_> = (1..=8)
         .chain([44, 530, 928, 1141, 8_100_570, 8_100_790, 8_100_853, 8_101_995, 9_500_486, 9_700_005, 9_700_281])
-        .chain([11_101_113, 11_101_762, 11_602_783])
+        .chain([11_101_113, 11_101_762, 11_602_783, 11_700_354])
         .map(synod_sim::database::run)
         .collect();
     assert!(runs.iter().map(|run| run.rows).sum::<u64>() > 1000, "{runs:?}");

@@ -147,6 +147,7 @@ impl Shard {
             && let Some(claim) = inherited()
         {
             self.queue_claim(idx, BackupCommand::Claim(Claim { next_index: 0, ..claim }));
+            self.writes.require_first_batch(idx);
         }
     }
 

@@ -150,7 +150,7 @@ impl Writes {
         let is_expired = |idx: &GroupIdx| {
             // A large entry does not time out once its first part is proposed.
             let mut open = self.queues[*idx].open.iter();
-            open.find(|batch| !batch.has_begun())
+            open.find(|batch| !batch.has_begun() && !batch.is_required)
                 .is_some_and(|batch| self.admission.has_timed_out(batch.opened_ns, cx.now_ns))
         };
         let expired: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(is_expired).collect();
@@ -163,8 +163,15 @@ impl Writes {
         }
     }
 
-    /// Rejects all queued batches of a group. A partly proposed large entry fails too: it never takes effect without
-    /// its last part.
+    /// Makes a new leader's only queued batch [required](OpenBatch::is_required).
+    pub(crate) fn require_first_batch(&mut self, idx: GroupIdx) {
+        let open = &mut self.queues[idx].open;
+        debug_assert_eq!(open.len(), 1, "a follower queues no batch");
+        open[0].is_required = true;
+    }
+
+    /// Rejects all queued batches of a group, except a required one for an overload. A partly proposed large entry fails
+    /// too: it never takes effect without its last part.
     pub(crate) fn reject_open(&mut self, idx: GroupIdx, rejection: Rejection) {
         self.reject_from(idx, 0, rejection);
     }
@@ -172,6 +179,9 @@ impl Writes {
     fn reject_from(&mut self, idx: GroupIdx, from: usize, rejection: Rejection) {
         let GroupProposals { open, open_bytes, .. } = &mut self.queues[idx];
         debug_assert!(!open.iter().skip(1).any(OpenBatch::has_begun), "only the first batch can be partly proposed");
+        let is_overload = matches!(rejection, Rejection::Overloaded { .. });
+        let keeps_first = is_overload && open.front().is_some_and(|batch| batch.is_required);
+        let from = if keeps_first { from.max(1) } else { from };
         let rejected = open.edit(|open| open.split_off(from));
         let weight: usize = rejected.iter().map(OpenBatch::weight).sum();
         *open_bytes -= weight;

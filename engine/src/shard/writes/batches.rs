@@ -137,6 +137,8 @@ pub(crate) struct OpenBatch {
     pub(crate) large: Option<Box<LargeEntry>>,
     /// The ids, if the entries are those of requests.
     pub(crate) requests: Option<Box<OpenBlock>>,
+    /// No overload rejects this batch, because nobody would propose it again. Only a queue's first batch can be required.
+    pub(crate) is_required: bool,
 }
 
 impl OpenBatch {

@@ -237,6 +237,7 @@ impl Writes {
                 opened_ns: cx.now_ns,
                 large: None,
                 requests,
+                is_required: false,
             });
         }
         self.add_queued_bytes(idx, bytes);

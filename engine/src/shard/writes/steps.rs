@@ -349,8 +349,15 @@ impl Shard {
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         if kind_fields.is_some() {
             // No other entries join this batch, so nothing needs to be copied.
-            let batch =
-                OpenBatch { entries, runs: [run].into(), kind_fields, opened_ns: now_ns, large: None, requests: None };
+            let batch = OpenBatch {
+                entries,
+                runs: [run].into(),
+                kind_fields,
+                opened_ns: now_ns,
+                large: None,
+                requests: None,
+                is_required: false,
+            };
             self.writes.queues[idx].open.push_back(batch);
         } else {
             let batch = self.writes.batch_for(idx, entries.len(), entries.bytes.len(), &self.cx);

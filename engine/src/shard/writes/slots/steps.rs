@@ -270,7 +270,7 @@ impl Shard {
         let queue = &mut self.writes.queues[idx];
         let batch = queue.open.pop_front().expect("the queue is not empty");
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
-        let OpenBatch { entries, runs, kind_fields, opened_ns, large: _, requests } = batch;
+        let OpenBatch { entries, runs, kind_fields, opened_ns, large: _, requests, is_required: _ } = batch;
         let group = &mut self.groups[idx];
         let count = entries.len() as u32;
         let bytes = entries.body_bytes();
