@@ -372,7 +372,8 @@ impl Shard {
 
     /// Asks the catalog to return a group to this shard, where its replica is [stranded](super::stranded).
     fn report_stranded_replica(&mut self, id: GroupId, created_slot: Slot) {
-        let (shard, shards) = (self.cx.shard as u16, self.cx.shards as u16);
+        let shard = self.cx.shard as u16;
+        let shards = self.cx.shards as u16;
         let reason = format!(
             "group {id} has damaged records, and no good copy has arrived: asking its other replicas to return to shard \
              {shard}"
