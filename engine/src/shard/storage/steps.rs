@@ -173,7 +173,9 @@ impl Shard {
     /// tick, other leaders' values could keep the WAL at its limit, and the groups led here would never commit.
     pub(crate) fn step_urgent_compaction(&mut self) {
         self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
-        if !self.storage.compaction.is_active() {
+        // A full disk keeps its pace: its groups get other leaders, and each freed segment could cause new elections.
+        let has_disk = self.storage.writer.out_of_space().is_none();
+        if has_disk && !self.storage.compaction.is_active() {
             self.scan_retention();
             self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
         }
