@@ -387,10 +387,7 @@ fn a_machine_ahead_of_its_log_moves_without_its_rotted_checkpoint() {
     // The state machine is opened with all its entries.
     cluster.world.sync_machine(GROUP, 0);
     cluster.world.rot_checkpoints(0);
-    cluster.run_until("the others do not migrate", |cluster| {
-        (1..3).for_each(|node| drop(cluster.migrate(node, 1)));
-        (1..3).all(|node| cluster.shard_of(node, GROUP) == 1)
-    });
+    cluster.migrate_without_node_1();
     cluster.start(0);
     assert!(cluster.host(0, GROUP).info(GROUP).unwrap().next_index < cluster.world.machine_state(GROUP, 0).0);
     cluster.run_until("node 1 does not migrate", |cluster| cluster.shard_of(0, GROUP) == 1);

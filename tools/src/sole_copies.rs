@@ -95,7 +95,7 @@ impl SoleCopies {
         Ok(())
     }
 
-    /// Fails if a group would migrate without its damaged replica, which would then call the group back.
+    /// Fails if a group would migrate without its damaged replica, which has no vote until the group returns.
     pub(crate) fn check_migration(&self, client: &mut Client, group: GroupId, to_shard: u32) -> Result<(), ToolError> {
         let (node, remedy) = match (self.copies.get(&group), self.damaged.get(&group)) {
             (Some(SoleCopy { holders, others_begin: Some(before) }), _) => {

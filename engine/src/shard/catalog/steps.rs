@@ -429,10 +429,8 @@ impl Shard {
             (GroupChange::Migrate(..), None) if !catalog.has_room_for(id) => return Err(GroupError::TooManyPlaced),
             (GroupChange::Migrate(_, shard), _) => {
                 let on = TargetShard::new(shard, self.cx.shards, assignment.is_some());
-                match found {
-                    Some((slot, _)) => (CatalogCommand::MigrateDynamic { made: slot, on }, Some(slot)),
-                    None => (CatalogCommand::MigrateStatic { id, on }, None),
-                }
+                let made = found.map(|(slot, _)| slot);
+                (CatalogCommand::migrate(id, made.unwrap_or(Slot::ZERO), on), made)
             }
             (GroupChange::Create(..), Some(_)) => return Err(GroupError::Exists(id)),
             (GroupChange::Drop(..), None) if !busy => return Err(GroupError::UnknownGroup(id)),

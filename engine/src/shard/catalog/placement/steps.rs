@@ -56,10 +56,10 @@ impl Shard {
             return self.catalog.mail.forward(id, shard, MigrationBody::ToCatalog(Box::new(message)), &self.cx);
         };
         let knows_voters = !self.groups[idx].replica.members().is_empty();
-        let is_new_message = matches!(message, PlacementMessage::Stranded(_));
+        let is_stranded = matches!(message, PlacementMessage::Stranded(_));
         for peer in self.peers.replica_peers(&self.groups[idx]) {
             let may_vote = !knows_voters || self.peers.member_id_of(&self.groups[idx], peer).learner_peer().is_none();
-            if may_vote && (!is_new_message || self.peers.both_run(peer, Release::STRANDED_REPLICAS)) {
+            if may_vote && (!is_stranded || self.peers.both_run(peer, Release::STRANDED_REPLICAS)) {
                 self.peers.send_placement(peer, &message);
             }
         }
