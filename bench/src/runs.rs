@@ -46,7 +46,7 @@ impl std::fmt::Display for Run {
 #[serde(into = "Vec<Run>", try_from = "Vec<Run>")]
 pub struct RunSet {
     /// The usual single run is inline: with thousands of groups, each pointer costs a cache miss.
-    runs: SmallVec<[Run; 1]>,
+    runs: SmallVec<Run, 1>,
 }
 
 impl RunSet {

@@ -138,10 +138,10 @@ impl<T> Links<T> {
         has_room
     }
 
-    fn wait(&self, sleep: Duration) -> SmallVec<[PollFlags; 16]> {
+    fn wait(&self, sleep: Duration) -> SmallVec<PollFlags, 16> {
         let flags =
             |link: &Link<T>| if link.client.has_unsent() { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
-        let mut fds: SmallVec<[_; 16]> = self.links.iter().map(|link| PollFd::new(&link.client, flags(link))).collect();
+        let mut fds: SmallVec<_, 16> = self.links.iter().map(|link| PollFd::new(&link.client, flags(link))).collect();
         let sleep = sleep.min(if self.discovery.is_searching() { SLEEP_MAX_WHILE_SEARCHING } else { SLEEP_MAX });
         // A signal ends the wait early, with no events.
         let _ = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: sleep.subsec_nanos().into() }));

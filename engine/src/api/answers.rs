@@ -15,7 +15,7 @@ use self::kept::AnswerCache;
 use crate::api::outcome::Committed;
 
 /// The results of one request's entries. Most requests have one entry.
-pub(crate) type RequestResponses = SmallVec<[Option<Vec<u8>>; 1]>;
+pub(crate) type RequestResponses = SmallVec<Option<Vec<u8>>, 1>;
 
 /// One group's state machine results, by log index. Locked because a batch may be applied on several threads.
 #[derive(Debug, Default)]

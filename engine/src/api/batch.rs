@@ -13,7 +13,7 @@ use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, LA
 #[derive(Clone, Debug, Default)]
 pub struct Entries {
     /// Each entry's end offset in `bytes`. Inline for small batches, to avoid an allocation.
-    pub(crate) ends: SmallVec<[u32; 4]>,
+    pub(crate) ends: SmallVec<u32, 4>,
     pub(crate) bytes: Vec<u8>,
 }
 

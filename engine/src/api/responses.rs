@@ -25,7 +25,7 @@ enum Call<T> {
 
 struct State<T> {
     /// Grows on first use, so adding a call takes no lock.
-    calls: SmallVec<[Call<T>; 1]>,
+    calls: SmallVec<Call<T>, 1>,
     has_expired: bool,
     /// Tasks to wake when any of these callers next polls or drops its future.
     chained: Vec<Waker>,
@@ -188,7 +188,7 @@ impl<T: Send + 'static> Responder<T> {
     fn finish(&mut self, mut response: impl FnMut(u32) -> T) {
         let numbers = std::mem::take(&mut self.numbers);
         let first = numbers.start as usize;
-        let mut waiters = SmallVec::<[_; 4]>::with_capacity(numbers.len());
+        let mut waiters = SmallVec::<_, 4>::with_capacity(numbers.len());
         let mut state = self.responses.lock();
         for (position, call) in (0..).zip(state.calls(first..numbers.end as usize)) {
             // `response` is also called for a closed call, since `respond` promises to call it for each.

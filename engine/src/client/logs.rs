@@ -90,7 +90,7 @@ impl Client {
                     Err(ReplyV1::Trimmed { first_index }) => return Err(ClientError::Trimmed { group, first_index }),
                     Err(reply) => return Err(unexpected(node, &reply)),
                 };
-                let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
+                let entries = Entries { ends: [bytes.len() as u32].into(), bytes };
                 Ok(CommittedEntries { first_index: index, entries, next_index, ..Default::default() })
             }
             ReplyV1::Entries { first_index, next_index, ends, bytes } => {

@@ -86,7 +86,7 @@ impl Network {
 }
 
 fn take_one(of: &AtomicU64) -> bool {
-    of.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
+    of.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
 }
 
 struct Pipes {

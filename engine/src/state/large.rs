@@ -114,7 +114,7 @@ impl LargeBudget {
 
     fn take_from(&self, taken: &Arc<AtomicUsize>, bytes: usize) -> Result<LargePermit, Rejection> {
         let more = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= self.bytes_max);
-        match taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more) {
+        match taken.try_update(Ordering::Relaxed, Ordering::Relaxed, more) {
             Ok(_) => Ok(LargePermit { taken: Arc::clone(taken), bytes }),
             Err(_) => Err(Overload::Large.rejection()),
         }

@@ -63,7 +63,7 @@ pub(crate) enum SequenceCheck {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Sessions {
     /// Sorted. A new session has the highest id, so it is appended. Most groups have one, their leader's.
-    by_id: SmallVec<[Session; 1]>,
+    by_id: SmallVec<Session, 1>,
     /// Session ids by slot, for all cached batch positions except each session's last. Empty unless there are
     /// enough sessions to exceed the limit on those positions.
     earlier: BTreeMap<u64, SessionId>,

@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("all lengths are known")
+    postcard::to_vec(value).expect("all lengths are known")
 }
 
 /// Accepts only the canonical encoding: no overlong varints, and no trailing bytes.

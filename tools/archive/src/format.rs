@@ -232,7 +232,7 @@ impl Piece {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    let body = postcard::to_allocvec(value).expect("all lengths are known");
+    let body = postcard::to_vec(value).expect("all lengths are known");
     [MAGIC, &VERSION.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
 }
 

@@ -22,7 +22,7 @@ pub(super) struct AnswerCache {
 
 impl AnswerCache {
     pub(super) fn expect(&mut self, first_index: u64, count: usize) {
-        let earlier = self.requests.insert(first_index, smallvec::smallvec![None; count]);
+        let earlier = self.requests.insert(first_index, std::iter::repeat_n(None, count).collect());
         self.bytes -= earlier.as_ref().map_or(0, size);
         self.grow(OVERHEAD_BYTES * count);
     }

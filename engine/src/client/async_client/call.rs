@@ -17,7 +17,7 @@ pub(super) type Outcome = Result<Answered, CallError>;
 /// Committed entries, each with the state machine's result.
 pub(super) struct Answered {
     pub(super) committed: Committed,
-    pub(super) answers: SmallVec<[Answer; 1]>,
+    pub(super) answers: SmallVec<Answer, 1>,
 }
 
 /// What a caller submits.

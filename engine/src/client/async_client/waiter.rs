@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::CallError;
@@ -33,14 +33,14 @@ impl From<Lost> for CallError {
 #[derive(Default)]
 pub(super) struct Bodies {
     bytes: Vec<u8>,
-    ends: SmallVec<[usize; 1]>,
+    ends: SmallVec<usize, 1>,
     /// The number of outcomes that each request gets.
-    outcomes: SmallVec<[usize; 1]>,
+    outcomes: SmallVec<usize, 1>,
 }
 
 impl Bodies {
     pub(super) fn one(body: Vec<u8>) -> Self {
-        Self { ends: smallvec![body.len()], outcomes: smallvec![1], bytes: body }
+        Self { ends: [body.len()].into(), outcomes: [1].into(), bytes: body }
     }
 
     pub(super) fn push(&mut self, outcomes: usize, encode: impl FnOnce(&mut Vec<u8>)) {
@@ -80,7 +80,7 @@ pub(super) struct Numbered {
 pub(super) struct Waiter {
     respond: Respond,
     /// The outcomes that each request still lacks.
-    missing: SmallVec<[usize; 1]>,
+    missing: SmallVec<usize, 1>,
     /// The requests that lack any.
     unanswered: usize,
     /// The node's own timeout, which runs once a pong has shown that the requests have arrived.

@@ -200,7 +200,7 @@ impl Applier {
             ReassemblyConsumer::Reader(request) => {
                 let next_index = group.apply.next_index;
                 let is_sealed = group.apply.control().is_sealed();
-                let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
+                let entries = Entries { ends: [bytes.len() as u32].into(), bytes };
                 let response = CommittedEntries { first_index: index, entries, next_index, parts: 0, is_sealed };
                 clients.send_response(request.reply, Ok(response), cx);
             }

@@ -103,7 +103,7 @@ pub(crate) fn on_part_read(
 /// fit.
 pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> Result<CommittedEntries, ReadError> {
     let slots = group.indexes.iter_from(start).take_while(|(slot, _)| group.indexes.slots(*slot) == 1);
-    let mut batches = SmallVec::<[_; 4]>::new();
+    let mut batches = SmallVec::<_, 4>::new();
     let mut bytes = 0;
     for (slot, first) in slots {
         let Some(entry) = group.replica.log().get(slot) else { break };

@@ -163,7 +163,7 @@ impl Shard {
         let Some((bytes, permit)) = self.clients.extend_upload(address, key, offset, bytes, &mut self.cx) else {
             return;
         };
-        let entries = Entries { ends: smallvec::smallvec![total], bytes };
+        let entries = Entries { ends: [total].into(), bytes };
         if self.cx.shard_table.shard(group) == self.cx.shard {
             let permit = Some(permit);
             let reply = ProposalReply::Client(address);

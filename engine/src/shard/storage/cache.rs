@@ -87,7 +87,7 @@ pub(super) struct CachedValue {
 }
 
 /// The Paxos values of a submitted WAL frame.
-pub(super) type CachedFrame = SmallVec<[CachedValue; 1]>;
+pub(super) type CachedFrame = SmallVec<CachedValue, 1>;
 
 impl Storage {
     /// The memory of all Paxos values.

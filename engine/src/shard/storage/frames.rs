@@ -113,7 +113,7 @@ pub(crate) struct LastRecord {
 #[derive(Debug, Default)]
 pub(super) struct SpareLists {
     /// At most one for each frame that may be in flight or open meanwhile.
-    pub(super) waiters: SmallVec<[FrameWaiters; SPARE_WAITERS_MAX]>,
+    pub(super) waiters: SmallVec<FrameWaiters, SPARE_WAITERS_MAX>,
     pub(super) values: Vec<FramedValue>,
     pub(super) sends: Vec<PendingSend>,
 }

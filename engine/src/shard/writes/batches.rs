@@ -123,7 +123,7 @@ pub(crate) struct ProposalRun {
 }
 
 /// A batch's runs of entries, one per proposer. With many groups, most batches have only one.
-pub(crate) type ProposalRuns = SmallVec<[ProposalRun; 1]>;
+pub(crate) type ProposalRuns = SmallVec<ProposalRun, 1>;
 
 /// A batch that still accepts entries.
 #[derive(Default)]

@@ -108,7 +108,7 @@ pub(super) enum Query {
 type Response = BoxFuture<'static, Vec<u8>>;
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("these types can be encoded")
+    postcard::to_vec(value).expect("these types can be encoded")
 }
 
 fn decode<T: DeserializeOwned>(response: &[u8]) -> Result<T, Error> {

@@ -31,7 +31,7 @@ pub(crate) fn split(mut packed: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// A borrowed `argv`. Most commands are short enough to need no heap allocation.
-pub(crate) type Slices<'a> = SmallVec<[&'a [u8]; 6]>;
+pub(crate) type Slices<'a> = SmallVec<&'a [u8], 6>;
 
 /// Decodes length-prefixed strings. `None` if one is truncated.
 pub(crate) fn unpack(packed: &[u8]) -> Option<Slices<'_>> {

@@ -105,14 +105,14 @@ impl Head {
         (Self { kind: Type::ALL[usize::from(flags & 7)], deadline_ms, version, handle }, rest)
     }
 
-    fn encode(&self, inline: &[u8]) -> SmallVec<[u8; 32 + INLINE_BYTES_MAX]> {
+    fn encode(&self, inline: &[u8]) -> SmallVec<u8, { 32 + INLINE_BYTES_MAX }> {
         let flags = self.handle.map_or(0, |_| IS_LARGE) | self.deadline_ms.map_or(0, |_| HAS_DEADLINE);
-        let mut out = SmallVec::from_slice(&[flags | self.kind as u8]);
+        let mut out = SmallVec::from([flags | self.kind as u8]);
         let numbers = [Some(self.version), self.deadline_ms, self.handle.map(u64::from)];
         for number in numbers.into_iter().flatten() {
             push_varint(number, &mut out);
         }
-        out.extend_from_slice(inline);
+        out.extend(inline);
         out
     }
 }

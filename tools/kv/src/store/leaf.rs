@@ -45,7 +45,7 @@ impl Record<'_> {
     }
 
     fn write(&self, out: &mut [u8]) {
-        let mut len = smallvec::SmallVec::<[u8; 10]>::new();
+        let mut len = smallvec::SmallVec::<u8, 10>::new();
         push_varint(self.name.len() as u64, &mut len);
         let (head, rest) = out.split_at_mut(len.len());
         head.copy_from_slice(&len);

@@ -194,7 +194,7 @@ fn splice<const W: usize>(
     leaf: &Leaf<W>,
     replaced: Range<usize>,
     record: Record<'_>,
-) -> smallvec::SmallVec<[Leaf<W>; 3]> {
+) -> smallvec::SmallVec<Leaf<W>, 3> {
     let before = 0..replaced.start;
     let after = replaced.end..leaf.len();
     if record.bytes() > LONG_BYTES || leaf.len() == 1 && leaf.offset(1) > LONG_BYTES {
@@ -203,11 +203,11 @@ fn splice<const W: usize>(
     }
     let whole = Leaf::join(&[Run::Of(leaf, before), Run::One(record), Run::Of(leaf, after)]);
     if whole.bytes() <= LEAF_BYTES {
-        return smallvec::smallvec![whole];
+        return [whole].into();
     }
     let half = whole.offset(whole.len()) / 2;
     let middle = (1..whole.len()).find(|index| whole.offset(*index) >= half).unwrap_or(whole.len() - 1);
-    smallvec::smallvec![whole.slice(0..middle), whole.slice(middle..whole.len())]
+    [whole.slice(0..middle), whole.slice(middle..whole.len())].into()
 }
 
 impl<const W: usize> Tree<W> {

@@ -27,7 +27,7 @@ fn pretend(node: &Node, offset: Arc<AtomicI64>) {
         }
         let clock_us = UNIX_EPOCH.elapsed().unwrap().as_micros() as i64 + offset.load(Ordering::SeqCst) * 1_000_000;
         // The clock, the format, no address, and no groups that it leads or that are full.
-        call.respond(postcard::to_allocvec(&Ok::<_, ()>((clock_us as u64, 1_u32, "", [0_u8; 2]))).unwrap());
+        call.respond(postcard::to_vec(&Ok::<_, ()>((clock_us as u64, 1_u32, "", [0_u8; 2]))).unwrap());
     });
 }
 

@@ -298,7 +298,7 @@ pub(super) fn cached_responses(group: &Group, committed: Committed, cx: &Context
         if cx.is_witness() {
             return None;
         }
-        return Some(smallvec::smallvec![None; committed.count as usize]);
+        return Some(std::iter::repeat_n(None, committed.count as usize).collect());
     }
     let responses = group.delivery.responses.cached(committed.first_index)?;
     if group.has_skipped(committed) || responses.len() != committed.count as usize {

@@ -50,7 +50,7 @@ struct Batch {
     /// The session and the first sequence number.
     kind_fields: KindFields,
     count: u32,
-    submissions: SmallVec<[Submission; 1]>,
+    submissions: SmallVec<Submission, 1>,
     created_ns: u64,
     /// The number of batches that were in flight when this one was created.
     ahead: usize,
@@ -318,7 +318,7 @@ impl SessionSubmitter {
         let mut count = first.entries.len();
         let mut bytes = first.entries.body_bytes();
         let is_unmergeable = first.is_unmergeable;
-        let mut submissions = SmallVec::from_buf([first]);
+        let mut submissions = SmallVec::from([first]);
         while !is_unmergeable
             && let Some(next) = self.queue.front()
             && !next.is_unmergeable

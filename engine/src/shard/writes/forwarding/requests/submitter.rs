@@ -484,8 +484,6 @@ impl RequestSubmitter {
 mod tests {
     use std::sync::mpsc::{Receiver, Sender, channel};
 
-    use smallvec::smallvec;
-
     use super::super::super::submission::SubmitReply;
     use super::*;
     use crate::api::outcome::{Executed, Rejection};
@@ -524,7 +522,7 @@ mod tests {
         for now_ns in (0..=100).map(|round| round * ROUND_NS) {
             calls.0.expire(now_ns);
             for request in sent.drain(..).flat_map(|attempt| attempt.requests) {
-                calls.0.on_applied_here(request.key, AT, smallvec![None], now_ns);
+                calls.0.on_applied_here(request.key, AT, [None].into(), now_ns);
             }
             numbers.by_ref().take(5 * CALLS_MIN).for_each(|client| calls.push(client, 0, now_ns));
             sent.extend(numbers.by_ref().map_while(|number| calls.send(1, false, number, now_ns)));
@@ -541,7 +539,7 @@ mod tests {
         calls.push(0, 2, 0);
         let first = calls.send(1, true, 1, 0).unwrap();
         assert!(first.requests.len() == 1000 && calls.send(1, true, 2, 0).is_none());
-        calls.0.on_applied_here(first.requests[0].key, AT, smallvec![None], 0);
+        calls.0.on_applied_here(first.requests[0].key, AT, [None].into(), 0);
         assert_eq!(calls.send(1, true, 2, 0).unwrap().requests.len(), 1);
     }
 
