@@ -149,7 +149,7 @@ impl Database {
     /// Waits until the database satisfies `consistency`, then opens a read-only connection.
     fn reader(&self, consistency: Consistency) -> Result<Connection, QueryError> {
         self.handle.read_index(self.group, consistency, self.timeout).wait()?;
-        let connection = database::open_reader(&self.path)?;
+        let mut connection = database::open_reader(&self.path)?;
         // Limit the reader's lifetime, because SQLite cannot reset its WAL during a read.
         let deadline = Instant::now() + self.timeout;
         connection.progress_handler(TIMEOUT_CHECK_OPS, Some(move || Instant::now() >= deadline))?;

@@ -76,7 +76,7 @@ struct Shared {
 }
 
 impl Guard {
-    pub(crate) fn install(connection: &Connection) -> rusqlite::Result<Self> {
+    pub(crate) fn install(connection: &mut Connection) -> rusqlite::Result<Self> {
         let shared = Arc::new(Shared::default());
         let state = Arc::clone(&shared);
         connection.authorizer(Some(move |context: AuthContext<'_>| state.authorize(&context)))?;
@@ -100,7 +100,7 @@ impl Guard {
         for (name, arguments) in functions_of(connection)? {
             if !is_allowed_function(&name) {
                 let reason = refusal_of_function(&name);
-                let refuse = move |_: &rusqlite::functions::Context<'_>| -> rusqlite::Result<i64> {
+                let refuse = move |_: &mut rusqlite::functions::Context<'_>| -> rusqlite::Result<i64> {
                     Err(rusqlite::Error::UserFunctionError(reason.clone().into()))
                 };
                 connection.create_scalar_function(&*name, arguments, FunctionFlags::SQLITE_UTF8, refuse)?;
@@ -275,7 +275,7 @@ pub(crate) fn is_refusal(error: &rusqlite::Error) -> bool {
     };
     // The low byte is the primary result code.
     matches!(
-        code & 0xff,
+        code.get() & 0xff,
         ffi::SQLITE_ERROR
             | ffi::SQLITE_CONSTRAINT
             | ffi::SQLITE_MISMATCH
