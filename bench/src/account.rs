@@ -19,7 +19,7 @@ const NS_PER_SECOND: u64 = 1_000_000_000;
 /// The times of a run, in a form that all processes of a host understand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
-    /// The host's [uptime](synod::uptime) at which the warm-up begins.
+    /// The host's [uptime](synod::clock::uptime) at which the warm-up begins.
     pub uptime: Duration,
     /// The length of the warm-up.
     pub warmup: Duration,
@@ -28,10 +28,10 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// When the warm-up begins, on this process's [clock](synod::now_ns).
+    /// When the warm-up begins, on this process's [clock](synod::clock::now_ns).
     pub(crate) fn load_ns(&self) -> u64 {
-        let now_ns = synod::now_ns();
-        let uptime_ns = synod::uptime().as_nanos() as u64;
+        let now_ns = synod::clock::now_ns();
+        let uptime_ns = synod::clock::uptime().as_nanos() as u64;
         (now_ns + self.uptime.as_nanos() as u64).saturating_sub(uptime_ns)
     }
 

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_channel::{Receiver, Sender};
-use synod::{GroupId, Handle, LocalShard, Outcome, Producer, ProposeError, Rejection};
+use synod::error::{ProposeError, Rejection};
+use synod::propose::Outcome;
+use synod::shard_local::{LocalShard, Producer};
+use synod::{GroupId, Handle};
 use tokio::sync::oneshot;
 
 type Proposal = (GroupId, Vec<u8>, oneshot::Sender<Outcome>);

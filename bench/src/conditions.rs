@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use synod::IoDriver;
+use synod::config::IoDriver;
 
 use crate::disk_model::DiskModel;
 use crate::workload::{Class, Workload};

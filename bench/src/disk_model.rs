@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use synod::clock::now_ns;
+use synod::config::DiskBackend;
 use synod::log_store::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, SegmentSource, Signal};
-use synod::{DiskBackend, now_ns};
 
 use crate::workload::Milliseconds;
 

@@ -22,8 +22,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
+use synod::GroupId;
 use synod::client::Connector;
-use synod::{GroupId, now_ns};
+use synod::clock::now_ns;
 
 use crate::account::Timing;
 use crate::child::{log, requests, respond};

@@ -12,7 +12,10 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use synod::{GroupId, Handle, LocalShard, Outcome, Producer, ProposeError};
+use synod::error::ProposeError;
+use synod::propose::Outcome;
+use synod::shard_local::{LocalShard, Producer};
+use synod::{GroupId, Handle};
 
 use self::shard_load::ShardLoad;
 use crate::account::{Ledger, Timing};
@@ -108,14 +111,14 @@ impl InsideLoad {
         let start = Instant::now();
         let result = during();
         let seconds = start.elapsed().as_secs_f64();
-        let seen = self.sum(|load| load.sample_with_rest(synod::now_ns())).all_periods();
+        let seen = self.sum(|load| load.sample_with_rest(synod::clock::now_ns())).all_periods();
         ([seen.commits as f64 / seconds, seen.latencies.quantile_us(0.99).unwrap_or(f64::NAN)], result)
     }
 
     /// Stops proposing, and returns the last records. Entries that have not ended count as unfinished.
     #[must_use]
     pub fn close(&self) -> Ledger {
-        self.sum(|load| load.close(synod::now_ns()))
+        self.sum(|load| load.close(synod::clock::now_ns()))
     }
 
     /// After [`Self::close`]: waits for the entries in flight, and returns all outcomes.

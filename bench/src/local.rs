@@ -13,7 +13,7 @@ pub use process::ProcessError;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use synod::{ConfigError, IoDriver};
+use synod::config::{ConfigError, IoDriver};
 
 use crate::account::Timing;
 use crate::args::Plan;

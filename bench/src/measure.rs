@@ -169,7 +169,7 @@ impl<'a> Measurement<'a> {
     pub(crate) fn run<T: Target>(&mut self, target: &mut T) -> Result<(), T::Error> {
         let (warmup, measured) = (self.plan.conditions.warmup(), self.plan.conditions.measured());
         let load_start = Instant::now() + START_DELAY;
-        let timing = Timing { uptime: synod::uptime() + START_DELAY, warmup, measured };
+        let timing = Timing { uptime: synod::clock::uptime() + START_DELAY, warmup, measured };
         let start_unix_seconds = unix_seconds() + (START_DELAY + warmup).as_secs_f64();
         target.start(timing)?;
         self.sampled = load_start;

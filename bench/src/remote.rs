@@ -17,8 +17,9 @@ use std::path::Path;
 use std::thread::{Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
+use synod::GroupId;
 use synod::client::{ClientError, Connector, ErrorKind};
-use synod::{ConfigError, GroupId};
+use synod::config::ConfigError;
 
 use crate::account::Timing;
 use crate::args::{Plan, Remote, Verify};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use synod::{Config, Event, Handle, Node, OnEvent, Options};
+use synod::config::OnEvent;
+use synod::{Config, Event, Handle, Node, Options};
 
 use crate::account::Timing;
 use crate::args::ChildArgs;

@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use synod::client::{AsyncClient, Connector};
-use synod::{GroupId, Handle, now_ns};
+use synod::clock::now_ns;
+use synod::{GroupId, Handle};
 use tokio::runtime::Runtime;
 
 pub use self::api::{Api, Ids};

@@ -145,7 +145,7 @@ struct CallSpan {
 }
 
 impl CallTimes {
-    /// The times of a committed call, on this process's [clock](synod::now_ns).
+    /// The times of a committed call, on this process's [clock](synod::clock::now_ns).
     pub(crate) fn of_call(due_ns: u64, called_ns: u64, resumed_ns: u64) -> Self {
         let span = CallSpan { called_ns: host_ns(called_ns), resumed_ns: host_ns(resumed_ns) };
         Self { late_ns: called_ns.saturating_sub(due_ns), span: Some(span) }
@@ -161,8 +161,8 @@ fn host_ns(time_ns: u64) -> u64 {
     static ORIGIN_NS: LazyLock<u64> = LazyLock::new(|| {
         // A preemption between the two readings only enlarges their difference.
         let differences = std::iter::repeat_with(|| {
-            let now_ns = synod::now_ns();
-            synod::uptime().as_nanos() as u64 - now_ns
+            let now_ns = synod::clock::now_ns();
+            synod::clock::uptime().as_nanos() as u64 - now_ns
         });
         differences.take(5).min().expect("there are readings")
     });
@@ -187,7 +187,7 @@ impl ApplyTimes {
     #[inline]
     pub(crate) fn on_applied(&self, first: EntryId, count: u64) {
         if first.distance_to_sampled(self.stride.load(Ordering::Relaxed)) < count {
-            let now_ns = host_ns(synod::now_ns());
+            let now_ns = host_ns(synod::clock::now_ns());
             let mut sample = self.sample.lock().expect("no holder panics");
             sample.add(first, count, |_| now_ns);
             self.stride.store(sample.stride, Ordering::Relaxed);

@@ -11,7 +11,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::value_parser;
-use synod::{Consistency, GroupId, MembershipChange, MembershipError};
+use synod::admin::MembershipChange;
+use synod::error::MembershipError;
+use synod::{Consistency, GroupId};
 
 use crate::args::run_dir;
 use crate::conditions::Load;

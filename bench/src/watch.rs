@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
-use synod::{CommittedBatch, GroupId, Handle, MachineFactory, StateMachine};
+use synod::machine::MachineFactory;
+use synod::{CommittedBatch, GroupId, Handle, StateMachine};
 
 use crate::trace::{ApplyTimes, EntryId, Sampled};
 use crate::verify::Observer;

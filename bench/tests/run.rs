@@ -10,13 +10,11 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use synod::client::{Client, Connector};
-use synod::config::Retention;
+use synod::config::{ClusterConfig, Member, Retention, TlsConfig};
+use synod::machine::MachineFactory;
 use synod::placement::Replicas;
 use synod::tls::{Access, DevAuthority, Principal};
-use synod::{
-    Checkpoint, ClusterConfig, CommittedBatch, Config, Entries, MachineError, MachineFactory, Member, Node, Options,
-    StateMachine, TlsConfig,
-};
+use synod::{Checkpoint, CommittedBatch, Config, Entries, MachineError, Node, Options, StateMachine};
 use synod_bench::report::{EventKind, Report};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -78,7 +76,7 @@ impl Cluster {
     fn start_with(machine: Option<Machine>, tls: bool, configure: impl Fn(&mut Config)) -> Self {
         let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         synod_sim::panics::forbid();
-        let (root, id) = (tempfile::tempdir().unwrap(), synod::new_cluster_id());
+        let (root, id) = (tempfile::tempdir().unwrap(), synod::config::new_cluster_id());
         // Below the ephemeral range, so that no connection takes a port before its node does.
         let ports = (0..).map(|step| 10_000 + ((std::process::id() * 7 + step) % 9000) as u16);
         let free = ports.filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok()?.local_addr().ok());

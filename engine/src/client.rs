@@ -21,7 +21,6 @@ pub(crate) mod log;
 mod logs;
 mod node_client;
 mod nodes;
-mod old_names;
 mod placement;
 mod polled_client;
 mod read_ahead;

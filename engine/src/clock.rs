@@ -1,4 +1,4 @@
-//! The process's clock: nanoseconds since its first use, monotonic.
+//! The monotonic clock of Synod's timestamps and leases, and durations as its messages print them.
 
 use std::sync::OnceLock;
 use std::time::Duration;

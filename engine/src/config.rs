@@ -30,6 +30,7 @@ pub use cluster_file::{Cluster, ClusterConfig, Member};
 pub use io::{DiskBackend, Durability, IoDriver, LoneWrite};
 pub use metrics::MetricsConfig;
 pub use tls::TlsConfig;
+pub use typed_file::read as read_toml;
 pub use validation::ConfigError;
 
 /// A leader must not be declared failed while the lease grants that it holds may still be valid.
@@ -70,7 +71,7 @@ pub struct Config {
     pub first_shards: Option<usize>,
     /// The phase 2 quorum of the static groups; 0 means a majority. If q of n voters choose a value, electing a leader
     /// takes n + 1 - q. Must be the same on all nodes, and cannot change once the data directory is initialized: for an
-    /// existing group, use [`MembershipChange::Quorum`](crate::MembershipChange::Quorum).
+    /// existing group, use [`MembershipChange::Quorum`](crate::admin::MembershipChange::Quorum).
     #[doc(alias = "write_quorum")]
     #[serde(default)]
     pub phase_2: u16,

@@ -69,7 +69,7 @@
 //! | applications | [`config`], [`machine`], [`log`], [`client`], [`error`], [`limits`]; `testing`, with that feature |
 //! | operations | [`admin`], [`placement`], [`monitoring`], [`backup`], [`tls`] |
 //! | more throughput | [`batch`], [`propose`], [`shard_local`] |
-//! | extensions | [`rpc`], [`log_store`], [`transport`] |
+//! | extensions | [`rpc`], [`log_store`], [`transport`], [`clock`] |
 //!
 //! The Cargo features `uring`, `tls` and `metrics` are on by default. Without io_uring, nodes use a
 //! [portable driver](config::IoDriver).
@@ -78,7 +78,7 @@ mod api;
 mod bytes;
 mod checkpoint;
 pub mod client;
-mod clock;
+pub mod clock;
 mod codec;
 pub mod config;
 mod data_dir;
@@ -179,6 +179,7 @@ mod startup {
 
 pub use api::batch::Entries;
 pub use api::error::{Error, ErrorKind};
+pub use api::groups::GroupError;
 pub use api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 pub use api::outcome::{Committed, Executed, ExecutedBatch, GroupId, NodeId};
 pub use api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
@@ -188,29 +189,3 @@ pub use config::Config;
 pub use node::handle::{Handle, Pending, Subscription};
 pub use node::{Node, Options, StartError};
 pub use shard::context::events::Event;
-
-// The paths that released programs use.
-#[doc(hidden)]
-pub use {
-    admin::{
-        DynamicGroup as MadeGroup, GroupOutcome, Membership, MembershipChange, MembershipOutcome,
-        NodeRegistration as Introduction, RegisterOutcome as IntroduceOutcome, catalog_group as directory_group,
-        inspect, repair,
-    },
-    batch::Batch,
-    clock::{now_ns, time_text, uptime},
-    config::typed_file::read as read_toml,
-    config::{
-        Bootstrap, Cluster, ClusterConfig, ConfigError, DiskBackend, Durability as Sync, IoDriver, LoneWrite, Member,
-        MetricsConfig, OnEvent, OnFatal, Origin, Retention as Keep, TlsConfig, hosts, new_cluster_id,
-    },
-    error::{
-        DataDirError as DirectoryError, GroupError, MembershipError, Overload, ProposeError,
-        RegisterError as IntroduceError, Rejection, ReshardError as RehomeError, TransferError,
-    },
-    machine::{CheckpointFiles, Format, Formats, MachineFactory, ReceivedFiles, Router},
-    metrics::{Datagrams, Phases},
-    propose::{Epoch, Outcome, Proposer, Session},
-    rpc::{Call, RpcError as CallError},
-    shard_local::{LocalShard, Producer, ShardReader, ShardStream, ShardWriter},
-};

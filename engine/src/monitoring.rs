@@ -1,5 +1,5 @@
 //! A node's metrics and health: returned by [`Node::metrics`](crate::Node::metrics), and served over HTTP with
-//! [`MetricsConfig`](crate::MetricsConfig).
+//! [`MetricsConfig`](crate::config::MetricsConfig).
 //!
 //! Shards only update counters and return snapshots. The rest runs on other threads, even if a shard is stuck.
 
@@ -31,7 +31,7 @@ pub use tolerance::FaultTolerance;
 
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::config::IoDriver;
-use crate::metrics::Phases;
+pub use crate::metrics::{Datagrams, Phases};
 
 /// A snapshot of a node's metrics.
 #[derive(Clone, Debug, Default)]

@@ -109,14 +109,6 @@ pub enum StartError {
     },
 }
 
-impl StartError {
-    /// Constructs a [`StartError::Reshard`] under its name in release bb8ef8d. Patterns must use the new name.
-    #[expect(non_snake_case, reason = "it stands in for the variant")]
-    pub const fn Rehome(error: ReshardError) -> Self {
-        Self::Reshard(error)
-    }
-}
-
 /// A handler for fatal errors; the argument is the reason. Without one, the node logs the reason and exits the process
 /// at once with status 1, or aborts if the cause is a bug: a node must never keep running with a dead shard.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + std::marker::Sync>;

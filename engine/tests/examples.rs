@@ -41,7 +41,8 @@ fn the_tail_example_runs() {
 
 #[test]
 fn a_config_is_refused_by_the_name_of_a_missing_feature() {
-    use synod::{Config, IoDriver, Member, MetricsConfig, TlsConfig};
+    use synod::Config;
+    use synod::config::{IoDriver, Member, MetricsConfig, TlsConfig};
     let config = || Config::new(7, 1, "data", vec![Member { node: 1, address: ([127, 0, 0, 1], 7000).into() }]);
     for (name, is_built, result) in [
         ("tls", cfg!(feature = "tls"), Config { tls: Some(TlsConfig::new("a", "b", "c")), ..config() }.validate()),

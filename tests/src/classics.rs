@@ -1,8 +1,9 @@
 //! Well-known bugs of other consensus systems, as scripted scenarios on whole shards. Those that need only the core or
 //! the WAL are in the core's `classics_test.rs` and the WAL's `classics.rs`.
 
+use synod::Consistency;
+use synod::propose::Outcome;
 use synod::simulation::NoShard;
-use synod::{Consistency, Outcome};
 use synod_transport::frame::Decoder;
 
 use crate::disk::{self, Dice, SimDisk, Step};

@@ -1,7 +1,8 @@
 //! Schedules for leases, ReadIndex and leadership transfer, on three nodes. Without the rule that it is named after,
 //! each schedule serves a stale read or leaves a group without a leader.
 
-use synod::{Consistency, ReadError, ReadPoint, TransferError};
+use synod::error::TransferError;
+use synod::{Consistency, ReadError, ReadPoint};
 
 use crate::schedules::{Schedule, schedules};
 use crate::shards::{Setup, Shards, Told};
@@ -179,7 +180,7 @@ fn a_transfer_hands_over_and_loses_nothing() {
     world.run(50);
     assert_eq!(*transfer.lock().unwrap(), Some(Ok(())));
     assert!(world.leads(2) && !world.leads(0));
-    assert!(matches!(*refused.lock().unwrap(), Some(Err(synod::ProposeError::Rejected(_)))));
+    assert!(matches!(*refused.lock().unwrap(), Some(Err(synod::error::ProposeError::Rejected(_)))));
     let committed = world.propose(2);
     world.run(10);
     assert_eq!(committed.lock().unwrap().unwrap().unwrap().first_index, 2);

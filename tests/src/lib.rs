@@ -60,7 +60,9 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use synod::{Config, Entries, Event, Handle, Member, Node, Options, ProposeError, new_cluster_id};
+use synod::config::{Member, new_cluster_id};
+use synod::error::ProposeError;
+use synod::{Config, Entries, Event, Handle, Node, Options};
 use synod_transport::hello::{Hello, Role};
 
 /// The timeout of every wait in a test.
@@ -313,6 +315,6 @@ impl Cluster {
 }
 
 /// Even-numbered nodes get the portable I/O driver, so that every cluster test mixes both drivers.
-pub fn mixed_driver(node: u64) -> synod::IoDriver {
-    if node.is_multiple_of(2) { synod::IoDriver::Portable } else { synod::IoDriver::Auto }
+pub fn mixed_driver(node: u64) -> synod::config::IoDriver {
+    if node.is_multiple_of(2) { synod::config::IoDriver::Portable } else { synod::config::IoDriver::Auto }
 }

@@ -1,6 +1,7 @@
 //! Single-node scenarios: the durability of a new group, the queueing timeout, and large entries.
 
-use synod::{Outcome, Overload, ProposeError, Rejection};
+use synod::error::{Overload, ProposeError, Rejection};
+use synod::propose::Outcome;
 
 use crate::disk::Dice;
 use crate::schedules::{Schedule, schedules};

@@ -80,7 +80,7 @@ fn order(world: &mut Shards, group: u64, create: bool) {
         world.run_until(3000, |_| told.lock().unwrap().is_some());
         match told.lock().unwrap().take() {
             Some(Ok(_)) => return,
-            Some(Err(error)) => assert!(matches!(error, synod::GroupError::Rejected(_)), "{error}"),
+            Some(Err(error)) => assert!(matches!(error, synod::error::GroupError::Rejected(_)), "{error}"),
             None => {}
         }
         world.run(50);

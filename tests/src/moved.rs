@@ -1,7 +1,10 @@
 //! Migration between the shards of a node: atomicity across power failures, lease grants, and unequal shard counts.
 
+use synod::admin::GroupOutcome;
+use synod::error::ProposeError;
+use synod::propose::Outcome;
 use synod::simulation::SimShard;
-use synod::{Consistency, GroupId, GroupOutcome, Outcome, ProposeError};
+use synod::{Consistency, GroupId};
 use synod_wal::Expect;
 
 use crate::disk::Dice;

@@ -3,8 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use synod::admin::DynamicGroup;
-use synod::{GroupError, GroupId, GroupOutcome, Handle, Pending};
+use synod::admin::{DynamicGroup, GroupOutcome};
+use synod::error::GroupError;
+use synod::{GroupId, Handle, Pending};
 
 use crate::PATIENCE;
 

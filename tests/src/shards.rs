@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex};
 
 use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
 use crate::sim::machine::{Kind, Machine, MachineState};
-use synod::admin::NodeRegistration;
+use synod::admin::{GroupOutcome, MembershipChange, MembershipOutcome, NodeRegistration};
 use synod::client::protocol::GroupInfoV1;
+use synod::config::Member;
+use synod::error::TransferError;
+use synod::machine::MachineFactory;
+use synod::propose::{Epoch, Outcome};
 use synod::simulation::{Introductions, NoShard, SimFiles, SimJob, SimMoves, SimPass, SimPeer, SimPlace, SimShard};
-use synod::{
-    Config, Consistency, Entries, Epoch, GroupId, GroupOutcome, MachineFactory, Member, MembershipChange,
-    MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
-};
+use synod::{Config, Consistency, Entries, GroupId, ReadError, ReadPoint};
 use synod_transport::frame::{Decoder, Frame};
 use synod_wal::ops::{DiskDone, DiskOp, RecordPlace};
 use synod_wal::record::Records;

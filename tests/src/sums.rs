@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::io::Read;
 use std::sync::{Arc, Mutex};
 
-use synod::{Checkpoint, CommittedBatch, GroupId, MachineError, MachineFactory, NodeId, StateMachine};
+use synod::machine::MachineFactory;
+use synod::{Checkpoint, CommittedBatch, GroupId, MachineError, NodeId, StateMachine};
 
 /// The number of applied entries, and a checksum over all of them.
 pub type Sum = (u64, u32);

@@ -4,11 +4,12 @@ use std::io::Write;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
+use synod::config::DiskBackend;
+use synod::error::{ProposeError, Rejection};
 use synod::limits::ENTRY_BYTES_MAX;
-use synod::{
-    CommittedBatch, Config, DiskBackend, Entries, MachineError, MachineFactory, Node, Options, Outcome, Pending,
-    ProposeError, Rejection, Session, StateMachine,
-};
+use synod::machine::MachineFactory;
+use synod::propose::{Outcome, Session};
+use synod::{CommittedBatch, Config, Entries, MachineError, Node, Options, Pending, StateMachine};
 use synod_sim::{Cluster, PATIENCE};
 
 fn check_cluster(count: usize, groups: u64, shards: usize, disk: DiskBackend) {
@@ -344,11 +345,11 @@ fn a_batch_that_the_state_machine_refuses_does_not_stop_its_session() {
 /// The shard sleeps in a loop of its own, in which glommio is a guest.
 #[test]
 fn tasks_that_embedders_start_on_a_shard_run_there() {
-    if let Err(why) = synod::IoDriver::Uring.resolve(1) {
+    if let Err(why) = synod::config::IoDriver::Uring.resolve(1) {
         // Unlike `eprintln`, this shows although the test passes. It speaks for the tests of all crates.
         return writeln!(std::io::stderr(), "only the portable driver is tested here: {why}").unwrap();
     }
-    let cluster = Cluster::start(1, |config| config.io = synod::IoDriver::Uring);
+    let cluster = Cluster::start(1, |config| config.io = synod::config::IoDriver::Uring);
     let (tell, told) = mpsc::channel();
     let began = cluster.leader(1).on_shard(1, move |_| {
         let thread = std::thread::current().id();

@@ -8,7 +8,8 @@ use std::io::Read;
 use std::time::{Duration, Instant};
 
 use synod::client::{Appended, Appender, Client, ClientError};
-use synod::{Entries, GroupId, time_text};
+use synod::clock::time_text;
+use synod::{Entries, GroupId};
 
 use crate::error::ToolError;
 use crate::lines::{BATCH_BYTES, LineTooLong, Lines};

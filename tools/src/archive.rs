@@ -193,8 +193,11 @@ async fn follow(args: &RunArgs, cluster: &Connector) -> Result<(), ToolError> {
         tracing::debug!(round.entries, round.bytes, lag_ms = round.lag.as_millis() as u64, "a round has ended");
         (entries, bytes) = (entries + round.entries, bytes + round.bytes);
         if is_behind && round.is_caught_up || reported.elapsed() > REPORT_INTERVAL {
-            let state =
-                if round.is_caught_up { "caught up".into() } else { format!("{} behind", synod::time_text(round.lag)) };
+            let state = if round.is_caught_up {
+                "caught up".into()
+            } else {
+                format!("{} behind", synod::clock::time_text(round.lag))
+            };
             say(format_args!(
                 "{state}: {}; {entries} entries archived in this run, {}\n",
                 groups(round.groups),

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use synod::config::{Cluster, ClusterConfig};
 use synod::tls::{Access, DevAuthority, Principal, TlsError};
-use synod::{Cluster, ClusterConfig};
 
 use crate::error::ToolError;
 use crate::target::has_variables;

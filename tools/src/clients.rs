@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use synod::NodeId;
 use synod::client::{Client, Connector};
-use synod::{Cluster, NodeId};
+use synod::config::Cluster;
 
 const THREADS_MAX: usize = 64;
 

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use synod::StartError;
 use synod::client::ClientError;
-use synod::{ConfigError, StartError};
+use synod::config::ConfigError;
 
 /// A failed command. The message is one line, and says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +86,7 @@ fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use synod::Cluster;
+    use synod::config::Cluster;
 
     use super::*;
 

@@ -5,7 +5,8 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use synod::{GroupId, NodeId, time_text};
+use synod::clock::time_text;
+use synod::{GroupId, NodeId};
 
 use crate::backup::file_lock::{open_locked, sync_parent};
 use crate::backup::format::{Origin, Totals, Writer, cluster_id};

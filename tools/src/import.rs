@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use synod::client::{Appended, Appender, ClientError, Connector};
-use synod::{Entries, GroupId, time_text};
+use synod::clock::time_text;
+use synod::{Entries, GroupId};
 
 use crate::backup::format::{FormatError, Origin, Reader, Totals, cluster_id};
 use crate::backup::log::Log;

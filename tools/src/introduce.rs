@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use synod::NodeId;
 use synod::admin::NodeRegistration;
 use synod::client::{ClientError, Connector};
-use synod::{Member, NodeId, hosts};
+use synod::config::{Member, hosts};
 
 use crate::error::ToolError;
 use crate::target::{ClusterFile, check_node};

@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::SIGCHLD;
+use synod::NodeId;
 use synod::client::Connector;
-use synod::{Cluster, NodeId};
+use synod::config::Cluster;
 
 use crate::clients::Clients;
 use crate::error::{ToolError, at};

@@ -2,7 +2,8 @@
 
 mod forget;
 
-use synod::{Membership, MembershipChange, NodeId};
+use synod::NodeId;
+use synod::admin::{Membership, MembershipChange};
 
 use crate::error::ToolError;
 use crate::introduce;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use synod::inspect::Inspector;
+use synod::admin::inspect::Inspector;
 
 use crate::error::ToolError;
 use crate::terminal::say;

@@ -4,8 +4,11 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use synod::repair::{GroupFinding, Repair, RepairError, RepairNote, RepairOptions, SetAsideFinding, SetAsideLogs};
-use synod::{Config, GroupId, NodeId, new_cluster_id};
+use synod::admin::repair::{
+    GroupFinding, Repair, RepairError, RepairNote, RepairOptions, SetAsideFinding, SetAsideLogs,
+};
+use synod::config::new_cluster_id;
+use synod::{Config, GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::target::has_variables;

@@ -33,7 +33,7 @@ pub(crate) fn retry_unknown<T>(
 
 #[cfg(test)]
 mod tests {
-    use synod::GroupError;
+    use synod::error::GroupError;
 
     use super::*;
 

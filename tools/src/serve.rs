@@ -9,8 +9,9 @@ use std::sync::Arc;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, setrlimit};
 use signal_hook::consts::SIGXFSZ;
 use signal_hook::iterator::Signals;
-use synod::hosts::show;
-use synod::{Config, MetricsConfig, Node, Options};
+use synod::config::MetricsConfig;
+use synod::config::hosts::show;
+use synod::{Config, Node, Options};
 use tracing_subscriber::EnvFilter;
 
 use crate::error::ToolError;

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use signal_hook::iterator::Signals;
-use synod::{Bootstrap, Config, Options, Origin};
+use synod::config::{Bootstrap, Origin};
+use synod::{Config, Options};
 
 use crate::error::ToolError;
 use crate::serve::{run_node, set_up_process, stop_signals, with_default_metrics};

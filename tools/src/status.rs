@@ -14,9 +14,11 @@ use std::time::Duration;
 use synod::admin::catalog_group;
 use synod::backup::BackupStatus;
 use synod::client::log_requests::PeerInfo;
-use synod::config::Retention;
+use synod::clock::time_text;
+use synod::config::{Cluster, Retention};
+use synod::error::Overload;
 use synod::monitoring::ReplicaHealth;
-use synod::{Cluster, GroupId, NodeId, Overload, time_text};
+use synod::{GroupId, NodeId};
 
 use crate::clients::Clients;
 use crate::error::ToolError;
@@ -311,9 +313,9 @@ fn index(index: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use synod::Member;
     use synod::client::protocol::GroupInfoV1;
     use synod::client::{ClientError, NodeInfo};
+    use synod::config::Member;
 
     use super::*;
 

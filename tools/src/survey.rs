@@ -7,8 +7,9 @@ use std::time::Duration;
 use synod::admin::catalog_group;
 use synod::client::protocol::GroupInfoV1;
 use synod::client::{ClientError, NodeInfo};
+use synod::config::Cluster;
 use synod::placement::Layout;
-use synod::{Cluster, GroupId, NodeId};
+use synod::{GroupId, NodeId};
 
 use crate::clients::Clients;
 

@@ -16,7 +16,8 @@ use rustix::fs::{FileType, fstat};
 use rustix::io::ioctl_fionread;
 use synod::client::log_requests::check_reader_name;
 use synod::client::{Client, ClientError, ErrorKind};
-use synod::{CommittedEntries, GroupId, NodeId, time_text};
+use synod::clock::time_text;
+use synod::{CommittedEntries, GroupId, NodeId};
 use synod_archive::Archive;
 
 use crate::archive::block_on;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use synod::admin::catalog_group;
 use synod::client::protocol::MadeGroupV1;
 use synod::client::{Client, ClientError, Connector};
-use synod::{ClusterConfig, GroupId, NodeId, TlsConfig};
+use synod::config::{ClusterConfig, TlsConfig};
+use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::terminal::complain;

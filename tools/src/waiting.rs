@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use synod::admin::catalog_group;
 use synod::client::Connector;
-use synod::hosts::show;
-use synod::{GroupId, Member, NodeId};
+use synod::config::Member;
+use synod::config::hosts::show;
+use synod::{GroupId, NodeId};
 
 /// Shorter waits are not reported.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(2);
@@ -139,7 +140,7 @@ mod tests {
              127.0.0.1:7003 do not answer"
         );
         assert_eq!(leader(catalog_group(1), [Some(true); 3]), "for the leader of directory 1 to append");
-        let named = Member { node: 4, address: synod::hosts::parse("db-4.internal:7004").unwrap() };
+        let named = Member { node: 4, address: synod::config::hosts::parse("db-4.internal:7004").unwrap() };
         assert!(
             text(WaitFor::All, "to append", &[(named, None)]).ends_with("node 4 at db-4.internal:7004 does not answer")
         );

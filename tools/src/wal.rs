@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 
 use synod::GroupId;
-use synod::inspect::{Inspector, LogSurvey, Record, Usage};
+use synod::admin::inspect::{Inspector, LogSurvey, Record, Usage};
 
 use crate::error::ToolError;
 use crate::terminal::{Progress, say};

@@ -158,7 +158,8 @@ fn normalize(key: &str, value: Value) -> Value {
 
 impl WorkloadArgs {
     fn read(path: &Path) -> Result<Self, UsageError> {
-        let table: Table = synod::read_toml(path).map_err(|error| UsageError::WorkloadFile(error.to_string()))?;
+        let table: Table =
+            synod::config::read_toml(path).map_err(|error| UsageError::WorkloadFile(error.to_string()))?;
         let mut file = Self::default();
         // One key at a time, so that an error can name its key.
         for (key, value) in table {

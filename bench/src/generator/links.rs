@@ -10,7 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use smallvec::SmallVec;
 use synod::client::protocol::ReplyV1;
 use synod::client::{Connector, PolledClient};
-use synod::now_ns;
+use synod::clock::now_ns;
 
 use super::discovery::{Discovery, Endpoint, Found, Survey, Wanted};
 

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use synod::client::Connector;
 use synod::client::protocol::{ReplyV1, Request};
+use synod::clock::now_ns;
 use synod::limits::{CLIENT_OUTBOX_BYTES_MAX, READ_BYTES_MAX};
-use synod::{GroupId, NodeId, now_ns};
+use synod::{GroupId, NodeId};
 
 use super::discovery::{Survey, Wanted};
 use super::links::{Ended, Links};

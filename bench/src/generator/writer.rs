@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
+use synod::Consistency;
 use synod::client::Connector;
 use synod::client::protocol::{RejectionV1, ReplyV1, Request};
-use synod::{Consistency, now_ns};
+use synod::clock::now_ns;
 
 use super::backlog::{Backlog, Waiting};
 use super::discovery::{Survey, Wanted};

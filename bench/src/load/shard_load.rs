@@ -8,7 +8,9 @@
 use std::io;
 use std::ops::RangeInclusive;
 
-use synod::{GroupId, LocalShard, Rejection};
+use synod::GroupId;
+use synod::error::Rejection;
+use synod::shard_local::LocalShard;
 
 use super::handover::{Handover, Locked, Remainder};
 use crate::account::{Ledger, Scope};

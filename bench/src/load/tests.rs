@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use synod::{GroupId, Rejection};
+use synod::GroupId;
+use synod::error::Rejection;
 
 use super::shard_load::{Leader, ShardLoad};
 use crate::account::arithmetic::{self, CLOSE_MS, CLOSED, Driven, GROUPS, MS, OPEN, assert_near, kinds};
@@ -29,7 +30,7 @@ impl Leader for FakeShard {
             return Err(Rejection::NotLeader { leader: None });
         }
         if self.capacity <= self.proposals.len() {
-            return Err(Rejection::Overloaded { what: synod::Overload::Log, retry_after_ms: 1 });
+            return Err(Rejection::Overloaded { what: synod::error::Overload::Log, retry_after_ms: 1 });
         }
         self.proposals.push((group, tag));
         Ok(())

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use synod::client::Connector;
-use synod::config::Durability;
+use synod::config::{ClusterConfig, DiskBackend, Durability, Member, TlsConfig};
 use synod::placement::{self, Replicas};
 use synod::tls::{Access, DevAuthority, Principal};
-use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, TlsConfig};
+use synod::{Config, Node, StartError};
 
 use super::delay::DelayProxy;
 use super::process::{Process, ProcessError};
@@ -547,7 +547,7 @@ pub(crate) fn segment_files(dir: &Path, shards: u16) -> Vec<PathBuf> {
 pub(crate) fn default_configs(dir: &RunDir, nodes: u16) -> Result<Vec<Config>, ClusterError> {
     let ports = free_ports(nodes.into()).ok_or(ClusterError::NoPort)?;
     let member = |(node, port)| Member { node, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) };
-    let (members, cluster) = (Vec::from_iter((1..).zip(ports).map(member)), synod::new_cluster_id());
+    let (members, cluster) = (Vec::from_iter((1..).zip(ports).map(member)), synod::config::new_cluster_id());
     Ok((1..=nodes.into()).map(|node| Config::new(cluster, node, dir.replica(node), members.clone())).collect())
 }
 

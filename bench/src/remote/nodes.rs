@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use synod::NodeId;
 use synod::client::log_requests::ShardStatistics;
 use synod::client::protocol::{ReplyV1, Request, SHARDS};
 use synod::client::{Client, ClientError, Connector};
-use synod::{ClusterConfig, IoDriver, Member, NodeId};
+use synod::config::{ClusterConfig, IoDriver, Member};
 
 use super::{QUERY_TIMEOUT, RemoteError};
 use crate::conditions::{Disk, Durability, Io, SyncMode};

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use synod::client::{AsyncClient, CallError, ErrorKind};
-use synod::{Committed, Executed, Handle, ProposeError, SubmitError};
+use synod::error::ProposeError;
+use synod::{Committed, Executed, Handle, SubmitError};
 
 use super::calls::{Call, Outcome};
 use crate::bare_channel::BareChannel;

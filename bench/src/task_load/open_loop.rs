@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use synod::now_ns;
+use synod::clock::now_ns;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
@@ -100,7 +100,7 @@ async fn make_calls<F>(
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
             let outcome = outcome.await;
-            lock(&shared).complete(id, outcome, synod::now_ns());
+            lock(&shared).complete(id, outcome, synod::clock::now_ns());
         });
         calls_since_poll += 1;
         if calls_since_poll == CALLS_PER_POLL {

@@ -9,8 +9,9 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use synod::Consistency::Linearizable;
 use synod::client::AsyncClient;
+use synod::clock::now_ns;
 use synod::log::Log;
-use synod::{GroupId, Handle, RequestId, now_ns};
+use synod::{GroupId, Handle, RequestId};
 
 use super::nodes::{Nodes, Pages};
 use super::{Figures, Result};

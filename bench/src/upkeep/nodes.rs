@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use synod::client::Connector;
+use synod::machine::MachineFactory;
 use synod::{
-    Checkpoint, CommittedBatch, Config, Event, GroupId, Handle, MachineError, MachineFactory, Node, NodeId, Options,
-    StateMachine,
+    Checkpoint, CommittedBatch, Config, Event, GroupId, Handle, MachineError, Node, NodeId, Options, StateMachine,
 };
 
 use super::{MIB, Result};
@@ -204,7 +204,7 @@ impl Nodes {
             shared_dir: None,
         };
         let mut load = InsideLoad::new(&self.handle(1), plan)?;
-        load.start(&Timing { uptime: synod::uptime(), warmup: Duration::ZERO, measured: UNTIL_STOPPED })?;
+        load.start(&Timing { uptime: synod::clock::uptime(), warmup: Duration::ZERO, measured: UNTIL_STOPPED })?;
         Ok(load)
     }
 

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::TryFutureExt;
-use synod::{Consistency, Handle, ReadError, Rejection, RequestId, SubmitError};
+use synod::error::Rejection;
+use synod::{Consistency, Handle, ReadError, RequestId, SubmitError};
 
 use self::synod_consistency::*;
 use crate::boundary::{bytes, choose, required, timeout};

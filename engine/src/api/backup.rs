@@ -77,7 +77,7 @@ pub struct Opening {
     pub is_sealed: bool,
 }
 
-/// A file or a directory of a checkpoint that is a [set of files](crate::CheckpointFiles).
+/// A file or a directory of a checkpoint that is a [set of files](crate::machine::CheckpointFiles).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CheckpointFile {
     /// A relative path, separated by slashes.

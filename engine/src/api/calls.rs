@@ -39,7 +39,7 @@ impl Call {
         Self { from, request, respond: Some(respond) }
     }
 
-    /// The calling node. With [TLS](crate::TlsConfig), it is authenticated by its certificate.
+    /// The calling node. With [TLS](crate::config::TlsConfig), it is authenticated by its certificate.
     pub fn from(&self) -> NodeId {
         self.from
     }

@@ -12,7 +12,7 @@ use crate::api::machine::Checkpoint;
 /// The node hard-links the files and deletes the directory, so nothing is copied if it is on the data directory's file
 /// system. The files must be immutable: a change is detected and triggers a new checkpoint.
 ///
-/// File names must be UTF-8, and symbolic links are rejected. Not supported within a [`Router`](crate::Router).
+/// File names must be UTF-8, and symbolic links are rejected. Not supported within a [`Router`](crate::machine::Router).
 #[derive(Debug)]
 pub struct CheckpointFiles {
     directory: PathBuf,

@@ -108,7 +108,7 @@ pub trait StateMachine: std::any::Any + Send {
     ///
     /// # Errors
     /// An error rejects the entry, and all entries proposed in the same batch, with
-    /// [`Rejection::Refused`](crate::Rejection::Refused). The method is not called for a retry that its session is
+    /// [`Rejection::Refused`](crate::error::Rejection::Refused). The method is not called for a retry that its session is
     /// known to have committed. Callers get the error's text from [`Log::refusal_reason`](crate::log::Log::refusal_reason).
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
         let _ = entry;
@@ -159,7 +159,7 @@ pub trait StateMachine: std::any::Any + Send {
         Err(format!("this state machine takes no checkpoints, so it cannot restore the one at index {index}").into())
     }
 
-    /// Like [`StateMachine::restore`], for a checkpoint that was taken as [`CheckpointFiles`](crate::CheckpointFiles).
+    /// Like [`StateMachine::restore`], for a checkpoint that was taken as [`CheckpointFiles`](crate::machine::CheckpointFiles).
     ///
     /// # Errors
     /// An error stops the node.
@@ -169,7 +169,7 @@ pub trait StateMachine: std::any::Any + Send {
             .into())
     }
 
-    /// Reports that the entries up to `index` went to other state machines in a [`Router`](crate::Router). An on-disk
+    /// Reports that the entries up to `index` went to other state machines in a [`Router`](crate::machine::Router). An on-disk
     /// state machine should persist `index` with its next write, so that the log can be trimmed.
     #[doc(alias = "skipped")]
     fn passed(&mut self, index: u64) {
@@ -217,7 +217,7 @@ pub trait Checkpoint: Send {
     fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()>;
 
     /// A directory whose files make up the checkpoint, used instead of [`Checkpoint::write`]: see
-    /// [`CheckpointFiles`](crate::CheckpointFiles). Runs on the helper thread too, so it may first write the files.
+    /// [`CheckpointFiles`](crate::machine::CheckpointFiles). Runs on the helper thread too, so it may first write the files.
     fn directory(&self) -> Option<&Path> {
         None
     }

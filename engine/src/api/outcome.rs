@@ -176,7 +176,7 @@ pub enum Rejection {
     /// There is no such group.
     #[error("there is no such group on this node")]
     UnknownGroup,
-    /// The [`Proposer`](crate::Proposer)'s epoch has ended, or one of its proposals was rejected: open a new one.
+    /// The [`Proposer`](crate::propose::Proposer)'s epoch has ended, or one of its proposals was rejected: open a new one.
     #[doc(alias = "ProposerClosed")]
     #[error("the proposer's epoch has ended, or one of its proposals was rejected: open a new one")]
     HandleClosed,

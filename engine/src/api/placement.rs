@@ -67,9 +67,6 @@ pub enum Policy {
     Pinned,
 }
 
-#[doc(hidden)]
-pub use PlacementCommand as Order;
-
 /// A placement command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]

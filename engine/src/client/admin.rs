@@ -69,7 +69,6 @@ impl Client {
     ///
     /// # Errors
     /// If there is no leader, or the target does not take over in time.
-    #[doc(alias = "transfer")]
     pub fn transfer_leadership(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
         let deadline = self.begin_call(timeout);
         deadline.retry(|_| {
@@ -111,7 +110,6 @@ impl Client {
     /// # Errors
     /// If no leader responds in time, or the command is rejected: the text says why. So it is if the group would not fit
     /// into the WAL of that shard on one of the nodes.
-    #[doc(alias = "place_group")]
     pub fn migrate_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
         let _call = self.begin_call(self.timeout);
         self.check_migration(group, shard)?;

@@ -83,7 +83,7 @@ pub struct AsyncClient {
 }
 
 impl AsyncClient {
-    /// Creates a client from a [`Cluster`](crate::Cluster) or, for TLS, a [`Connector`]. It connects lazily. A
+    /// Creates a client from a [`Cluster`](crate::config::Cluster) or, for TLS, a [`Connector`]. It connects lazily. A
     /// background thread drives the connections, and exits when the last clone is dropped.
     ///
     /// # Errors

@@ -108,7 +108,6 @@ impl Client {
     ///
     /// # Errors
     /// If no leader responds in time, or the leader runs an older release.
-    #[doc(alias = "keep_log")]
     pub fn set_retention(&mut self, group: GroupId, keep: Retention) -> Result<(), ClientError> {
         if catalog_number(group).is_some() {
             let name = name_of(group);
@@ -173,7 +172,6 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond, or runs an older release.
-    #[doc(alias = "readers")]
     pub fn cursors(
         &mut self,
         node: NodeId,
@@ -201,7 +199,6 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond, runs an older release, or rejects the request: the text says why.
-    #[doc(alias = "place_reader")]
     pub fn set_cursor(
         &mut self,
         node: NodeId,
@@ -244,7 +241,6 @@ impl Client {
     ///
     /// # Errors
     /// As for [`Client::set_cursor`].
-    #[doc(alias = "drop_reader")]
     pub fn drop_cursor(
         &mut self,
         node: NodeId,

@@ -108,7 +108,6 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond.
-    #[doc(alias = "made_groups")]
     pub fn dynamic_groups(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<MadeGroupV1>, ClientError> {
         let request = |group, behind| Request::Groups { group, behind }.encode();
         let page = |response: &mut Response| match response {
@@ -166,7 +165,6 @@ impl Client {
     ///
     /// # Errors
     /// If `node` does not respond, or rejects the registration: the text says why.
-    #[doc(alias = "introduce")]
     pub fn register_node(
         &mut self,
         node: NodeId,
@@ -184,7 +182,6 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond.
-    #[doc(alias = "introductions")]
     pub fn registered_nodes(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<NodeRegistration>, ClientError> {
         self.introduced(node, &Request::Introductions { group: 0 }, timeout)
     }

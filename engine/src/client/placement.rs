@@ -25,7 +25,6 @@ impl Client {
     ///
     /// # Errors
     /// If no catalog leader responds in time, or the command is rejected: the text says why.
-    #[doc(alias = "place")]
     pub fn place_replicas(&mut self, order: &PlacementCommand) -> Result<u64, ClientError> {
         if let PlacementCommand::Create { group, replicas, phase_2 } = order {
             return self.create(*group, *phase_2, Some(replicas)).map(|created| created.version);

@@ -15,7 +15,7 @@ use crate::api::outcome::NodeId;
 pub struct Member {
     /// The node id; never 0.
     pub node: NodeId,
-    /// The address that other nodes dial. It may be a host name: see [`hosts`](crate::hosts).
+    /// The address that other nodes dial. It may be a host name: see [`hosts`](crate::config::hosts).
     #[serde(with = "as_text")]
     pub address: SocketAddr,
 }

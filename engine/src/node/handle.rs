@@ -19,7 +19,6 @@ mod retention;
 mod calls;
 
 pub(super) mod alarms;
-mod old_names;
 pub(super) mod pending;
 
 use std::future::Future;
@@ -193,7 +192,7 @@ impl Handle {
         self.request_or(group, false, |reply| ShardRequest::Sleep { wait_ns: nanoseconds(POLL_PAUSE), reply })
     }
 
-    /// Runs a closure on the thread of a group's shard, for instance to attach a [`Producer`](crate::Producer). It must not
+    /// Runs a closure on the thread of a group's shard, for instance to attach a [`Producer`](crate::shard_local::Producer). It must not
     /// block.
     ///
     /// # Errors

@@ -414,9 +414,6 @@ impl LogInfo {
     }
 }
 
-#[doc(hidden)]
-pub use Cursor as ReaderPlace;
-
 /// A reader's cursor in a group's log, as stored on one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]

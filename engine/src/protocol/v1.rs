@@ -772,7 +772,7 @@ pub enum RejectionV1 {
     NotLeader,
     /// Backpressure: retry later.
     Overloaded {
-        /// The exhausted resource: the position of the [`Overload`](crate::Overload) variant.
+        /// The exhausted resource: the position of the [`Overload`](crate::error::Overload) variant.
         what: u8,
         /// The suggested retry delay, in milliseconds.
         retry_after_ms: u32,

@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use synod::{Config, Member, Node, new_cluster_id};
+use synod::config::{Member, new_cluster_id};
+use synod::{Config, Node};
 
 use super::netns::Namespaces;
 use super::process::{NodeProcess, tail};

@@ -6,7 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use synod::{Config, DiskBackend};
+use synod::Config;
+use synod::config::DiskBackend;
 
 use super::cluster::Environment;
 use super::process::tail;

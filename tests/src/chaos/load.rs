@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use synod::client::protocol::{RejectionV1, ReplyV1, Request};
 use synod::client::{Client, ClientError, NodeClient};
-use synod::{Cluster, Entries, NodeId};
+use synod::config::Cluster;
+use synod::{Entries, NodeId};
 
 use super::GROUPS;
 use super::record::Records;

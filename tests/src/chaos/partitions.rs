@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use synod::{Config, Member, NodeId};
+use synod::config::Member;
+use synod::{Config, NodeId};
 
 use super::cluster::Environment;
 use super::host::lacks_root;

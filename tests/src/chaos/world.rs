@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 use synod::client::Client;
-use synod::{Cluster, GroupId, NodeId};
+use synod::config::Cluster;
+use synod::{GroupId, NodeId};
 
 use super::cluster::{Environment, Nodes};
 use super::fault::Faults;

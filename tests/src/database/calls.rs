@@ -10,12 +10,10 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
 
+use synod::error::{ProposeError, Rejection};
 use synod::placement::PlacementCommand;
 use synod::simulation::{SimBinding, SimShard};
-use synod::{
-    CommittedEntries, Consistency, Entries, Executed, GroupId, ProposeError, ReadError, Rejection, RequestId,
-    SubmitError,
-};
+use synod::{CommittedEntries, Consistency, Entries, Executed, GroupId, ReadError, RequestId, SubmitError};
 
 use super::cluster::{At, Cluster, PART_BYTES};
 use super::features::Feature;

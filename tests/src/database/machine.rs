@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use synod::{Checkpoint, CommittedBatch, GroupId, MachineError, MachineFactory, StateMachine};
+use synod::machine::MachineFactory;
+use synod::{Checkpoint, CommittedBatch, GroupId, MachineError, StateMachine};
 
 use super::features::{Feature, Features};
 use super::script::FENCED;

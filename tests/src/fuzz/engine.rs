@@ -3,7 +3,10 @@
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::LazyLock;
 
+use synod::Entries;
+use synod::batch::Batch;
 use synod::client::protocol::{GroupInfoV1, IntroductionV1, RejectionV1, ReplyV1, Request, SHARDS};
+use synod::config::Member;
 use synod::fuzzing::{
     UID, ack_specimens, config_specimen, forwarding_specimens, introduction_specimens, message_specimens,
     meta_specimen, pins_specimen, recode_acks, recode_config, recode_forwarding, recode_heartbeat,
@@ -11,7 +14,6 @@ use synod::fuzzing::{
     record_specimens, replay, submission_specimens,
 };
 use synod::limits::{APPEND_PART_BYTES_MAX, BATCH_BYTES_MAX, ENTRY_BYTES_MAX};
-use synod::{Batch, Entries, Member};
 use synod_wal::{RecordPlace, Records};
 
 use super::wal::{fix_records, put_u32, run_of};

@@ -1,10 +1,11 @@
 //! Admin commands that race with each other and with faults. Nodes 1 to 3 are the catalog's voters.
 
-use synod::admin::catalog_group;
+use synod::NodeId;
+use synod::admin::{MembershipChange, catalog_group};
 use synod::client::log_requests::{AdminReply, AdminRequest};
+use synod::error::MembershipError;
 use synod::placement::{PlacementCommand, PlacementError, Replicas};
 use synod::simulation::DIRECTORIES;
-use synod::{MembershipChange, MembershipError, NodeId};
 
 use super::World;
 use crate::disk::Dice;

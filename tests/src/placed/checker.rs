@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use synod::{Consistency, GroupId, NodeId, Outcome, ReadError, ReadPoint};
+use synod::propose::Outcome;
+use synod::{Consistency, GroupId, NodeId, ReadError, ReadPoint};
 
 use crate::shards::{MS, Node, Shards, Told, answer};
 use crate::sim::machine::{Delivered, Delivery, hash_after};

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use synod::admin::catalog_group;
+use synod::admin::{MembershipChange, catalog_group};
 use synod::placement::{PlacementCommand, Replicas, plan};
 use synod::simulation::DIRECTORIES;
-use synod::{Config, GroupId, MembershipChange, NodeId};
+use synod::{Config, GroupId, NodeId};
 
 use super::{SHARDS_MAX, World};
 use crate::disk::Dice;

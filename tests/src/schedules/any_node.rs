@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use synod::admin::catalog_group;
+use synod::admin::{GroupOutcome, catalog_group};
+use synod::error::{GroupError, Rejection};
 use synod::simulation::SimCall;
-use synod::{CommittedBatch, Consistency, GroupError, GroupId, GroupOutcome, MachineError, Rejection, StateMachine};
+use synod::{CommittedBatch, Consistency, GroupId, MachineError, StateMachine};
 
 use super::embedding::outcome;
 use super::{Schedule, schedules};

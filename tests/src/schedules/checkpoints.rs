@@ -2,7 +2,8 @@
 
 use super::embedding::check_answer;
 use super::{Schedule, schedules};
-use synod::{Config, Consistency, Entries, Overload, ProposeError, ReadError, Rejection, RequestId};
+use synod::error::{Overload, ProposeError, Rejection};
+use synod::{Config, Consistency, Entries, ReadError, RequestId};
 
 use crate::disk::Dice;
 use crate::shards::{MS, Setup, Shards, answer};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use synod::error::{Overload, ProposeError, Rejection};
 use synod::{
-    CommittedBatch, Consistency, Entries, Executed, GroupId, MachineError, Overload, ProposeError, ReadError,
-    Rejection, StateMachine, SubmitError,
+    CommittedBatch, Consistency, Entries, Executed, GroupId, MachineError, ReadError, StateMachine, SubmitError,
 };
 
 use super::{Schedule, schedules};

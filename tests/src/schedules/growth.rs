@@ -1,7 +1,8 @@
 //! Registering and adding nodes in a running cluster.
 
-use synod::admin::NodeRegistration;
-use synod::{Member, MembershipChange, Outcome};
+use synod::admin::{MembershipChange, NodeRegistration};
+use synod::config::Member;
+use synod::propose::Outcome;
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards, Told, member};

@@ -1,6 +1,6 @@
 //! The cost of many groups and of idle groups, counted in writes and frames.
 
-use synod::MembershipChange;
+use synod::admin::MembershipChange;
 use synod_transport::frame::Decoder;
 use synod_wal::record::Records;
 

@@ -85,7 +85,7 @@ fn a_submission_ends_with_its_group_although_its_node_sees_only_the_successor() 
         world.run(100);
     }
     world.held.clear();
-    assert_eq!(outcome(&mut world, &told), Err(synod::Rejection::GroupDropped.into()));
+    assert_eq!(outcome(&mut world, &told), Err(synod::error::Rejection::GroupDropped.into()));
 }
 
 pub(super) const SCHEDULES: &[Schedule] = schedules! {

@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
+use synod::error::{ProposeError, Rejection};
 use synod::placement::{PlacementCommand, Replicas};
-use synod::{CommittedBatch, Entries, Event, MachineError, ProposeError, Rejection, StateMachine};
+use synod::{CommittedBatch, Entries, Event, MachineError, StateMachine};
 
 use super::embedding::{cluster, outcome, submit};
 use super::{Schedule, schedules};

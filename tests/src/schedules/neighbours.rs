@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-use synod::{GroupId, Outcome};
+use synod::GroupId;
+use synod::propose::Outcome;
 
 use super::{Schedule, schedules};
 use crate::shards::{Distance, Setup, Shards, Told, answer};

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use synod::{Entries, Overload, Rejection, RequestId, SubmitError};
+use synod::error::{Overload, Rejection};
+use synod::{Entries, RequestId, SubmitError};
 
 use super::embedding::{Submitted, check_answer, cluster, outcome};
 use super::{Schedule, schedules};

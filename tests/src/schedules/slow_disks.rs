@@ -27,7 +27,7 @@ fn load(world: &mut Shards, ms: u64) -> Vec<usize> {
         }
         world.run(100);
     }
-    assert!(outcomes.iter().all(|outcome| *outcome.lock().unwrap() != Some(Err(synod::ProposeError::Unknown))));
+    assert!(outcomes.iter().all(|outcome| *outcome.lock().unwrap() != Some(Err(synod::error::ProposeError::Unknown))));
     leaders.dedup();
     leaders
 }

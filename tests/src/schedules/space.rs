@@ -1,7 +1,9 @@
 //! Full WALs and full disks, and WALs that consist mostly of group summaries.
 
 use synod::config::Retention;
-use synod::{Config, GroupId, Outcome, Overload, ProposeError, Rejection};
+use synod::error::{Overload, ProposeError, Rejection};
+use synod::propose::Outcome;
+use synod::{Config, GroupId};
 
 use super::{Schedule, schedules};
 use crate::shards::{MS, Setup, Shards, answer, member};

@@ -1,6 +1,8 @@
 //! Graceful shutdown under load: the groups keep a leader, no outcome is unknown, and the shutdown always finishes.
 
-use synod::{Entries, Outcome, ProposeError, RequestId, SubmitError};
+use synod::error::ProposeError;
+use synod::propose::Outcome;
+use synod::{Entries, RequestId, SubmitError};
 
 use super::embedding::Submitted;
 use super::{Schedule, schedules};

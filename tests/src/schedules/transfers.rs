@@ -1,6 +1,6 @@
 //! Leadership transfer: whether leadership returns to the preferred node, and what happens to proposals meanwhile.
 
-use synod::TransferError;
+use synod::error::TransferError;
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards};

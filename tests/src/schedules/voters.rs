@@ -1,6 +1,8 @@
 //! Membership changes.
 
-use synod::{Consistency, MembershipChange, MembershipError};
+use synod::Consistency;
+use synod::admin::MembershipChange;
+use synod::error::MembershipError;
 
 use super::{Schedule, schedules};
 use crate::disk::Dice;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, Read};
 
-use synod::TlsConfig;
+use synod::config::TlsConfig;
 use synod_transport::tls::{DevAuthority, Inbox, Principal, Session, Settings, Tls};
 
 use super::Shards;

@@ -7,9 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use synod::admin::{DynamicGroup, catalog_group};
+use synod::admin::{DynamicGroup, GroupOutcome, catalog_group};
+use synod::error::{GroupError, ProposeError, Rejection};
+use synod::propose::Outcome;
 use synod::simulation::{SimShard, creation_slot, directory_of, directory_uid};
-use synod::{Entries, GroupError, GroupId, GroupOutcome, Outcome, ProposeError, Rejection};
+use synod::{Entries, GroupId};
 
 use super::plan::{MS, S};
 use super::world::World;

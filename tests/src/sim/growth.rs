@@ -3,8 +3,8 @@
 //! That node is an initial member and a voter, as if it had later been deleted from the configs, so all checks apply to
 //! it. No node connects to it until it is registered.
 
-use synod::Member;
 use synod::admin::NodeRegistration;
+use synod::config::Member;
 
 use super::plan::MS;
 use super::world::{Event, World};

@@ -2,9 +2,11 @@
 
 use std::sync::{Arc, Mutex};
 
+use synod::error::{ProposeError, Rejection};
 use synod::limits::POSITIONS_MAX;
+use synod::propose::{Epoch, Outcome};
 use synod::simulation::SimShard;
-use synod::{Entries, Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, Rejection, RequestId, SubmitError};
+use synod::{Entries, Executed, GroupId, NodeId, RequestId, SubmitError};
 
 use super::machine::answer_to;
 use super::observe::{Observer, entry_of, payload};

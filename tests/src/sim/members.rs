@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use synod::GroupId;
+use synod::admin::{MembershipChange, MembershipOutcome};
+use synod::error::MembershipError;
 use synod::simulation::SimShard;
-use synod::{GroupId, MembershipChange, MembershipError, MembershipOutcome};
 
 use super::machine::Kind;
 use super::plan::{RETAIN_ALL_MIB, S};

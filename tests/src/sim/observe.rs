@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use synod::MachineFactory;
+use synod::machine::MachineFactory;
 use synod::simulation::{HeldVotes, ProposedConfiguration, Voted};
 use synod_core::ReplicaId;
 

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use synod::{CommittedBatch, Entries, Executed, MachineError, MachineFactory, Node, Options, Router, StateMachine};
+use synod::machine::{MachineFactory, Router};
+use synod::{CommittedBatch, Entries, Executed, MachineError, Node, Options, StateMachine};
 use synod_sim::{Cluster, wait_until};
 
 /// Answers with the index and the length of each entry, and counts entries and answers.

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use synod::client::AsyncClient;
+use synod::error::GroupError;
+use synod::machine::Router;
 use synod::placement::{PlacementCommand, PlacementError, Replicas};
-use synod::{
-    CommittedBatch, Consistency, Error, ErrorKind, GroupError, GroupId, MachineError, Options, Router, StateMachine,
-};
+use synod::{CommittedBatch, Consistency, Error, ErrorKind, GroupId, MachineError, Options, StateMachine};
 use synod_sim::{Cluster, PATIENCE};
 
 fn create_on(group: GroupId, nodes: &[u64]) -> PlacementCommand {

@@ -14,10 +14,11 @@ use synod::backup::{Beginning, CheckpointFile, Opening};
 use synod::client::Client;
 use synod::config::Retention;
 use synod::log::{Log, LogError};
+use synod::machine::{CheckpointFiles, ReceivedFiles};
 use synod::placement::{PlacementCommand, Replicas};
 use synod::{
-    Checkpoint, CheckpointFiles, CommittedBatch, Config, Consistency, GroupId, MachineError, Options, ReadError,
-    ReceivedFiles, RequestId, StateMachine, SubmitError,
+    Checkpoint, CommittedBatch, Config, Consistency, GroupId, MachineError, Options, ReadError, RequestId,
+    StateMachine, SubmitError,
 };
 use synod_archive::object_store::memory::InMemory;
 use synod_archive::object_store::throttle::{ThrottleConfig, ThrottledStore};

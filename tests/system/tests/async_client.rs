@@ -6,11 +6,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, Stream, StreamExt};
 use synod::client::{AsyncClient, CallError, Client, Connector, ErrorKind};
+use synod::config::{ClusterConfig, TlsConfig};
 use synod::placement::Replicas;
 use synod::tls::{Access, DevAuthority, Principal};
 use synod::{
-    ClusterConfig, CommittedBatch, CommittedEntries, Config, Consistency, Entries, Executed, MachineError, Options,
-    RequestId, StateMachine, TlsConfig,
+    CommittedBatch, CommittedEntries, Config, Consistency, Entries, Executed, MachineError, Options, RequestId,
+    StateMachine,
 };
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, SEGMENT_MIB, free_addresses};
@@ -422,7 +423,7 @@ async fn bad_input_gets_an_error_of_its_kind() {
     let executed = client.submit_batch(2, pair).await.unwrap();
     assert_eq!((executed.committed.count, executed.answers[1].as_deref()), (2, Some(&b"\x02\0\0\0\0\0\0\0b"[..])));
 
-    let foreign = synod::Cluster { cluster: "1".repeat(32), ..cluster.configs[0].cluster() };
+    let foreign = synod::config::Cluster { cluster: "1".repeat(32), ..cluster.configs[0].cluster() };
     assert_eq!(kind(client_of(foreign).submit(1, b"x").await), ErrorKind::Denied);
     cluster.stop_node(1);
     // Nothing was sent, so the outcome is known.

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use synod::rpc::RpcError;
+use synod::config::TlsConfig;
+use synod::rpc::{Call, RpcError};
 use synod::tls::{DevAuthority, Principal};
-use synod::{Call, TlsConfig};
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 
 fn echo(call: Call) {

@@ -220,8 +220,7 @@ fn a_log_is_trimmed_on_demand_and_never_past_a_pinned_reader() {
     handle.set_trimming_paused(1, false).expect("the node runs");
     let last = handle.trim_log(1, 601, PATIENCE).wait().expect("there are checkpoints");
     assert!(last > first && last <= 601 && first_index() == last, "it begins at {last}");
-    // The old name fails with the text alone.
-    assert!(handle.trim(9, 1, PATIENCE).wait().expect_err("there is none").contains("no group 9"));
+    assert!(handle.trim_log(9, 1, PATIENCE).wait().expect_err("there is none").to_string().contains("no group 9"));
     // What is gone is not needed: all come back and go on.
     (1..=3).for_each(|node| c.stop_node(node));
     (1..=3).for_each(|node| c.start_node(node));

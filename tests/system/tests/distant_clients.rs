@@ -17,7 +17,7 @@ const GROUP: u64 = 9;
 const ENTRIES: u64 = 600;
 
 /// A node with two shards and a dynamic group, and the way to it through a proxy.
-fn distant_node() -> (Cluster, DelayProxy, synod::Cluster) {
+fn distant_node() -> (Cluster, DelayProxy, synod::config::Cluster) {
     let cluster = Cluster::start(1, |config| {
         (config.groups, config.shards, config.cache_mib, config.retain_mib) = (2, 2, 4, 256)
     });

@@ -4,10 +4,9 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use synod::{
-    CommittedBatch, Consistency, Entries, MachineError, Node, Options, ProposeError, ReadError, Rejection, Session,
-    StateMachine, SubmitError,
-};
+use synod::error::{ProposeError, Rejection};
+use synod::propose::Session;
+use synod::{CommittedBatch, Consistency, Entries, MachineError, Node, Options, ReadError, StateMachine, SubmitError};
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
 /// Counts its entries, and answers each with the count. Some entries make it block, panic, or answer at length.

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod::admin::MembershipChange;
 use synod::client::{AsyncClient, Client};
-use synod::{
-    CommittedBatch, Entries, Error, ErrorKind, MachineError, MembershipChange, Options, Overload, Rejection, RequestId,
-    StateMachine, SubmitError,
-};
+use synod::error::{Overload, Rejection};
+use synod::{CommittedBatch, Entries, Error, ErrorKind, MachineError, Options, RequestId, StateMachine, SubmitError};
 use synod_sim::{Cluster, PATIENCE};
 
 /// All calls are refused with this kind, and without an effect.

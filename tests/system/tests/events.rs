@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use synod::{Entries, Event, MembershipChange};
+use synod::admin::MembershipChange;
+use synod::{Entries, Event};
 use synod_sim::sums::Sums;
 use synod_sim::{Cluster, PATIENCE, wait_until};
 

@@ -6,7 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use synod::{Checkpoint, CheckpointFiles, CommittedBatch, MachineError, Options, ReceivedFiles, StateMachine};
+use synod::machine::{CheckpointFiles, ReceivedFiles};
+use synod::{Checkpoint, CommittedBatch, MachineError, Options, StateMachine};
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
 use crate::formats::recorded;

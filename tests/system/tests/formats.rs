@@ -4,11 +4,9 @@
 use std::io::Read;
 use std::sync::{Arc, mpsc};
 
-use synod::inspect::Inspector;
-use synod::{
-    Checkpoint, CommittedBatch, Config, Entries, Format, Formats, MachineError, Node, Options, RequestId, Router,
-    StateMachine,
-};
+use synod::admin::inspect::Inspector;
+use synod::machine::{Format, Formats, Router};
+use synod::{Checkpoint, CommittedBatch, Config, Entries, MachineError, Node, Options, RequestId, StateMachine};
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
 /// The first byte of an entry in the new format.

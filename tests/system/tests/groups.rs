@@ -9,10 +9,9 @@ use synod::admin::DynamicGroup;
 use synod::client::Client;
 use synod::client::log_requests::LogRequest;
 use synod::client::protocol::{MadeGroupV1, ReplyV1};
-use synod::{
-    CommittedBatch, Entries, GroupError, MachineError, MachineFactory, Node, Options, ProposeError, ReadError,
-    Rejection, StateMachine,
-};
+use synod::error::{GroupError, ProposeError, Rejection};
+use synod::machine::MachineFactory;
+use synod::{CommittedBatch, Entries, MachineError, Node, Options, ReadError, StateMachine};
 use synod_sim::orders::{create, drop_group};
 use synod_sim::{Cluster, PATIENCE, hello, wait_until};
 use synod_transport::frame::{Decoder, encode_frame};

@@ -2,11 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use synod::admin::NodeRegistration;
-use synod::error::RegisterError;
-use synod::{
-    Config, Consistency, Entries, Event, Handle, Member, MembershipChange, MembershipError, Node, Options, Rejection,
-};
+use synod::admin::{MembershipChange, NodeRegistration};
+use synod::config::Member;
+use synod::error::{MembershipError, RegisterError, Rejection};
+use synod::{Config, Consistency, Entries, Event, Handle, Node, Options};
 use synod_sim::{Cluster, PATIENCE, free_addresses};
 
 fn commit(cluster: &Cluster, sequence: u64) {

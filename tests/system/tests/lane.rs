@@ -4,8 +4,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use synod::monitoring::Datagrams;
 use synod::simulation::pipes::Network;
-use synod::{Config, Datagrams, Entries, Event, Node, Options, StartError};
+use synod::{Config, Entries, Event, Node, Options, StartError};
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 

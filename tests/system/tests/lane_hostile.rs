@@ -4,7 +4,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use synod::{Datagrams, Entries};
+use synod::Entries;
+use synod::monitoring::Datagrams;
 use synod_sim::{Cluster, PATIENCE};
 use synod_transport::datagram::{DATAGRAM_BYTES_MAX, Datagram};
 use synod_transport::frame::{Decoder, encode_frame};

@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 
 use synod::client::protocol::{RejectionV1, ReplyV1, Request};
 use synod::client::{Client, ClientError, NodeClient};
+use synod::config::{Member, new_cluster_id};
+use synod::error::{Overload, ProposeError, Rejection};
 use synod::limits::{
     APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, LARGE_BYTES_MAX, LARGE_ENTRY_BYTES_MAX, PART_BYTES_MAX, PARTS_MAX,
 };
-use synod::{Config, Entries, Handle, Member, Node, Overload, ProposeError, Rejection, new_cluster_id};
+use synod::{Config, Entries, Handle, Node};
 use synod_sim::disk::Dice;
 use synod_sim::sums::{Sum, Sums, sum_with};
 use synod_sim::{Cluster, PATIENCE, free_addresses};

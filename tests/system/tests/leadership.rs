@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use synod::config::DiskBackend;
+use synod::error::{ProposeError, TransferError};
 use synod::log_store::DiskOp;
+use synod::machine::MachineFactory;
 use synod::simulation::FailingStore;
-use synod::{
-    CommittedBatch, Consistency, DiskBackend, Entries, Event, Handle, MachineFactory, Node, NodeId, Options,
-    ProposeError, ReadError, StateMachine, TransferError,
-};
+use synod::{CommittedBatch, Consistency, Entries, Event, Handle, Node, NodeId, Options, ReadError, StateMachine};
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
 const SOON: Duration = Duration::from_secs(20);

@@ -5,9 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use rustix::fs::statvfs;
+use synod::error::{Overload, ProposeError, Rejection};
 use synod::{
-    CommittedBatch, Config, Entries, Event, Executed, Handle, Node, Options, Overload, Pending, ProposeError,
-    ReadError, Rejection, RequestId, StateMachine, SubmitError,
+    CommittedBatch, Config, Entries, Event, Executed, Handle, Node, Options, Pending, ReadError, RequestId,
+    StateMachine, SubmitError,
 };
 use synod_sim::small_disk::SmallDisk;
 use synod_sim::sums::Sums;
@@ -312,7 +313,7 @@ fn a_failed_shard_stops_the_others_before_the_handler_is_called() {
 fn a_query_that_panics_fails_only_its_caller() {
     for apply_threads in [0, 1] {
         let mut cluster = Cluster::prepare(1, |_| {});
-        let machines: synod::MachineFactory = Arc::new(|_| Ok(Some(Box::new(Fails(0)))));
+        let machines: synod::machine::MachineFactory = Arc::new(|_| Ok(Some(Box::new(Fails(0)))));
         cluster.start_with(1, Options { machines: Some(machines), apply_threads, ..Options::default() });
         let handle = cluster.node(1);
         handle.submit(1, b"first", PATIENCE).wait().unwrap();

@@ -6,10 +6,11 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use synod::config::DiskBackend;
 use synod::log_store::{DiskError, DiskOp, LogStore};
 use synod::simulation::FailingStore;
 use synod::simulation::memory_logs::MemoryLogs;
-use synod::{DiskBackend, Entries, Node, Options, StartError};
+use synod::{Entries, Node, Options, StartError};
 use synod_sim::{Cluster, PATIENCE};
 
 /// A node on this store, and the channel on which it reports why it ends.

@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use synod::client::Client;
+use synod::config::{DiskBackend, MetricsConfig};
 use synod::log_store::DiskOp;
 use synod::monitoring::Report;
 use synod::simulation::FailingStore;
-use synod::{DiskBackend, Entries, MetricsConfig, Node, Options};
+use synod::{Entries, Node, Options};
 use synod_sim::{Cluster, free_addresses, http_get, wait_until};
 
 /// A cluster that does not run yet, and where its first node serves.

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use synod::{Entries, Event, GroupError, Handle};
+use synod::error::GroupError;
+use synod::{Entries, Event, Handle};
 use synod_sim::sums::Sums;
 use synod_sim::{Cluster, orders, wait_until};
 

@@ -3,7 +3,10 @@
 use std::sync::mpsc::{Sender, channel};
 
 use futures_util::FutureExt;
-use synod::{GroupId, Handle, LocalShard, LoneWrite, Outcome, Pending, Producer};
+use synod::config::LoneWrite;
+use synod::propose::Outcome;
+use synod::shard_local::{LocalShard, Producer};
+use synod::{GroupId, Handle, Pending};
 use synod_sim::{Cluster, PATIENCE};
 
 const COMMITS: u64 = 300;

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use synod::{Consistency, Entries, Handle, Membership, MembershipChange, MembershipError, Node, NodeId, Options};
+use synod::admin::{Membership, MembershipChange};
+use synod::error::MembershipError;
+use synod::{Consistency, Entries, Handle, Node, NodeId, Options};
 use synod_sim::{Cluster, PATIENCE};
 
 /// How long to watch that nothing happens; in fact nobody could ever be elected.

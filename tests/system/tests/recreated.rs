@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use synod::client::{AsyncClient, Client, ErrorKind};
-use synod::{
-    CommittedBatch, Consistency, Entries, MachineError, Options, ProposeError, ReadError, RequestId, StateMachine,
-};
+use synod::error::ProposeError;
+use synod::{CommittedBatch, Consistency, Entries, MachineError, Options, ReadError, RequestId, StateMachine};
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 
@@ -142,7 +141,7 @@ async fn the_retry_of_a_write_does_not_reach_the_next_group() {
     let relay = Arc::new(Relay::start(free_addresses(1)[0], relayed.members[0].address));
     relayed.members[0].address = relay.address();
     let (stalled, once) = (Arc::clone(&relay), Arc::new(std::sync::Once::new()));
-    let machines: synod::MachineFactory =
+    let machines: synod::machine::MachineFactory =
         Arc::new(move |_| Ok(Some(Box::new(Stalls(Arc::clone(&stalled), Arc::clone(&once))))));
     cluster.start_with(1, Options { machines: Some(machines), ..Options::default() });
     let (mut client, writer) = (Client::new(cluster.configs[0].cluster()), AsyncClient::new(relayed).unwrap());

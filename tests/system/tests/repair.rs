@@ -4,11 +4,12 @@ mod machines;
 
 use std::time::{Duration, Instant};
 
-use synod::admin::catalog_group;
+use synod::admin::repair::{Repair, RepairNote, RepairOptions};
+use synod::admin::{MembershipChange, catalog_group};
 use synod::client::Client;
+use synod::config::new_cluster_id;
 use synod::placement::{PlacementCommand, Replicas};
-use synod::repair::{Repair, RepairNote, RepairOptions};
-use synod::{Config, Entries, GroupId, Handle, MembershipChange, Node, Options, new_cluster_id};
+use synod::{Config, Entries, GroupId, Handle, Node, Options};
 use synod_sim::{Cluster, PATIENCE, free_addresses, orders, wait_until};
 
 /// Proposes at a node until it is committed.

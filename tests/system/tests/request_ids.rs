@@ -1,7 +1,8 @@
 //! A group's request ids go wherever its log goes, also when their entries are trimmed.
 
-use synod::repair::{Repair, RepairNote, RepairOptions};
-use synod::{Config, GroupId, Handle, Node, Options, RequestId, SubmitError, new_cluster_id};
+use synod::admin::repair::{Repair, RepairNote, RepairOptions};
+use synod::config::new_cluster_id;
+use synod::{Config, GroupId, Handle, Node, Options, RequestId, SubmitError};
 use synod_sim::{Cluster, PATIENCE, orders};
 
 use crate::archiver::TestArchive;

@@ -3,7 +3,9 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use synod::{Entries, MachineFactory, Node, Options, ProposeError, Rejection, Router, StateMachine};
+use synod::error::{ProposeError, Rejection};
+use synod::machine::{MachineFactory, Router};
+use synod::{Entries, Node, Options, StateMachine};
 use synod_sim::sums::Sums;
 use synod_sim::{Cluster, PATIENCE};
 

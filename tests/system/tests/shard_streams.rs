@@ -6,8 +6,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
 use futures_util::FutureExt;
+use synod::Handle;
 use synod::log::LogError;
-use synod::{Handle, ShardStream};
+use synod::shard_local::ShardStream;
 use synod_sim::{Cluster, PATIENCE};
 use tokio::sync::oneshot;
 

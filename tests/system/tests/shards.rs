@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod::repair::{Repair, RepairNote, RepairOptions};
-use synod::{Config, Consistency, Entries, Node, Options, new_cluster_id};
+use synod::admin::repair::{Repair, RepairNote, RepairOptions};
+use synod::config::new_cluster_id;
+use synod::{Config, Consistency, Entries, Node, Options};
 use synod_sim::sums::{Sums, sum_with};
 use synod_sim::{Cluster, PATIENCE, orders, wait_until};
 

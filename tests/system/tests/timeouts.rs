@@ -11,12 +11,10 @@ use std::time::{Duration, Instant};
 
 use synod::backup::{Beginning, Restore, Source};
 use synod::client::{AsyncClient, Client, Connector};
-use synod::config::Bootstrap;
+use synod::config::{Bootstrap, Member};
 use synod::log::Log;
-use synod::{
-    Checkpoint, CommittedBatch, Config, Consistency, GroupId, Handle, MachineError, MachineFactory, Member, Options,
-    StateMachine,
-};
+use synod::machine::MachineFactory;
+use synod::{Checkpoint, CommittedBatch, Config, Consistency, GroupId, Handle, MachineError, Options, StateMachine};
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 
@@ -135,14 +133,19 @@ impl Calls {
     }
 
     /// Adds the calls that need no connection before the fault. Blocking clients connect to the nodes `connected`.
-    fn add_clients(&mut self, file: &synod::Cluster, connected: &[u64], async_client: impl Fn() -> AsyncClient) {
+    fn add_clients(
+        &mut self,
+        file: &synod::config::Cluster,
+        connected: &[u64],
+        async_client: impl Fn() -> AsyncClient,
+    ) {
         self.add(table::CLIENT, || client(file, connected, TIMEOUT));
         self.add(table::APPENDER, || client(file, connected, TIMEOUT).appender(1, 5, 1));
         self.add(table::ASYNC_CLIENT, || async_client().with_timeout(TIMEOUT));
         self.add(table::SOURCE, || Source::new(&async_client().with_timeout(TIMEOUT), 1, 1));
     }
 
-    fn add_connected_clients(&mut self, file: &synod::Cluster) {
+    fn add_connected_clients(&mut self, file: &synod::config::Cluster) {
         let connected = AsyncClient::new(file.clone()).unwrap();
         block_on(connected.submit(1, b"x")).unwrap();
         self.add_logs(|group| connected.open_log(group));
@@ -174,7 +177,7 @@ impl Calls {
 }
 
 /// The cluster as seen through a relay to each node.
-pub(crate) fn relayed(cluster: &Cluster) -> (synod::Cluster, Vec<Relay>) {
+pub(crate) fn relayed(cluster: &Cluster) -> (synod::config::Cluster, Vec<Relay>) {
     let mut relayed = cluster.configs[0].cluster();
     let relays =
         Vec::from_iter(relayed.members.iter().map(|member| Relay::start(free_addresses(1)[0], member.address)));
@@ -183,7 +186,7 @@ pub(crate) fn relayed(cluster: &Cluster) -> (synod::Cluster, Vec<Relay>) {
 }
 
 /// A client with an open connection to each of these nodes.
-fn client(cluster: &synod::Cluster, connected: &[u64], timeout: Duration) -> Client {
+fn client(cluster: &synod::config::Cluster, connected: &[u64], timeout: Duration) -> Client {
     let mut client = Client::new(cluster.clone());
     connected.iter().for_each(|node| wait_until("a connection", || client.info(*node, PATIENCE).is_ok()));
     client.set_timeout(timeout);

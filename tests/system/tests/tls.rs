@@ -4,12 +4,13 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, SystemTime};
 
+use synod::admin::MembershipChange;
 use synod::client::protocol::{ReplyV1, Request};
 use synod::client::{AsyncClient, Client, Connector};
-use synod::config::Retention;
+use synod::config::{ClusterConfig, Retention, TlsConfig};
 use synod::log::LogError;
 use synod::tls::{Access, DevAuthority, Principal};
-use synod::{ClusterConfig, Config, Entries, MembershipChange, TlsConfig};
+use synod::{Config, Entries};
 use synod_sim::{Cluster, PATIENCE, hello, http_get, wait_until};
 use synod_transport::hello::Extension;
 use synod_transport::net::listen::dial_tls;

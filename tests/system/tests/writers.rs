@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use synod::client::{AsyncClient, Client, ErrorKind};
+use synod::error::Rejection;
 use synod::log::{Log, LogError};
 use synod::placement::{PlacementCommand, Replicas};
-use synod::{Consistency, Entries, GroupId, ReadError, Rejection, RequestId, SubmitError};
+use synod::{Consistency, Entries, GroupId, ReadError, RequestId, SubmitError};
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 

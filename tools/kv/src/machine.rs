@@ -24,7 +24,8 @@ use std::collections::BTreeSet;
 use std::io::{BufReader, Read};
 
 use serde::{Deserialize, Serialize};
-use synod::{Checkpoint, CommittedBatch, Format, Formats, MachineError, StateMachine};
+use synod::machine::{Format, Formats};
+use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use crate::command::{Command, Run};
 use crate::resp::Error;

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use synod::{Config, Member, Node, Options, StateMachine};
+use synod::config::Member;
+use synod::{Config, Node, Options, StateMachine};
 use synod_kv::{Machine, Server, Settings};
 use synod_sim::free_addresses;
 

@@ -40,8 +40,9 @@
 use std::io::{self, Read, Write};
 
 use crc32c::{crc32c, crc32c_append};
+use synod::config::Cluster;
 use synod::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX};
-use synod::{Cluster, Entries, GroupId};
+use synod::{Entries, GroupId};
 
 use super::take;
 

@@ -1,9 +1,9 @@
 //! Moves the votes of the catalogs: off drained nodes, and out of zones that have more than their share.
 
-use synod::admin::catalog_group;
+use synod::NodeId;
+use synod::admin::{MembershipChange, catalog_group};
 use synod::client::Client;
 use synod::placement::{Layout, NodeLayout};
-use synod::{MembershipChange, NodeId};
 
 use super::{RETRIES, SAMPLING_PERIOD};
 use crate::error::ToolError;

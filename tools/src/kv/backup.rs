@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use synod::time_text;
+use synod::clock::time_text;
 use synod_kv::client::{self, CopyOptions, Endpoint};
 use tempfile::NamedTempFile;
 

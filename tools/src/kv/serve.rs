@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use signal_hook::iterator::Signals;
+use synod::config::{Cluster, hosts};
 use synod::limits::GROUPS_MADE_MAX;
-use synod::{Cluster, Config, NodeId, Options, hosts};
+use synod::{Config, NodeId, Options};
 use synod_kv::{Machine, MemoryLimit, Server, Settings, TlsFiles};
 
 use crate::error::ToolError;

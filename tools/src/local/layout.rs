@@ -8,9 +8,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
-use synod::config::Retention;
+use synod::config::{Cluster, ClusterConfig, Member, MetricsConfig, Retention, TlsConfig, new_cluster_id};
 use synod::tls::{Access, Principal};
-use synod::{Cluster, ClusterConfig, Config, Member, MetricsConfig, Node, NodeId, TlsConfig, new_cluster_id};
+use synod::{Config, Node, NodeId};
 
 use crate::error::{ToolError, at};
 

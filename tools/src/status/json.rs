@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 use synod::client::log_requests::LinkHealth;
-use synod::{Cluster, GroupId, NodeId, hosts};
+use synod::config::{Cluster, hosts};
+use synod::{GroupId, NodeId};
 
 use super::report::Report;
 

@@ -2,8 +2,9 @@
 
 use std::cmp::Reverse;
 
+use synod::GroupId;
+use synod::config::Cluster;
 use synod::placement::GroupLayout;
-use synod::{Cluster, GroupId};
 
 use crate::placement::list;
 use crate::survey::Survey;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use synod::client::log_requests::{LinkHealth, NodeHealth, PeerInfo};
 use synod::client::{Connector, ErrorKind};
-use synod::{GroupId, NodeId, hosts};
+use synod::config::hosts;
+use synod::{GroupId, NodeId};
 
 use super::snapshot::Snapshot;
 use super::verdict::{Obstacle, Verdict, find_divergence, judge, name};

@@ -6,7 +6,8 @@ use synod::admin::catalog_group;
 use synod::client::log_requests::{LogInfo, PeerInfo};
 use synod::client::protocol::{ReplyV1, Request};
 use synod::client::{Client, ClientError, NodeInfo};
-use synod::{Cluster, GroupId, NodeId};
+use synod::config::Cluster;
+use synod::{GroupId, NodeId};
 
 use super::{LogStatus, Logs, TIMEOUT};
 use crate::clients::Clients;

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 
 use synod::admin::catalog_group;
 use synod::client::protocol::GroupInfoV1;
+use synod::config::Cluster;
 use synod::monitoring::FaultTolerance;
-use synod::{Cluster, GroupId, NodeId};
+use synod::{GroupId, NodeId};
 
 use super::snapshot::Snapshot;
 use crate::survey::Survey;

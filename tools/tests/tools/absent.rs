@@ -6,7 +6,8 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::path::Path;
 
-use synod::{Config, Member, new_cluster_id};
+use synod::Config;
+use synod::config::{Member, new_cluster_id};
 
 use crate::cluster::{TestCluster, members};
 use crate::process::{Finished, Running, arg, check, run, run_with_input, temporary};

@@ -8,8 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use rustix::process::Signal;
-use synod::MetricsConfig;
-use synod::config::Retention;
+use synod::config::{MetricsConfig, Retention};
 use synod_sim::small_disk::SmallDisk;
 use synod_sim::{free_addresses, http_get};
 

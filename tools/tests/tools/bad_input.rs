@@ -5,7 +5,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use synod::{Cluster, Config, new_cluster_id};
+use synod::Config;
+use synod::config::{Cluster, new_cluster_id};
 
 use crate::cluster::{TestCluster, members};
 use crate::process::{Running, SYNOD, arg, check, run, run_with_input, temporary};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use synod::MetricsConfig;
+use synod::config::MetricsConfig;
 use synod_sim::{free_addresses, http_get};
 
 use crate::cluster::TestCluster;

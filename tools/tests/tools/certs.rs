@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use synod::{Cluster, TlsConfig};
+use synod::config::{Cluster, TlsConfig};
 
 use crate::cluster::TestCluster;
 use crate::process::{Running, arg, check, check_refused, output, run, temporary, wait_for};

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use synod::client::Client;
-use synod::{Cluster, Config, GroupId, Member, Node, NodeId, new_cluster_id};
+use synod::config::{Cluster, Member, new_cluster_id};
+use synod::{Config, GroupId, Node, NodeId};
 use synod_sim::{SEGMENT_MIB, free_addresses};
 
 use crate::process::{Finished, PATIENCE, Running, SYNOD, arg, run, run_as, temporary, wait_for};

@@ -8,7 +8,8 @@ use std::process::Command;
 
 use rustix::io::Errno;
 use rustix::process::{Signal, geteuid};
-use synod::{Config, DiskBackend, Node, new_cluster_id};
+use synod::config::{DiskBackend, new_cluster_id};
+use synod::{Config, Node};
 
 use crate::cluster::members;
 use crate::process::{Running, SYNOD, arg, check_refused, run, temporary};

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
-use synod::{Cluster, Config, Member};
+use synod::Config;
+use synod::config::{Cluster, Member};
 use synod_sim::free_addresses;
 
 use crate::cluster::TestCluster;

@@ -3,8 +3,9 @@
 pub(crate) mod interceptor;
 mod races;
 
+use synod::GroupId;
 use synod::client::Client;
-use synod::{Cluster, GroupId};
+use synod::config::Cluster;
 
 use crate::cluster::TestCluster;
 use crate::process::{PATIENCE, arg, check, run, run_with_input, wait_for};

@@ -6,8 +6,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use synod::admin::catalog_group;
-use synod::config::Retention;
-use synod::{Config, Entries, GroupId, Node, NodeId, new_cluster_id};
+use synod::config::{Retention, new_cluster_id};
+use synod::{Config, Entries, GroupId, Node, NodeId};
 
 use crate::cluster::{TestCluster, members};
 use crate::kv::Stop;

@@ -6,8 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use synod::LoneWrite;
-use synod::config::Retention;
+use synod::config::{LoneWrite, Retention};
 use synod_sim::small_disk::SmallDisk;
 
 use crate::cluster::{TestCluster, input};
@@ -229,11 +228,11 @@ fn a_node_starts_again_and_again_on_a_full_disk_that_copies_on_write() {
 #[ignore = "needs root and strace"]
 fn writes_are_synced_by_a_call_of_its_own_where_they_may_not_be_by_themselves() {
     // strace does not see the writes of a ring, but it sees those of the writer thread.
-    check_syncs(synod::IoDriver::Auto, LoneWrite::Blocking);
-    check_syncs(synod::IoDriver::Portable, LoneWrite::Ring);
+    check_syncs(synod::config::IoDriver::Auto, LoneWrite::Blocking);
+    check_syncs(synod::config::IoDriver::Portable, LoneWrite::Ring);
 }
 
-fn check_syncs(io: synod::IoDriver, lone_write: LoneWrite) {
+fn check_syncs(io: synod::config::IoDriver, lone_write: LoneWrite) {
     let dir = temporary();
     let disk = SmallDisk::overlay(dir.path().join("disk"));
     let mut cluster = TestCluster::start_with(1, 1, 1, |config| {

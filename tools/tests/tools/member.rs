@@ -2,7 +2,8 @@
 
 mod forget;
 
-use synod::{Cluster, Config, Member};
+use synod::Config;
+use synod::config::{Cluster, Member};
 use synod_sim::free_addresses;
 
 use crate::cluster::TestCluster;

@@ -5,7 +5,8 @@ use std::net::{TcpListener, TcpStream};
 
 use synod::client::protocol::{ReplyV1, Request};
 use synod::client::{AsyncClient, NodeClient};
-use synod::{Entries, GroupId, Member};
+use synod::config::Member;
+use synod::{Entries, GroupId};
 
 use crate::cluster::TestCluster;
 use crate::process::{PATIENCE, wait_for};

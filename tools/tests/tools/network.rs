@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::net::TcpListener;
 
-use synod::hosts;
+use synod::config::hosts;
 use synod_sim::free_addresses;
 use synod_sim::relay::Relay;
 

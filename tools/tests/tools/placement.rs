@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use synod::client::Client;
-use synod::{Config, Entries, GroupId, NodeId, new_cluster_id};
+use synod::config::new_cluster_id;
+use synod::{Config, Entries, GroupId, NodeId};
 
 use crate::cluster::TestCluster;
 use crate::kv::Stop;

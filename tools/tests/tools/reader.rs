@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use synod::config::Retention;
-use synod::{Config, Node, Options, Rejection};
+use synod::error::Rejection;
+use synod::{Config, Node, Options};
 use synod_sim::free_addresses;
 
 use crate::cluster::{TestCluster, members};
@@ -200,7 +201,7 @@ fn a_tail_ends_with_its_group_and_leaves_no_cursor_in_the_next() {
 #[test]
 fn a_program_that_embeds_a_node_has_readers_too() {
     let dir = temporary();
-    let mut config = Config::new(synod::new_cluster_id(), 1, dir.path().join("data"), members(1));
+    let mut config = Config::new(synod::config::new_cluster_id(), 1, dir.path().join("data"), members(1));
     (config.spare_segments, config.segment_mib) = (0, 4);
     Node::init(&config).unwrap();
     let node = Node::start(config.clone(), Options::default()).unwrap();
@@ -220,11 +221,10 @@ fn a_program_that_embeds_a_node_has_readers_too() {
     log.set_cursor(1, "two", 2).wait().unwrap();
     log.drop_cursor(1, "one").wait().unwrap();
     assert_eq!(log.set_cursor(1, "", 2).wait().unwrap_err().kind(), synod::ErrorKind::Invalid);
-    // The old name fails with the text alone.
-    assert!(log.place_reader(1, "", 2).wait().unwrap_err().contains("1 to 256 bytes"));
-    assert!(log.place_reader(9, "two", 2).wait().unwrap_err().contains("no group 9"));
+    assert!(log.set_cursor(1, "", 2).wait().unwrap_err().to_string().contains("1 to 256 bytes"));
+    assert!(log.set_cursor(9, "two", 2).wait().unwrap_err().to_string().contains("no group 9"));
     node.shutdown();
-    assert_eq!(log.place_reader(1, "two", 3).wait(), Err("the node is stopping".into()));
+    assert_eq!(log.set_cursor(1, "two", 3).wait().unwrap_err().to_string(), "the node is stopping");
 
     let node = Node::start(config, Options::default()).unwrap();
     let log = node.handle();

@@ -70,12 +70,6 @@ const BB8EF8D: [(u64, &str); 5] = [
     (9, "e198818c87e533b7ab0c72b1ccf0888c"),
 ];
 
-#[test]
-fn the_first_releases_name_of_an_error_still_makes_it() {
-    let error = synod::StartError::Rehome(synod::error::ReshardError { from: 1, to: 2, reason: String::new() });
-    assert!(matches!(error, synod::StartError::Reshard(synod::error::ReshardError { to: 2, .. })));
-}
-
 fn sha256(dir: &Path, bytes: &[u8]) -> String {
     let file = dir.join("tail");
     std::fs::write(&file, bytes).unwrap();

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use synod::config::Retention;
-use synod::{Config, new_cluster_id};
+use synod::Config;
+use synod::config::{Retention, new_cluster_id};
 
 use crate::cluster::TestCluster;
 use crate::damage::find_in_segments;

@@ -7,8 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 
 use rustix::process::Signal;
+use synod::Config;
 use synod::client::NodeClient;
-use synod::{Config, MetricsConfig};
+use synod::config::MetricsConfig;
 use synod_sim::{free_addresses, http_get};
 
 use crate::cluster::TestCluster;

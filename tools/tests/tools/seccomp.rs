@@ -27,5 +27,5 @@ pub(crate) fn without_uring<T: Send>(start: impl FnOnce() -> T + Send) -> T {
 
 /// False if the tests themselves run where io_uring is refused.
 pub(crate) fn has_uring() -> bool {
-    synod::IoDriver::Uring.resolve(1).is_ok()
+    synod::config::IoDriver::Uring.resolve(1).is_ok()
 }

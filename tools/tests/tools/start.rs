@@ -5,8 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
+use synod::config::{Member, TlsConfig};
 use synod::tls::{DevAuthority, Principal};
-use synod::{Config, Member, NodeId, TlsConfig};
+use synod::{Config, NodeId};
 use synod_sim::free_addresses;
 use synod_sim::small_disk::SmallDisk;
 

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 
 use serde_json::Value;
 use synod::client::protocol::Request;
-use synod::config::Retention;
-use synod::{Config, Entries, LoneWrite, MetricsConfig, NodeId};
+use synod::config::{LoneWrite, MetricsConfig, Retention};
+use synod::{Config, Entries, NodeId};
 use synod_sim::relay::Relay;
 use synod_sim::small_disk::SmallDisk;
 use synod_sim::{free_addresses, http_get};

@@ -54,7 +54,6 @@ impl Client {
     ///
     /// # Errors
     /// If no leader responds in time, or the group was dropped.
-    #[doc(alias = "keep_log_of")]
     pub fn set_retention_of(&mut self, made: MadeGroupV1, keep: Retention) -> Result<(), ClientError> {
         let MadeGroupV1 { group, uid, .. } = made;
         self.begin_call(self.timeout).retry(|_| {

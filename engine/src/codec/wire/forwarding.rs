@@ -146,7 +146,7 @@ pub(crate) enum Verdict {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Obstacle {
-    /// An index into [`Overload::ALL`](crate::Overload::ALL), and the retry delay in milliseconds.
+    /// An index into [`Overload::ALL`](crate::error::Overload::ALL), and the retry delay in milliseconds.
     Overloaded(u8, u32),
     /// The state machine rejected the entries at these positions in the batch.
     Refused(Vec<u32>),

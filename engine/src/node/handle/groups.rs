@@ -25,7 +25,7 @@ impl Handle {
     }
 
     /// Like [`Handle::create_group`], with an initial phase-2 quorum of `phase_2` voters; 0 means a majority.
-    /// [`MembershipChange::Quorum`](crate::MembershipChange::Quorum) explains the trade-off.
+    /// [`MembershipChange::Quorum`](crate::admin::MembershipChange::Quorum) explains the trade-off.
     pub fn create_group_with_quorum(&self, group: GroupId, phase_2: u16, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Create(group, phase_2), timeout)
     }
@@ -54,7 +54,6 @@ impl Handle {
     /// Fails with [`Overload::Log`] if this node's replica would not fit into that shard's WAL; the node logs the sizes.
     /// Fails with [`GroupError::Busy`] if shard counts differ and a node runs release 0.1.2 or earlier. So it does for a
     /// group that is [placed on nodes](crate::placement), if the group is static or a node runs release 0.1.1 or earlier.
-    #[doc(alias = "place_group")]
     pub fn migrate_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
         let request = LogRequest::CheckMigration { group, shard: u32::try_from(shard).unwrap_or(u32::MAX) };
         let catalog = self.senders[self.shard_table.catalog_shard(group)].clone();
@@ -90,7 +89,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the node is overloaded or stopping.
-    #[doc(alias = "made_groups")]
     pub fn dynamic_groups(&self) -> Result<Vec<DynamicGroup>, Rejection> {
         let mut groups = Vec::new();
         for shard in 0..self.senders.len() {

@@ -72,9 +72,8 @@ impl Handle {
 
     /// Transfers leadership of a group from this node to another. Once the target has nearly caught up, proposals are
     /// held for at most 5 s; when it has taken over, they are rejected with
-    /// [`Rejection::NotLeader`](crate::Rejection::NotLeader). The target leads until another node is elected, or until
+    /// [`Rejection::NotLeader`](crate::error::Rejection::NotLeader). The target leads until another node is elected, or until
     /// the group's preferred leader restarts and takes the group back.
-    #[doc(alias = "transfer")]
     pub fn transfer_leadership(
         &self,
         group: GroupId,
@@ -92,7 +91,6 @@ impl Handle {
 
     /// Steps down as a group's leader. The voters elect a new one, which may be this node again. Resolves to false if
     /// this node is not the leader.
-    #[doc(alias = "resign")]
     pub fn step_down(&self, group: GroupId) -> Pending<bool> {
         self.request_or(group, false, |reply| ShardRequest::Resign { reply })
     }

@@ -47,14 +47,12 @@ impl Handle {
     /// Registering a node again, on any node, is harmless. To change a node's address, register the new one on a node
     /// that knows the earlier registration ([`Handle::registered_nodes`]), or on all nodes. Otherwise both registrations
     /// may get the same version, and then the greater address wins.
-    #[doc(alias = "introduce")]
     pub fn register_node(&self, member: Member) -> Pending<RegisterOutcome> {
         let request = |reply| ShardRequest::Introduce { member, witness: false, reply };
         self.request_or_reject(Target::Shard(0), RegisterError::Unknown, request)
     }
 
     /// Like [`Handle::register_node`], for a node that is configured as a witness.
-    #[doc(alias = "introduce_witness")]
     pub fn register_witness(&self, member: Member) -> Pending<RegisterOutcome> {
         let request = |reply| ShardRequest::Introduce { member, witness: true, reply };
         self.request_or_reject(Target::Shard(0), RegisterError::Unknown, request)
@@ -62,7 +60,6 @@ impl Handle {
 
     /// The registered nodes known to this node, sorted by id; `None` if it is stopping. A node's entry in the config
     /// takes precedence over its entry in this list.
-    #[doc(alias = "introductions")]
     pub fn registered_nodes(&self) -> Option<Vec<NodeRegistration>> {
         self.request(Target::Shard(0), None, |reply| ShardRequest::Introductions { reply: wrap_in_some(reply).into() })
             .ok()?

@@ -16,7 +16,6 @@ impl Handle {
     ///
     /// Any node takes a [`PlacementCommand::Create`], as for [`Handle::create_group`]. The other commands need the leader
     /// of the group's catalog.
-    #[doc(alias = "place")]
     pub fn place_replicas(&self, order: PlacementCommand, timeout: Duration) -> Pending<PlacementOutcome> {
         let target = Target::Catalog(order.key());
         let wait_ns = nanoseconds(timeout);

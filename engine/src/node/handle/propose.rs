@@ -36,7 +36,7 @@ impl Handle {
         self.propose_with(group, entries, None, None, ProposalReply::Awaited).unwrap_or_else(refused)
     }
 
-    /// Proposes entries in an open session ([`Handle::open_session`], [`Session::id`](crate::Session::id)), for callers
+    /// Proposes entries in an open session ([`Handle::open_session`], [`Session::id`](crate::propose::Session::id)), for callers
     /// that assign sequence numbers themselves: `sequence` is that of the first entry, starting at 1. A retry of a
     /// committed batch gets the original position, so it is safe to retry after an unknown outcome. An invalid session
     /// id fails with [`ProposeError::SessionExpired`], and sequence 0 with [`ProposeError::OutOfSession`].

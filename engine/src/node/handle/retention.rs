@@ -15,17 +15,6 @@ use crate::shard::request::ShardRequest;
 use crate::shard::storage::pins::CursorStep;
 use crate::shard::writes::sessions::SessionRequest;
 
-/// [`Error`], or the `String` with which the methods' old names fail.
-pub(super) trait Failure: Clone + Send + 'static {
-    fn of(error: Error) -> Self;
-}
-
-impl Failure for Error {
-    fn of(error: Error) -> Self {
-        error
-    }
-}
-
 /// The error of a request that a stopping node has dropped.
 fn interrupted() -> Error {
     Error::from(Rejection::Stopping).with_effect(true)
@@ -35,12 +24,7 @@ fn interrupted() -> Error {
 impl Handle {
     /// Checkpoints the group's state machine now. Resolves to the index that the newest checkpoint covers once it is
     /// durable, or to the reason why there is none.
-    #[doc(alias = "checkpoint")]
     pub fn take_checkpoint(&self, group: GroupId) -> Pending<Result<u64, Error>> {
-        self.request_checkpoint(group)
-    }
-
-    pub(super) fn request_checkpoint<E: Failure>(&self, group: GroupId) -> Pending<Result<u64, E>> {
         self.request_fallible(group, |reply| ShardRequest::Checkpoint { reply })
     }
 
@@ -51,7 +35,6 @@ impl Handle {
     /// # Errors
     /// When the log starts after `index`, it has too many pins, or the pin cannot be persisted; in the last case the
     /// pin holds until the node stops.
-    #[doc(alias = "pin")]
     pub fn pin_log(&self, group: GroupId, name: &str, index: u64, age: Duration) -> Result<(), Error> {
         let age_ns = nanoseconds(age);
         let index = index.max(1);
@@ -69,7 +52,6 @@ impl Handle {
     /// # Errors
     /// When there is no such group, the node is stopping, or the change cannot be persisted; in the last case the pin
     /// returns after a restart.
-    #[doc(alias = "unpin")]
     pub fn unpin_log(&self, group: GroupId, name: &str) -> Result<(), Error> {
         let reader = name.to_owned();
         self.request_blocking(group, |reply| ShardRequest::Pin { name: reader, index: None, reply })?;
@@ -83,7 +65,6 @@ impl Handle {
     }
 
     /// Sets a group's log retention policy on all nodes. This node must lead the group. Idempotent.
-    #[doc(alias = "keep_log")]
     pub fn set_retention(&self, group: GroupId, keep: Retention) -> Pending<Outcome> {
         self.session_request(group, SessionRequest::Keep(keep), |committed| committed)
     }
@@ -103,7 +84,6 @@ impl Handle {
     ///
     /// # Errors
     /// The same as for [`Handle::log`].
-    #[doc(alias = "readers")]
     pub fn cursors(&self, group: GroupId) -> Result<Vec<Cursor>, ReadError> {
         match self.log_request(LogRequest::Readers { group, after: 0 })? {
             LogReply::Readers { readers } => Ok(readers),
@@ -126,25 +106,18 @@ impl Handle {
     ///
     /// Fails if the name is invalid (it must have 1 to 256 bytes and no control characters), the log has too many
     /// readers, the group is dropped meanwhile, or the cursor cannot be persisted.
-    #[doc(alias = "place_reader")]
     pub fn set_cursor(&self, group: GroupId, name: &str, index: u64) -> Pending<Result<(), Error>> {
         self.queue_cursor_update(group, name, Some(index))
     }
 
     /// Deletes a reader's cursor, if it has one. The reader stays for as long as another node has set a cursor for it.
-    #[doc(alias = "drop_reader")]
     pub fn drop_cursor(&self, group: GroupId, name: &str) -> Pending<Result<(), Error>> {
         self.queue_cursor_update(group, name, None)
     }
 
-    pub(super) fn queue_cursor_update<E: Failure>(
-        &self,
-        group: GroupId,
-        name: &str,
-        index: Option<u64>,
-    ) -> Pending<Result<(), E>> {
-        let (completer, pending) = pending(Err(E::of(interrupted())));
-        let reply = Box::new(|stored: Result<_, _>| completer.complete(stored.map_err(E::of)));
+    fn queue_cursor_update(&self, group: GroupId, name: &str, index: Option<u64>) -> Pending<Result<(), Error>> {
+        let (completer, pending) = pending(Err(interrupted()));
+        let reply = Box::new(|stored| completer.complete(stored));
         self.pins.queue_update(CursorUpdate {
             group,
             binding: self.bind(group),
@@ -221,28 +194,17 @@ impl Handle {
     /// # Errors
     /// When a reader has pinned earlier entries, trimming is paused, the log ends before that entry, or the trim is
     /// still blocked after `timeout`. Partial progress is kept.
-    #[doc(alias = "trim")]
     pub fn trim_log(&self, group: GroupId, before: u64, timeout: Duration) -> Pending<Result<u64, Error>> {
-        self.request_trim(group, before, timeout)
-    }
-
-    pub(super) fn request_trim<E: Failure>(
-        &self,
-        group: GroupId,
-        before: u64,
-        timeout: Duration,
-    ) -> Pending<Result<u64, E>> {
         const OVERDUE: &str = "the group's shard did not respond in time: the log may still be trimmed";
         let wait_ns = nanoseconds(timeout);
         self.request_fallible(group, |reply| ShardRequest::Trim { before, wait_ns, reply: reply.into() })
-            .or_after(timeout, || Err(E::of(Error::new(ErrorKind::OutcomeUnknown, OVERDUE).with_effect(true))))
+            .or_after(timeout, || Err(Error::new(ErrorKind::OutcomeUnknown, OVERDUE).with_effect(true)))
     }
 
     /// Pauses or resumes trimming of this node's log of a group. A pause ends with the process.
     ///
     /// # Errors
     /// When there is no such group, or the node is stopping.
-    #[doc(alias = "pause_trimming")]
     pub fn set_trimming_paused(&self, group: GroupId, paused: bool) -> Result<(), Error> {
         self.request_blocking(group, |reply| ShardRequest::PauseTrimming { paused, reply })
     }
@@ -255,14 +217,12 @@ impl Handle {
         self.request_fallible(group, request).wait()
     }
 
-    fn request_fallible<T: Send + 'static, E: Failure>(
+    fn request_fallible<T: Send + 'static>(
         &self,
         group: GroupId,
         request: impl FnOnce(Callback<Result<T, Error>>) -> ShardRequest,
-    ) -> Pending<Result<T, E>> {
-        self.request(Target::Group(group), Err(E::of(interrupted())), |reply| {
-            request(Box::new(|result| reply(result.map_err(E::of))))
-        })
-        .unwrap_or_else(|rejection| answered(Err(E::of(rejection.into()))))
+    ) -> Pending<Result<T, Error>> {
+        self.request(Target::Group(group), Err(interrupted()), request)
+            .unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 }

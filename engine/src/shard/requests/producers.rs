@@ -22,7 +22,7 @@ pub struct LocalShard<'a> {
 }
 
 impl LocalShard<'_> {
-    /// The shard's clock in nanoseconds: [`crate::now_ns`], sampled once per event loop iteration.
+    /// The shard's clock in nanoseconds: [`crate::clock::now_ns`], sampled once per event loop iteration.
     pub fn now_ns(&self) -> u64 {
         self.shard.cx.now_ns
     }

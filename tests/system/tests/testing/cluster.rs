@@ -4,8 +4,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
+use synod::error::Rejection;
 use synod::testing::TestCluster;
-use synod::{Consistency, Options, Rejection, StartError};
+use synod::{Consistency, Options, StartError};
 use synod_sim::{PATIENCE, wait_until};
 
 use super::machines::{Cache, Flaw, POISON};
@@ -83,7 +84,7 @@ fn a_node_that_fails_fails_the_test_unless_the_test_expects_it() {
     assert!(text.starts_with("node 1 has failed") && text.contains("the cache is poisoned"), "{text}");
 
     let (sender, reasons) = mpsc::channel();
-    let on_fatal: synod::OnFatal = Arc::new(move |reason| sender.send(reason.to_owned()).unwrap());
+    let on_fatal: synod::config::OnFatal = Arc::new(move |reason| sender.send(reason.to_owned()).unwrap());
     let mut cluster =
         TestCluster::start(1, move |_| Options { on_fatal: Some(Arc::clone(&on_fatal)), ..options() }).unwrap();
     cluster.restart(1).unwrap();

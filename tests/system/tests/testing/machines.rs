@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex};
 
+use synod::machine::{CheckpointFiles, ReceivedFiles};
 use synod::testing::{Disk, File};
-use synod::{Checkpoint, CheckpointFiles, CommittedBatch, MachineError, ReceivedFiles, StateMachine};
+use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Flaw {

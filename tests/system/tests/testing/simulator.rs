@@ -3,7 +3,7 @@
 use std::panic::catch_unwind;
 use std::sync::{Arc, Mutex};
 
-use synod::Router;
+use synod::machine::Router;
 use synod::testing::{Check, Failure, Random, Simulator};
 
 use super::machines::{Cache, Counter, Flaw, POISON};

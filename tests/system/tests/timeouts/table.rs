@@ -4,16 +4,15 @@
 //! in each `cases!`.
 
 use futures_util::StreamExt;
+use synod::admin::MembershipChange;
 use synod::backup::{Claim, Download, Opening, Restore, Source, Upload};
 use synod::client::protocol::{MadeGroupV1, Request};
 use synod::client::{Appender, AsyncClient, Client, Connector, ErrorKind, NodeClient};
-use synod::config::{Bootstrap, Retention};
+use synod::config::{Bootstrap, Member, Retention};
+use synod::error::{GroupError, MembershipError, TransferError};
 use synod::log::{Bounds, Commit, Log, LogError, Writer};
 use synod::placement::{PlacementCommand, PlacementError, Replicas};
-use synod::{
-    Config, Consistency, Entries, GroupError, Handle, Member, MembershipChange, MembershipError, Pending, ReadError,
-    RequestId, SubmitError, Subscription, TransferError,
-};
+use synod::{Config, Consistency, Entries, Handle, Pending, ReadError, RequestId, SubmitError, Subscription};
 use synod_sim::{PATIENCE, free_addresses};
 
 use super::{BEGINNING, Empty, TIMEOUT, block_on};
@@ -73,11 +72,6 @@ pub(super) const HANDLE: &[Case<Handle>] = cases! { node:
     node.place_replicas(create(), TIMEOUT).wait() == Err(PlacementError::Unknown),
     node.change_membership(1, 0, MembershipChange::Add(2), TIMEOUT).wait() == Err(MembershipError::Unknown),
     node.trim_log(1, 1, TIMEOUT).wait().is_err(),
-    // Old names.
-    node.transfer(1, 2, TIMEOUT).wait().is_err(),
-    node.place_group(2, 0, TIMEOUT).wait().is_err(),
-    node.place(create(), TIMEOUT).wait().is_err(),
-    node.trim(1, 1, TIMEOUT).wait().is_err(),
 };
 
 /// A read gives its shard at least 10 s.
@@ -200,18 +194,6 @@ pub(super) const CLIENT: &[Case<Client>] = cases! { client:
     client.set_cursor(1, 1, "reader", 1, TIMEOUT).is_err(),
     client.set_cursor_by_uid(1, (9, 1), "reader", 1, TIMEOUT).is_err(),
     client.drop_cursor(1, 1, "reader", TIMEOUT).is_err(),
-    // Old names.
-    client.transfer(1, 2, TIMEOUT).is_err(),
-    client.introduce(1, new_node(), false, TIMEOUT).is_err(),
-    client.introductions(1, TIMEOUT).is_err(),
-    client.keep_log(1, Retention::UntilTrimmed).is_err(),
-    client.keep_log_of(GROUP_9, Retention::UntilTrimmed).is_err(),
-    client.readers(1, Some(1), TIMEOUT).is_err(),
-    client.place_reader(1, 1, "reader", 1, TIMEOUT).is_err(),
-    client.drop_reader(1, 1, "reader", TIMEOUT).is_err(),
-    client.place_group(2, 0).is_err(),
-    client.place(&create()).is_err(),
-    client.made_groups(1, TIMEOUT).is_err(),
 };
 
 pub(super) const APPENDER: &[Case<Appender>] = cases! { appender:

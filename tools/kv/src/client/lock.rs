@@ -95,21 +95,21 @@ impl LockClient {
         let owner = format!("{:016x}{:016x}", random(), random());
         let route = Route::new(cluster, self.nodes.clone(), request_timeout);
         let mut claimant = Claimant { route, name: name.into(), owner, lease_ms };
-        let begin = synod::uptime();
+        let begin = synod::clock::uptime();
         let waits = keep_waiting(Duration::ZERO);
         loop {
-            let sent = synod::uptime();
+            let sent = synod::clock::uptime();
             match claimant.take(waits) {
                 // A slow response would leave too little of the lease, so renew it first.
-                Ok((token, 0)) if synod::uptime() - sent < lease / 3 => {
+                Ok((token, 0)) if synod::clock::uptime() - sent < lease / 3 => {
                     return Ok(Some(HeldLock::keep(claimant, token, sent)));
                 }
                 Ok((_, 0)) => {}
                 Ok((_, position)) if position < 0 => return Ok(None),
                 Ok(_) => {
                     // A waiter keeps its queue position only while it renews its lease.
-                    while synod::uptime() - sent < lease / 3
-                        && keep_waiting(synod::uptime() - begin)
+                    while synod::clock::uptime() - sent < lease / 3
+                        && keep_waiting(synod::clock::uptime() - begin)
                         && claimant.position().unwrap_or(0) > 0
                     {
                         thread::sleep(POLL_INTERVAL);
@@ -117,7 +117,7 @@ impl LockClient {
                 }
                 Err(error)
                     if matches!(error.code(), Some("ERR" | "NOPERM"))
-                        || !(keep_waiting(synod::uptime() - begin) || claimant.route.has_alternative()) =>
+                        || !(keep_waiting(synod::clock::uptime() - begin) || claimant.route.has_alternative()) =>
                 {
                     claimant.leave();
                     let nodes = Vec::from_iter(self.nodes.iter().map(Endpoint::to_string)).join(", ");
@@ -132,7 +132,7 @@ impl LockClient {
                     continue;
                 }
             }
-            if !keep_waiting(synod::uptime() - begin) {
+            if !keep_waiting(synod::clock::uptime() - begin) {
                 claimant.leave();
                 return Ok(None);
             }
@@ -208,14 +208,14 @@ impl HeldLock {
                     return claimant.leave();
                 }
                 drop(state_now);
-                let sent = synod::uptime();
+                let sent = synod::clock::uptime();
                 let result = claimant.take(false);
                 let mut state = state(&for_thread);
                 match result {
                     Ok((same, 0)) if same == token && sent < state.until => state.until = sent + usable,
                     // The lease expired, and another client may have acquired the lock.
                     Ok(_) => state.is_lost = true,
-                    Err(_) => state.is_lost |= synod::uptime() >= state.until,
+                    Err(_) => state.is_lost |= synod::clock::uptime() >= state.until,
                 }
                 pause = if result.is_ok() { usable / 3 } else { RETRY_DELAY.min(usable / 10) };
                 for_thread.1.notify_all();
@@ -234,16 +234,16 @@ impl HeldLock {
     /// Whether the lease is still valid, so that no other client can hold the lock now.
     pub fn is_held(&self) -> bool {
         let state = state(&self.shared);
-        !state.is_lost && synod::uptime() < state.until
+        !state.is_lost && synod::clock::uptime() < state.until
     }
 
     /// Waits up to `limit` for the lock to be lost, and returns whether it is. The lock counts as lost a tenth of the
     /// lease before another client can acquire it.
     pub fn wait_until_lost(&self, limit: Duration) -> bool {
-        let end = synod::uptime() + limit;
+        let end = synod::clock::uptime() + limit;
         let mut state = state(&self.shared);
         loop {
-            let now = synod::uptime();
+            let now = synod::clock::uptime();
             if state.is_lost || now >= state.until {
                 return true;
             }

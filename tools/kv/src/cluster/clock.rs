@@ -15,7 +15,7 @@ pub(crate) const AHEAD_MS_MAX: u64 = 5_000;
 
 /// Microseconds since boot. This clock cannot be set, and keeps running while the host is suspended.
 pub(super) fn monotonic_us() -> i64 {
-    synod::uptime().as_micros() as i64
+    synod::clock::uptime().as_micros() as i64
 }
 
 pub(super) fn monotonic_ms() -> u64 {

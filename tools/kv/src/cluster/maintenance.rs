@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use synod::{Consistency, Entries, ExecutedBatch, GroupId, Pending, ProposeError, time_text};
+use synod::clock::time_text;
+use synod::error::ProposeError;
+use synod::{Consistency, Entries, ExecutedBatch, GroupId, Pending};
 
 use super::clock::{AHEAD_MS_MAX, monotonic_ms};
 use super::coordinator::run_cleanup;

@@ -9,8 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
+use synod::error::GroupError;
 use synod::limits::GROUPS_MADE_MAX;
-use synod::{GroupError, GroupId, Handle};
+use synod::{GroupId, Handle};
 
 use super::requests::{Query, query_any};
 use super::runtime::block_on_while;

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use synod::error::{Overload, ProposeError, Rejection};
 use synod::rpc::RpcError;
-use synod::{Entries, ExecutedBatch, GroupId, NodeId, Overload, ProposeError, Rejection, SubmitError};
+use synod::{Entries, ExecutedBatch, GroupId, NodeId, SubmitError};
 
 use super::requests::{self, Query, Request, lacks_group};
 use super::runtime::until;

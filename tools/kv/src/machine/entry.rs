@@ -6,7 +6,7 @@
 //!
 //! A version 2 entry is only a header, and sets the group's time back. Release 3b0b169 knows all other entries.
 
-use synod::Format;
+use synod::machine::Format;
 
 use super::Machine;
 use super::dedup::RequestId;

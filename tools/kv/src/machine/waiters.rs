@@ -142,7 +142,8 @@ impl Machine {
 
 #[cfg(test)]
 mod tests {
-    use synod::{Batch, CommittedBatch, StateMachine};
+    use synod::batch::Batch;
+    use synod::{CommittedBatch, StateMachine};
     use tokio::sync::oneshot::{Receiver, channel};
 
     use super::*;

@@ -5,7 +5,7 @@ use std::io;
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use synod::ShardStream;
+use synod::shard_local::ShardStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

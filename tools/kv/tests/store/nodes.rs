@@ -6,8 +6,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use synod::config::Member;
 use synod::placement::{PlacementCommand, Replicas};
-use synod::{Config, Handle, Member, Node, Options, StateMachine};
+use synod::{Config, Handle, Node, Options, StateMachine};
 use synod_kv::{Machine, MemoryLimit, Server, Settings};
 use synod_sim::free_addresses;
 

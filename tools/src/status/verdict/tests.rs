@@ -1,7 +1,7 @@
 //! Each way in which the promise can be false, as one change to a healthy cluster. `tests/tools/status.rs` has real nodes.
 
-use synod::Overload;
 use synod::client::{ClientError, NodeInfo};
+use synod::error::Overload;
 use synod::monitoring::ReplicaHealth;
 
 use super::Obstacle::*;

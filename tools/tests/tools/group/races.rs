@@ -4,8 +4,9 @@ use synod::admin::catalog_group;
 use synod::client::log_requests::{AdminRequest, LogRequest};
 use synod::client::protocol::Request;
 use synod::config::Retention;
+use synod::error::GroupError;
 use synod::placement::PlacementCommand;
-use synod::{GroupError, GroupId, NodeId};
+use synod::{GroupId, NodeId};
 
 use super::interceptor::{Held, Step};
 use crate::cluster::TestCluster;

@@ -1,7 +1,9 @@
 //! A node leaves the cluster permanently.
 
+use synod::admin::MembershipChange;
 use synod::client::log_requests::{AdminRequest, LogRequest};
-use synod::{Config, MembershipChange, MetricsConfig, NodeId};
+use synod::config::MetricsConfig;
+use synod::{Config, NodeId};
 use synod_sim::{free_addresses, http_get};
 
 use crate::cluster::TestCluster;

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use synod::machine::{CheckpointFiles, ReceivedFiles};
 use synod::{
-    Checkpoint, CheckpointFiles, CommittedBatch, Config, Consistency, MachineError, Node, Options, ReceivedFiles,
-    RequestId, StateMachine, SubmitError,
+    Checkpoint, CommittedBatch, Config, Consistency, MachineError, Node, Options, RequestId, StateMachine, SubmitError,
 };
 
 use super::{releases, this_release};

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use synod::{CommittedBatch, Config, Format, Formats, MachineError, Node, NodeId, Options, StateMachine};
+use synod::machine::{Format, Formats};
+use synod::{CommittedBatch, Config, MachineError, Node, NodeId, Options, StateMachine};
 
 use super::{releases, serve_all, stop_all, this_release};
 use crate::cluster::{TestCluster, input};

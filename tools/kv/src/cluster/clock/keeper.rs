@@ -5,8 +5,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use synod::clock::time_text;
 use synod::monitoring::Report;
-use synod::{GroupId, NodeId, time_text};
+use synod::{GroupId, NodeId};
 
 use super::vote::{TOLERANCE_US, Vote};
 use super::{AHEAD_MS_MAX, monotonic_us, own_offset_us};
