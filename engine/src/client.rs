@@ -40,6 +40,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, Member};
 use crate::protocol::log_requests::{LogReply, LogRequest};
 use crate::protocol::message::Response;
+use crate::protocol::texts::UNSUPPORTED_RELEASE;
 use crate::protocol::v1::{ReplyV1, Request};
 pub use crate::protocol::{log_requests, v1 as protocol};
 pub use appender::{Appended, Appender};
@@ -196,9 +197,13 @@ impl Client {
     }
 
     /// Connects to a node and returns the reason if it permanently rejects this client: a different cluster id, node id
-    /// or protocol version. `None` if the node accepts the client or is currently unreachable.
+    /// or protocol version, or a release that is too old. `None` if the node accepts the client or is currently
+    /// unreachable.
     pub fn refusal(&self, node: NodeId) -> Option<String> {
-        refusal_in(&self.cluster.dial(member(&self.cluster, node).ok()?, 0, CONNECT_TIMEOUT).ok()?.err()?)
+        match self.cluster.dial(member(&self.cluster, node).ok()?, 0, CONNECT_TIMEOUT) {
+            Ok(dialled) => refusal_in(&dialled.err()?),
+            Err(error) => (error.kind() == ErrorKind::NeedsUpgrade).then(|| UNSUPPORTED_RELEASE.into()),
+        }
     }
 }
 
@@ -231,7 +236,7 @@ mod tests {
     use std::net::TcpStream;
 
     use synod_transport::frame::{Decoder, append_frame};
-    use synod_transport::hello::{HelloReply, HelloStatus};
+    use synod_transport::hello::{ClusterFacts, HelloReply, HelloStatus};
     use synod_transport::net::listen::{Listener, ServingListener, reply};
     use synod_transport::net::socket::Socket;
 
@@ -267,23 +272,16 @@ mod tests {
         }
     }
 
-    /// Answers like a node of the first release, which does not know [`LogRequest`].
-    fn answer(stream: &mut TcpStream) -> Option<()> {
+    /// Answers every request with the status of node 2, which leads group 1.
+    fn lead(stream: &mut TcpStream) -> Option<()> {
         let mut decoder = Decoder::new();
         loop {
             while let Some(frame) = decoder.next().ok()? {
-                let asked = Request::decode(frame.body);
-                let told = match asked {
-                    Ok(Request::Info { group: 1, .. }) => {
-                        ReplyV1::Info { node: 1, process: 7, shards: 1, groups: vec![led(1)] }
-                    }
-                    Ok(_) => ReplyV1::Info { node: 1, process: 7, shards: 1, groups: Vec::new() },
-                    Err(_) => ReplyV1::Failed { text: "malformed request".into() },
-                };
+                let groups = vec![GroupInfoV1 { leader: 2, ..led(1) }];
+                let status = ReplyV1::Info { node: 2, process: 7, shards: 1, groups };
                 let mut bytes = Vec::new();
-                append_frame(&mut bytes, CLIENT_REPLY, frame.header.tag, &told.encode());
+                append_frame(&mut bytes, CLIENT_REPLY, frame.header.tag, &status.encode());
                 stream.write_all(&bytes).ok()?;
-                asked.ok()?;
             }
             let read = stream.read(decoder.space()).ok().filter(|read| *read > 0)?;
             decoder.filled(read);
@@ -292,6 +290,13 @@ mod tests {
 
     /// A node that accepts every client.
     pub(super) fn serve(answer: impl Fn(&mut TcpStream) + Send + Sync + 'static) -> ServingListener {
+        serve_with(Some(ClusterFacts::default()), answer)
+    }
+
+    fn serve_with(
+        facts: Option<ClusterFacts>,
+        answer: impl Fn(&mut TcpStream) + Send + Sync + 'static,
+    ) -> ServingListener {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let serving = listener.serve(move |_, mut socket| {
             let welcome = HelloReply {
@@ -311,7 +316,7 @@ mod tests {
                 wal_sequence_seen: 0,
                 text: String::new(),
                 registrations: Vec::new(),
-                facts: None,
+                facts,
             };
             reply(&socket, &welcome).unwrap();
             if let Socket::Tcp(stream) = &mut socket {
@@ -327,37 +332,36 @@ mod tests {
         Client::new(Cluster { cluster: "1".repeat(32), groups: 1, shards: 1, members })
     }
 
-    fn older_node() -> (ServingListener, Client) {
-        let serving = serve(|stream| {
-            let _ = answer(stream);
-        });
-        let client = client_of(&[&serving]);
-        (serving, client)
-    }
-
-    #[tokio::test]
-    async fn a_submission_to_an_older_node_needs_the_upgrade() {
-        let (_node, client) = older_node();
-        let error = AsyncClient::new(client.connector().clone()).unwrap().submit(1, b"x").await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::NeedsUpgrade, "{error}");
+    /// A node of release 0.1.2 or earlier, whose reply to a hello has no facts.
+    fn unsupported_node() -> ServingListener {
+        serve_with(None, |_| ())
     }
 
     #[test]
-    fn an_older_node_is_named_and_answers_what_it_knows_as_before() {
-        let (node, mut client) = older_node();
-        let limit = Duration::from_secs(5);
-        for _ in 0..2 {
-            for refused in [
-                client.logs(1, limit).map(drop),
-                client.cursors(1, Some(1), limit).map(drop),
-                client.set_cursor(1, 1, "reader", 5, limit),
-            ] {
-                let text = refused.unwrap_err().to_string();
-                assert!(text.contains("node 1 runs an older release"), "{text}");
-            }
-            assert_eq!(client.info(1, limit).unwrap().process, 7);
+    fn a_node_that_is_too_old_is_named_with_the_release_to_upgrade_to() {
+        let node = unsupported_node();
+        let mut client = client_of(&[&node]);
+        client.set_timeout(Duration::from_millis(300));
+        for error in [client.info(1, DEFAULT_TIMEOUT).unwrap_err(), client.leader(1).unwrap_err()] {
+            let text = error.to_string();
+            assert_eq!(error.kind(), ErrorKind::NeedsUpgrade, "{text}");
+            assert!(text.contains("node 1") && text.contains("upgrade it to 0.1.3 first"), "{text}");
         }
-        assert_eq!(client.refusal(1), None);
-        drop((client, node));
+        assert_eq!(client.refusal(1).as_deref(), Some(UNSUPPORTED_RELEASE));
+    }
+
+    #[tokio::test]
+    async fn an_async_call_fails_if_all_nodes_are_too_old() {
+        let node = unsupported_node();
+        let client = AsyncClient::new(client_of(&[&node]).connector().clone()).unwrap();
+        let error = client.submit(1, b"x").await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::NeedsUpgrade, "{error}");
+        assert!(error.to_string().contains("upgrade it to 0.1.3 first"), "{error}");
+    }
+
+    #[test]
+    fn a_client_goes_on_from_a_node_that_is_too_old() {
+        let nodes = [unsupported_node(), serve(|stream| lead(stream).unwrap_or_default())];
+        assert_eq!(client_of(&nodes.each_ref()).leader(1).unwrap().0, 2);
     }
 }

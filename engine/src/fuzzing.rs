@@ -122,7 +122,7 @@ pub fn submission_specimens() -> Vec<Vec<u8>> {
     ];
     let responses = [
         SubmitResponse::Executed(committed, vec![Answer::Bytes(b"an answer".to_vec()), Answer::None, Answer::Omitted]),
-        SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2, knows_uids: false }),
+        SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2 }),
         SubmitResponse::AnswersLost(Some(committed)),
         SubmitResponse::NeedsUpgrade(2),
         SubmitResponse::Log(LogOutcome::Rejected(LogError::Pinned("a reader".into()))),

@@ -34,9 +34,7 @@ with `release`. An archiver keeps no local state: kill it at any time, start it 
 
 `restore` needs a running cluster of the same application, of any size, in which the groups are empty or missing. \
 Nobody can use a group before it is complete. After an interruption, run the same command again. Each group gets a \
-prefix of its log, but the groups are not cut at one instant: for a key-value store, use `synod kv backup`.
-
-After `run` or `restore`, the nodes cannot be rolled back to release 0.1.0.";
+prefix of its log, but the groups are not cut at one instant: for a key-value store, use `synod kv backup`.";
 
 /// The interval between progress lines in a log.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);

@@ -23,7 +23,7 @@ append: `synod append` and the key-value store cannot.
 
 `seal` ends the log. It can still be read, truncated and moved, and `synod tail` exits at its end.
 
-None of the three can be undone, and afterwards the nodes cannot be rolled back to release 0.1.0.";
+None of the three can be undone.";
 
 /// Show a log's bounds, or truncate, fence or seal it
 #[derive(clap::Args)]

@@ -47,7 +47,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between cursor updates.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The retry interval for a node that cannot store cursors: a witness, or an older release.
+/// The retry interval for a node that cannot store cursors, such as a witness.
 const UNSUPPORTED_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// List or drop readers (named cursors that keep the log from being trimmed)

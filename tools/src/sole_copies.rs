@@ -43,11 +43,11 @@ impl SoleCopy {
         if let Some((holders, before)) = recorded_copy(logs) {
             return Some(Self { holders, others_begin: Some(before) });
         }
-        // The group may have no other replica yet, or the nodes may run an earlier release.
+        // The group may have no other replica yet.
         let (node, earliest) = logs.iter().min_by_key(|(_, log)| log.first_index)?;
         let others_begin = logs.iter().filter(|(other, _)| other != node).map(|(_, log)| log.first_index).min();
         // A state machine's checkpoint has the effect of the earlier entries.
-        let is_needed = is_damaged(earliest) && earliest.has_machine != Some(true);
+        let is_needed = is_damaged(earliest) && !earliest.has_machine;
         if is_needed && others_begin != Some(earliest.first_index) {
             return Some(Self { holders: vec![*node], others_begin });
         }
@@ -161,7 +161,7 @@ impl SoleCopies {
 }
 
 fn is_damaged(log: &LogInfo) -> bool {
-    log.health.is_some_and(|health| health.damaged)
+    log.health.damaged
 }
 
 /// The sole copy that a group's logs report: at least one holder, and the index before which it has the entries.

@@ -62,8 +62,7 @@ Problems are printed first, on stderr. The table has one line per replica:
   quorum      election (phase 1) quorum + commit (phase 2) quorum
   log_mib     the size of the shard's WAL / its limit, in MiB
   first       the first index that the node retains
-  keep        the log's retention setting (`synod group keep`); `-` if the
-              node runs an older release
+  keep        the log's retention setting (`synod group keep`)
   writer      the exclusive writer's epoch, or `sealed` (`synod help log`);
               shown if any group has either
 
@@ -176,10 +175,9 @@ struct LogStatus {
     backup: BackupStatus,
     first_index: u64,
     keep: Option<Retention>,
-    bytes: u64,
     /// Why the replica rejects proposals, and for how many seconds it has done so.
     refuses: Option<(Overload, u64)>,
-    health: Option<ReplicaHealth>,
+    health: ReplicaHealth,
     writer_epoch: u64,
     is_sealed: bool,
     sole_copy: Option<(NodeId, u64)>,
@@ -208,27 +206,14 @@ fn sole_copy_messages(logs: &Logs, is_witness: impl Fn(NodeId, GroupId) -> bool)
     })
 }
 
-/// One message per node that rejects proposals for lack of space: the duration, and a remedy unless the node
-/// `advises` itself.
-fn out_of_space_messages(logs: &Logs, advises: impl Fn(NodeId) -> bool) -> Vec<String> {
+/// One message per node that rejects proposals for lack of space. The node's health report has the remedy.
+fn out_of_space_messages(logs: &Logs) -> Vec<String> {
     let nodes: BTreeSet<NodeId> = logs.keys().map(|(node, _)| *node).collect();
     let of_node = |node: NodeId| {
-        let logs = || logs.range((node, 0)..(node, catalog_group(0))).map(|((_, group), log)| (*group, log));
-        let (refused, (why, seconds)) = logs().find_map(|(group, log)| Some((group, log.refuses?)))?;
-        let (largest, LogStatus { bytes, .. }) = logs().max_by_key(|(_, log)| log.bytes)?;
-        let (what, remedy) = match why {
-            Overload::Disk => ("its disk is full", "free disk space"),
-            Overload::Index => ("its log has more slots than fit into `index_mib`", "raise `index_mib`"),
-            _ => ("its log has reached `wal_mib_max`", "raise `wal_mib_max`"),
-        };
-        let (time, mib) = (time_text(Duration::from_secs(seconds)), bytes >> 20);
-        let text = format!("node {node} has rejected proposals of group {refused} for {time}");
-        if advises(node) {
-            return Some(text);
-        }
-        Some(format!(
-            "{text}: {what}. Group {largest} is the largest, {mib} MiB: trim old entries (`synod trim`), or {remedy}"
-        ))
+        let mut logs = logs.range((node, 0)..(node, catalog_group(0)));
+        let (group, (_, seconds)) = logs.find_map(|((_, group), log)| Some((group, log.refuses?)))?;
+        let time = time_text(Duration::from_secs(seconds));
+        Some(format!("node {node} has rejected proposals of group {group} for {time}"))
     };
     nodes.into_iter().filter_map(of_node).collect()
 }
@@ -359,7 +344,7 @@ mod tests {
         let one = up(1, vec![info(1, 1, 3), info(2, 0, 0)]);
         let two = up(2, vec![info(1, 2, 5)]);
         let survey = Survey { layout: Default::default(), nodes: vec![one, two, down] };
-        // Node 1 runs an older release.
+        // Node 1 has not reported its logs.
         let held = LogStatus { first_index: 501, keep: Some(Retention::UntilTrimmed), ..LogStatus::default() };
         let logs = Logs::from([((2, 1), held)]);
         let table = table(&cluster(), &survey, &logs);
@@ -409,15 +394,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_room_says_since_when_and_what_would_help() {
-        let held = |mib: u64, refuses| LogStatus { bytes: mib << 20, refuses, ..LogStatus::default() };
-        let full = Some((Overload::Disk, 31));
-        let logs = Logs::from([((1, 1), held(7, None)), ((2, 1), held(9, full)), ((2, 2), held(812, full))]);
-        let lines = out_of_space_messages(&logs, |_| false);
-        assert_eq!(lines.len(), 1);
-        for words in ["node 2", "for 31 s", "disk is full", "Group 2 is the largest, 812 MiB", "`synod trim`"] {
-            assert!(lines[0].contains(words), "{} should say {words}", lines[0]);
-        }
+    fn a_node_without_room_says_since_when() {
+        let full = LogStatus { refuses: Some((Overload::Disk, 31)), ..LogStatus::default() };
+        let logs = Logs::from([((1, 1), LogStatus::default()), ((2, 1), full), ((2, 2), full)]);
+        assert_eq!(out_of_space_messages(&logs), ["node 2 has rejected proposals of group 1 for 31 s"]);
     }
 
     #[test]

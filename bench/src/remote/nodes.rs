@@ -138,14 +138,7 @@ impl Statistics {
     }
 
     fn explain_gaps(&self, run: &mut Measurement<'_>) {
-        let failures = || self.0.iter().filter_map(|(node, shards)| Some((node, shards.as_ref().err()?)));
-        let older = failures().filter(|(_, error)| error.is_older_release());
-        let older: Vec<_> = older.map(|(node, _)| node.to_string()).collect();
-        if !older.is_empty() {
-            let nodes = older.join(", ");
-            run.caveat(format!("nodes of an older release ({nodes}) report no phases, CPU time or durability"));
-        }
-        for (node, _) in failures().filter(|(_, error)| !error.is_older_release()) {
+        for (node, _) in self.0.iter().filter(|(_, shards)| shards.is_err()) {
             run.caveat(format!("node {node} did not respond, so its phases and CPU time are missing"));
         }
     }

@@ -1,4 +1,4 @@
-//! Notices the nodes' elections and checkpoints by polling their groups' status, which every release reports.
+//! Notices the nodes' elections and checkpoints by polling their groups' status.
 
 use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};

@@ -57,12 +57,9 @@ pub(super) fn check(nodes: &Nodes) -> Result<(), RemoteError> {
         return Ok(());
     }
     // A node that is down may have another default policy, so only an empty group is safe there.
-    let mut unknown = match client.layout(nodes.cluster.members[0].node, QUERY_TIMEOUT) {
-        Ok(layout) => layout.groups.iter().filter(|placed| !placed.is_dropped()).map(|placed| placed.group).collect(),
-        // Without placement, every node has every group.
-        Err(error) if error.is_older_release() => BTreeSet::new(),
-        Err(error) => return Err(RemoteError::WindowsUnknown(error)),
-    };
+    let layout = client.layout(nodes.cluster.members[0].node, QUERY_TIMEOUT).map_err(RemoteError::WindowsUnknown)?;
+    let mut unknown: BTreeSet<_> =
+        layout.groups.iter().filter(|placed| !placed.is_dropped()).map(|placed| placed.group).collect();
     for replica in replicas.iter().filter(|replica| !replica.witness) {
         unknown.remove(&replica.group);
     }
@@ -135,11 +132,7 @@ fn groups_at_risk(
     if groups.is_empty() {
         return Ok(groups);
     }
-    let logs = match client.logs(node, QUERY_TIMEOUT) {
-        // Without their policies, all groups count.
-        Err(error) if error.is_older_release() => Vec::new(),
-        logs => logs?,
-    };
+    let logs = client.logs(node, QUERY_TIMEOUT)?;
     for log in logs.iter().filter(|log| !depends_on_window(log)) {
         groups.remove(&log.group);
     }
@@ -154,7 +147,7 @@ fn other_groups_with_entries(replicas: &[GroupInfoV1]) -> BTreeSet<GroupId> {
 /// Whether a log has entries that only its window keeps.
 fn depends_on_window(log: &LogInfo) -> bool {
     // A node reports no room for a group whose checkpoints replace its entries.
-    let takes_checkpoints = log.has_machine == Some(true) && log.room_bytes.is_none();
+    let takes_checkpoints = log.has_machine && log.room_bytes.is_none();
     log.first_index < log.next_index && log.keep != Some(Retention::UntilTrimmed) && !takes_checkpoints
 }
 

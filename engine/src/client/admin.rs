@@ -16,6 +16,7 @@ use crate::api::backup::Claim;
 use crate::api::groups::catalog_group;
 use crate::api::membership::{Membership, MembershipChange, MembershipError};
 use crate::api::outcome::{GroupId, NodeId};
+use crate::api::placement::GroupLayout;
 use crate::protocol::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
 use crate::protocol::message::Response;
 use crate::protocol::v1::{MadeGroupV1, RejectionV1, ReplyV1, Request};
@@ -89,19 +90,17 @@ impl Client {
     }
 
     /// Drops a dynamic or placed group and all its data. Retries across leader changes. The command carries the group's
-    /// uid, so it cannot drop a later group with the same id, unless the catalog's leader runs an older release.
+    /// uid, so it cannot drop a later group with the same id.
     ///
     /// # Errors
     /// If no leader responds in time, or the group is not dropped yet: the text says why.
     pub fn drop_group(&mut self, group: GroupId) -> Result<MadeGroupV1, ClientError> {
         let mut dropping = Dropping { group, uid: 0, may_be_done: false };
         let deadline = self.begin_call(self.timeout);
-        deadline.retry(|_| {
-            match self.catalog_command_with(group, |client, node, left| dropping.send(client, node, left)) {
-                Err(error) if error.is_outcome_unknown() && dropping.may_be_done => Err(Failure::transient(error)),
-                Err(error) if dropping.may_be_done && !error.may_have_taken_effect() => Err(failed(error, true).into()),
-                outcome => Ok(outcome?),
-            }
+        deadline.retry(|_| match self.catalog_command(group, |client, node, left| dropping.send(client, node, left)) {
+            Err(error) if error.is_outcome_unknown() && dropping.may_be_done => Err(Failure::transient(error)),
+            Err(error) if dropping.may_be_done && !error.may_have_taken_effect() => Err(failed(error, true).into()),
+            outcome => Ok(outcome?),
         })
     }
 
@@ -113,19 +112,19 @@ impl Client {
     pub fn migrate_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
         let _call = self.begin_call(self.timeout);
         self.check_migration(group, shard)?;
-        self.catalog_command(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
-            let is_busy = error.kind() == ErrorKind::Busy;
-            match self.locate(group) {
-                Ok(Some(placed)) if is_busy && placed.policy.is_some() => ClientError::Failed(format!(
-                    "group {group} is placed on nodes, so it migrates only if it is a dynamic group, all nodes are \
-                     upgraded, and no other command for it is in progress"
-                )),
-                _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
-                    "the nodes have different numbers of shards, so groups migrate only once all nodes are upgraded"
-                        .into(),
-                ),
-                _ => error,
+        let send = |client: &mut Self, node, left: Duration| {
+            let request = Request::PlaceGroup { group, shard, wait_ms: milliseconds(left) };
+            client.call(node, &request, left.saturating_add(RESPONSE_TIMEOUT))
+        };
+        self.catalog_command(group, send).map_err(|error| {
+            let is_placed = |layout: GroupLayout| layout.policy.is_some();
+            if error.kind() == ErrorKind::Busy && self.locate(group).is_ok_and(|layout| layout.is_some_and(is_placed)) {
+                return ClientError::Failed(format!(
+                    "group {group} is placed on nodes, so it migrates only if it is a dynamic group, and no other \
+                     command for it is in progress"
+                ));
             }
+            error
         })
     }
 
@@ -141,7 +140,6 @@ impl Client {
             let timeout = self.deadline().share(CHECK_TIMEOUT);
             if let Err(refusal @ ClientError::Failed(_)) =
                 self.call_log(node, &LogRequest::CheckMigration { group, shard }, timeout)
-                && !refusal.is_older_release()
             {
                 return Err(refusal);
             }
@@ -149,18 +147,11 @@ impl Client {
         Ok(())
     }
 
-    /// Whether the responding nodes have different shard counts.
-    fn has_mixed_shards(&mut self) -> bool {
-        let members = self.cluster.members.clone();
-        let mut counts = members.iter().filter_map(|member| self.shards(member.node, Duration::from_secs(1)).ok());
-        counts.next().is_some_and(|first| counts.any(|count| count != first))
-    }
-
     /// Sets the [claim](crate::backup::Source::claim) that new groups begin with, or releases it. Returns false if another
     /// archive has that claim.
     ///
     /// # Errors
-    /// If a catalog has no leader in time, or its leader runs an older release.
+    /// If a catalog has no leader in time.
     pub fn claim_cluster(&mut self, claim: Option<Claim>) -> Result<bool, ClientError> {
         let deadline = self.begin_call(self.timeout);
         for catalog in (0..self.catalog_count()?).map(catalog_group) {
@@ -198,19 +189,9 @@ impl Client {
         }
     }
 
-    /// Sends a command to the leader of a group's catalog, trying each node in turn.
+    /// Sends a command to the leader of a group's catalog, trying each node in turn. `send` sends it to one node, given
+    /// the remaining time.
     fn catalog_command(
-        &mut self,
-        group: GroupId,
-        request: impl Fn(u32) -> Request,
-    ) -> Result<MadeGroupV1, ClientError> {
-        self.catalog_command_with(group, |client, node, left| {
-            client.call(node, &request(milliseconds(left)), left.saturating_add(RESPONSE_TIMEOUT))
-        })
-    }
-
-    /// Like `catalog_command`, with a closure that sends the command to one node, given the remaining time.
-    fn catalog_command_with(
         &mut self,
         group: GroupId,
         mut send: impl FnMut(&mut Self, NodeId, Duration) -> Result<ReplyV1, ClientError>,
@@ -267,12 +248,6 @@ impl Dropping {
         let reply = match client.exchange(node, &request, limit) {
             Ok(Response::V1(reply)) => reply,
             Ok(response) => ReplyV1::Failed { text: unexpected(node, &response).to_string() },
-            Err(error) if error.is_older_release() => {
-                let reply = client.call(node, &Request::DropGroup { group, wait_ms }, limit);
-                // A drop command without the group's uid is not retried after an unknown outcome.
-                self.may_be_done &= matches!(reply, Ok(ReplyV1::Rejected { .. }));
-                return reply;
-            }
             Err(error) => {
                 self.may_be_done |= uid != 0;
                 return Err(error);
@@ -324,7 +299,6 @@ mod tests {
     use crate::api::outcome::Rejection;
     use crate::client::tests::{client_of, led, serve};
     use crate::codec::wire::CLIENT_REPLY;
-    use crate::protocol::texts::MALFORMED;
     use crate::protocol::v1::rejected;
 
     const ADD: MembershipChange = MembershipChange::Add(2);
@@ -381,10 +355,10 @@ mod tests {
         assert_eq!(with(replies, |client| client.change_membership(1, 0, ADD)), Ok(done));
         let replies = vec![not_leader(), Some(ReplyV1::Done)];
         assert_eq!(with(replies, |client| client.transfer_leadership(1, 2, Duration::from_secs(60))), Ok(()));
-        let made = MadeGroupV1 { group: 9, uid: 5, ending: false };
-        let replies =
-            vec![failed(MALFORMED), failed(GroupError::Superseded), Some(ReplyV1::Groups { groups: vec![made] })];
-        assert_eq!(with(replies, |client| client.create_group(9, 0)), Ok(made));
+        let made = MadeGroupV1 { group: 9, uid: 5, ending: true };
+        let listed = || Some(ReplyV1::Groups { groups: vec![made] });
+        let replies = vec![not_leader(), failed(GroupError::Superseded), listed(), listed()];
+        assert_eq!(with(replies, |client| client.drop_group(9)), Ok(made));
     }
 
     #[test]
@@ -415,8 +389,5 @@ mod tests {
             }
         }
         assert_eq!(drop(vec![none()]), Err(GroupError::UnknownGroup(9).to_string()));
-        assert_eq!(drop(vec![failed(MALFORMED), listed(5, true)]), Ok(made(5, true)), "an older release");
-        let unknown = vec![failed(MALFORMED), failed(GroupError::Unknown), listed(6, false)];
-        assert_eq!(drop(unknown), Err(GroupError::Unknown.to_string()));
     }
 }

@@ -19,7 +19,7 @@ use super::{CONNECT_TIMEOUT, ClientError, lock};
 use crate::api::outcome::NodeId;
 use crate::config::{Member, hosts};
 use crate::platform::threads;
-use crate::protocol::texts::OTHER_BOOTSTRAP;
+use crate::protocol::texts::{OTHER_BOOTSTRAP, UNSUPPORTED_RELEASE};
 
 /// The first and the longest pause between the handshakes that wait for a new cluster's founders.
 const SETTLE_PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -50,7 +50,8 @@ impl Contacts {
         self.tls.as_deref()
     }
 
-    /// Connects to one of `members`. The outer error means that the member has no address, or is of another cluster.
+    /// Connects to one of `members`. The outer error means that the member has no address, is of another cluster, or
+    /// runs a release that is too old.
     pub(super) fn shake_hands(
         self: &Arc<Self>,
         member: Member,
@@ -72,7 +73,9 @@ impl Contacts {
             }
         }
         if let Ok(Ok((reply, _))) = &dialled {
-            self.check_founders(member, hello, reply)?;
+            // A connection error, so that callers go on to the other nodes.
+            let facts = reply.facts.as_ref().ok_or_else(|| lost(member, UNSUPPORTED_RELEASE))?;
+            self.check_founders(member, hello, &facts.founders)?;
         }
         dialled.map_err(|error| lost(member, error))
     }
@@ -104,9 +107,12 @@ impl Contacts {
         reply.facts?.sought_at
     }
 
-    fn check_founders(self: &Arc<Self>, member: Member, hello: &Hello, reply: &HelloReply) -> Result<(), ClientError> {
-        // An earlier release names no founders.
-        let Some(presented) = reply.facts.as_ref().map(|facts| &facts.founders) else { return Ok(()) };
+    fn check_founders(
+        self: &Arc<Self>,
+        member: Member,
+        hello: &Hello,
+        presented: &Founders,
+    ) -> Result<(), ClientError> {
         let mut known = lock(&self.founders);
         if known.excludes(presented) && presented.is_settled() {
             let node = member.node;

@@ -10,21 +10,25 @@ use crate::api::groups::name_of;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::clock::time_text;
 use crate::config::{Member, hosts};
-use crate::protocol::message::Response;
 use crate::protocol::texts;
-use crate::protocol::v1::ReplyV1;
 
 impl ErrorKind {
-    /// Classifies a timeout by its last obstacle, for which the released variants have only a text.
+    /// Classifies a timeout by its last obstacle, which is known only by its text.
     pub(crate) fn of_obstacle(text: &str) -> Self {
-        if text.contains(texts::OVERLOADED) { Self::Overloaded } else { Self::Unavailable }
+        if text.contains(texts::OVERLOADED) {
+            Self::Overloaded
+        } else if text.contains(texts::UNSUPPORTED_RELEASE) {
+            Self::NeedsUpgrade
+        } else {
+            Self::Unavailable
+        }
     }
 
     /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.
     pub(super) fn of_text(text: &str) -> Self {
         const KINDS: [(&str, ErrorKind); 19] = [
             (texts::OUTCOME_UNKNOWN, ErrorKind::OutcomeUnknown),
-            (texts::OLDER_RELEASE, ErrorKind::NeedsUpgrade),
+            (texts::UNSUPPORTED_RELEASE, ErrorKind::NeedsUpgrade),
             (texts::MALFORMED, ErrorKind::NeedsUpgrade),
             (texts::NO_LEADER, ErrorKind::Unavailable),
             (texts::DENIED, ErrorKind::Denied),
@@ -45,13 +49,6 @@ impl ErrorKind {
         ];
         let kind = KINDS.into_iter().find(|(words, _)| text.contains(words)).map(|(_, kind)| kind);
         kind.or_else(|| Some(refusal_like(text)?.kind())).unwrap_or(Self::Other)
-    }
-}
-
-impl Response {
-    /// Whether the node does not support the request, in which case it closes the connection.
-    pub(super) fn is_from_older_release(&self) -> bool {
-        matches!(self, Self::V1(ReplyV1::Failed { text }) if ErrorKind::of_text(text) == ErrorKind::NeedsUpgrade)
     }
 }
 
@@ -108,10 +105,11 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// The kind of the failure, whichever release the node runs.
+    /// The kind of the failure.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Connection { reason, .. } if reason.starts_with(texts::CANNOT_CONNECT) => ErrorKind::Unreachable,
+            Self::Connection { reason, .. } if reason == texts::UNSUPPORTED_RELEASE => ErrorKind::NeedsUpgrade,
             Self::Connection { .. } => ErrorKind::Disconnected,
             Self::NoLeader { last, .. } => ErrorKind::of_obstacle(last),
             Self::Unknown(_) => ErrorKind::NotFound,
@@ -147,11 +145,6 @@ impl ClientError {
         matches!(self, Self::Failed(text) if text.contains(texts::MIGRATING))
     }
 
-    /// Whether the node's release is too old for the request.
-    pub fn is_older_release(&self) -> bool {
-        self.kind() == ErrorKind::NeedsUpgrade
-    }
-
     /// Whether a node proposed a change of groups, placement or membership, but does not know the outcome, usually
     /// because it lost leadership.
     pub fn is_outcome_unknown(&self) -> bool {
@@ -168,11 +161,6 @@ pub(super) fn failed(text: impl Display, is_in_doubt: bool) -> ClientError {
 pub(super) fn lost(member: Member, reason: impl ToString) -> ClientError {
     let Member { node, address } = member;
     ClientError::Connection { node, address, reason: reason.to_string() }
-}
-
-/// The error for a request that the node's release does not support.
-pub(super) fn older_release(node: NodeId) -> ClientError {
-    ClientError::Failed(format!("node {node} {}", texts::OLDER_RELEASE))
 }
 
 /// The error for a response that does not match the request.

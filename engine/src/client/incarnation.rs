@@ -1,8 +1,8 @@
 //! Keeps a reader from splicing the logs of two dynamic groups that have had the same id.
 //!
 //! A node never returns to a group that it has dropped. So if it reports one uid before and after a read, the entries
-//! are of that group. The check after one read also serves as the check before the next read at that node. This works
-//! with every release that reports uids, and for entries that are read in parts.
+//! are of that group. The check after one read also serves as the check before the next read at that node. This also
+//! works for entries that are read in parts.
 
 use std::time::Duration;
 
@@ -50,12 +50,7 @@ impl Client {
         let bound = last.as_ref().map(|last| last.uid);
         // The confirmation is taken, so that a failure of this read makes the next read check the uid again.
         let confirmed_by = last.and_then(|last| last.node.take());
-        let before = if confirmed_by == Some(node) { Ok(bound) } else { self.uid_at(node, group, timeout) };
-        let mut before = match before {
-            // Synod's first release reports no uids.
-            Err(error) if error.is_older_release() => return read(self),
-            before => before?,
-        };
+        let mut before = if confirmed_by == Some(node) { bound } else { self.uid_at(node, group, timeout)? };
         loop {
             check_uid(group, bound, before)?;
             let entries = read(self)?;
@@ -77,12 +72,7 @@ impl Client {
         }
     }
 
-    pub(super) fn uid_at(
-        &mut self,
-        node: NodeId,
-        group: GroupId,
-        timeout: Duration,
-    ) -> Result<Option<u128>, ClientError> {
+    fn uid_at(&mut self, node: NodeId, group: GroupId, timeout: Duration) -> Result<Option<u128>, ClientError> {
         match self.call_log(node, &uid_request(group), timeout)? {
             LogReply::Logs { logs } => Ok(logs.first().map(|log| log.uid)),
             reply => Err(unexpected(node, &reply)),

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::error::unexpected;
-use super::incarnation::check_uid;
 use super::listing::PAGES_IN_FLIGHT;
 use super::nodes::take_logs;
 use super::read_ahead::ReadStart;
@@ -107,14 +106,14 @@ impl Client {
     /// Sets a group's retention policy on all nodes.
     ///
     /// # Errors
-    /// If no leader responds in time, or the leader runs an older release.
+    /// If no leader responds in time.
     pub fn set_retention(&mut self, group: GroupId, keep: Retention) -> Result<(), ClientError> {
         if catalog_number(group).is_some() {
             let name = name_of(group);
             return Err(ClientError::Failed(format!("{name} has no entries: only a group has a retention policy")));
         }
         let _call = self.begin_call(self.timeout);
-        // Find the leader first: a follower of an older release would not redirect this request.
+        // Find the leader first: that fails at once if there is no such group.
         let (leader, _) = self.leader(group)?;
         self.leaders.insert(group, leader);
         let request = LogRequest::Keep { group, keep };
@@ -129,7 +128,7 @@ impl Client {
     /// The log status of each group on a node, sorted by group id.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn logs(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<LogInfo>, ClientError> {
         let request = |group, after| LogRequest::Logs { group, after }.encode();
         self.list_shards(node, PAGES_IN_FLIGHT, timeout, request, |log: &LogInfo| log.group, take_logs)
@@ -138,7 +137,7 @@ impl Client {
     /// The status of one group's log on a node; `None` if the node has no such group.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn log(&mut self, node: NodeId, group: GroupId, timeout: Duration) -> Result<Option<LogInfo>, ClientError> {
         match self.call_log(node, &LogRequest::Logs { group, after: 0 }, timeout)? {
             LogReply::Logs { logs } => Ok(logs.first().copied()),
@@ -152,7 +151,7 @@ impl Client {
     /// the disk is full.
     ///
     /// # Errors
-    /// If the node does not respond, runs an older release, or has no room to retain the log.
+    /// If the node does not respond, or has no room to retain the log.
     pub fn hold_log(
         &mut self,
         node: NodeId,
@@ -171,7 +170,7 @@ impl Client {
     /// Lists the reader cursors that a node stores, for one group or for all, sorted by group id.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn cursors(
         &mut self,
         node: NodeId,
@@ -198,7 +197,7 @@ impl Client {
     /// [`Handle::set_cursor`](crate::Handle::set_cursor). The cursor is durable when this returns `Ok`.
     ///
     /// # Errors
-    /// If the node does not respond, runs an older release, or rejects the request: the text says why.
+    /// If the node does not respond, or rejects the request: the text says why.
     pub fn set_cursor(
         &mut self,
         node: NodeId,
@@ -211,8 +210,7 @@ impl Client {
     }
 
     /// Like [`Client::set_cursor`], but only in the group with this [uid](LogInfo::uid). In a later group with the
-    /// same id, the cursor would make the reader skip entries. A node of release 0.1.0 cannot check the uid, so there
-    /// the client checks it just before.
+    /// same id, the cursor would make the reader skip entries.
     ///
     /// # Errors
     /// As for [`Client::set_cursor`], and [`NotFound`](super::ErrorKind::NotFound) if the group was dropped.
@@ -225,16 +223,11 @@ impl Client {
         timeout: Duration,
     ) -> Result<(), ClientError> {
         // The id of a static group is never reused.
-        if group > self.cluster.groups {
-            let request = LogRequest::PlaceReaderByUid { group, uid, index, name: name.to_owned() };
-            match self.call_log(node, &request, timeout) {
-                Err(error) if error.is_older_release() => {
-                    check_uid(group, Some(uid), self.uid_at(node, group, timeout)?)?
-                }
-                stored => return stored.map(drop),
-            }
+        if group <= self.cluster.groups {
+            return self.set_cursor(node, group, name, index, timeout);
         }
-        self.set_cursor(node, group, name, index, timeout)
+        self.call_log(node, &LogRequest::PlaceReaderByUid { group, uid, index, name: name.to_owned() }, timeout)
+            .map(drop)
     }
 
     /// Deletes a reader's cursor on a node, if it exists. The node passes the drop on to the group's other replicas.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use synod_transport::frame::{Decoder, append_frame};
 
 use super::connector::Stream;
-use super::error::{lost, older_release};
+use super::error::lost;
 use super::flow::{Depth, PROBE_INTERVAL};
 use super::leaders::LeaderWatch;
 use super::listing::Shape;
@@ -222,11 +222,7 @@ impl NodeClient {
 
     /// Sends a [`LogRequest`] and waits for the response, which may be a `LogReply` or a [`ReplyV1`].
     pub(super) fn call_log(&mut self, request: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
-        let response = self.round_trip(request.encode(), timeout, Response::decode)?;
-        if response.is_from_older_release() {
-            return Err(older_release(self.member.node));
-        }
-        Ok(response)
+        self.round_trip(request.encode(), timeout, Response::decode)
     }
 
     pub(super) fn shape(&self) -> Shape {
@@ -241,7 +237,6 @@ impl NodeClient {
         while responses.len() < requests.len() {
             match self.receive_as(timeout, Response::decode)? {
                 None => return Err(self.failed("does not answer")),
-                Some((_, response)) if response.is_from_older_release() => return Err(older_release(self.member.node)),
                 Some((id, response)) if id >= first => {
                     responses.insert(id, response);
                 }

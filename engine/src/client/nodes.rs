@@ -80,7 +80,7 @@ impl Client {
     /// Like [`Client::log`], for many groups or catalogs in one round trip. Omits those that the node lacks.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn logs_of_groups(
         &mut self,
         node: NodeId,
@@ -128,7 +128,7 @@ impl Client {
     /// The peers of `node`: whether each is connected, and whether groups are waiting for it.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn peers(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<PeerInfo>, ClientError> {
         match self.call_log(node, &LogRequest::Peers, timeout)? {
             LogReply::Peers { peers } => Ok(peers),
@@ -139,7 +139,7 @@ impl Client {
     /// Fetches a node's health report.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn health(&mut self, node: NodeId, timeout: Duration) -> Result<NodeHealth, ClientError> {
         match self.call_log(node, &LogRequest::Health, timeout)? {
             LogReply::Health { health } => Ok(health),
@@ -150,7 +150,7 @@ impl Client {
     /// Fetches the statistics of each of a node's shards.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn statistics(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<ShardStatistics>, ClientError> {
         let shards = 0..self.shape(node, timeout)?.shards;
         let requests = shards.map(|shard| LogRequest::Statistics { group: SHARDS + shard }.encode());

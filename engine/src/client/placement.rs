@@ -84,7 +84,7 @@ impl Client {
     /// The placement of all groups, according to `node`.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn layout(&mut self, node: NodeId, timeout: Duration) -> Result<Layout, ClientError> {
         let request = |group, from| LogRequest::Layout { group, from, count: u32::MAX };
         let mut starts = Vec::from_iter((0..self.shape(node, timeout)?.catalogs).map(|catalog| (catalog, 0)));
@@ -102,7 +102,7 @@ impl Client {
                 pages.insert((catalog, from), page);
             }
         }
-        // The handshake of an earlier release may not count the catalogs.
+        // The pages themselves say how many catalogs there are.
         Layout::gather(|catalog, from| match pages.remove(&(catalog, from)) {
             Some(page) => Ok(page),
             None => self.fetch_layout(node, &request(catalog, from), timeout),
@@ -113,7 +113,7 @@ impl Client {
     /// reflects every command accepted before the call.
     ///
     /// # Errors
-    /// If a catalog's leader does not respond in time, or runs an older release.
+    /// If a catalog's leader does not respond in time.
     pub fn current_layout(&mut self) -> Result<Layout, ClientError> {
         let deadline = self.begin_call(self.timeout);
         Layout::gather(|group, from| {
@@ -165,7 +165,7 @@ impl Client {
     /// One group's placement, according to the first node that responds; `None` if that node knows no such group.
     ///
     /// # Errors
-    /// If no node responds, or all run an older release.
+    /// If no node responds.
     pub fn locate(&mut self, group: GroupId) -> Result<Option<GroupLayout>, ClientError> {
         let _call = self.begin_call(self.timeout);
         let mut failure = ClientError::Unknown("node".into());

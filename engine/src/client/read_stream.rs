@@ -41,8 +41,6 @@ enum Stream {
     /// The first read is in flight.
     Opening(u32),
     Open(u32),
-    /// The node is of release 0.1.0.
-    Unsupported,
 }
 
 impl<T> Default for ReadPipeline<T> {
@@ -54,7 +52,7 @@ impl<T> Default for ReadPipeline<T> {
 impl<T> ReadPipeline<T> {
     /// Whether the link needs a stream.
     pub(super) fn is_deep(&self) -> bool {
-        self.depth.get() > 1 && self.stream != Stream::Unsupported
+        self.depth.get() > 1
     }
 
     /// Whether the next response is of the same incarnation of the group as the last one.
@@ -95,16 +93,14 @@ impl<T> ReadPipeline<T> {
 
     /// Whether a response has entries from the reader's position on. Failures are never used: they may be outdated.
     pub(super) fn accepts(&mut self, sent: Sent, reply: &ReplyV1, from_index: u64) -> bool {
-        match reply {
-            ReplyV1::Entries { first_index, ends, bytes, .. } if *first_index == from_index => {
-                if let Stream::Opening(stream) = self.stream {
-                    self.stream = Stream::Open(stream);
-                }
-                self.measure(size_of_val(&ends[..]) + bytes.len(), sent.ahead, sent.at.elapsed());
-                return !ends.is_empty();
+        if let ReplyV1::Entries { first_index, ends, bytes, .. } = reply
+            && *first_index == from_index
+        {
+            if let Stream::Opening(stream) = self.stream {
+                self.stream = Stream::Open(stream);
             }
-            ReplyV1::Trimmed { first_index } if *first_index <= from_index => self.stream = Stream::Unsupported,
-            _ => {}
+            self.measure(size_of_val(&ends[..]) + bytes.len(), sent.ahead, sent.at.elapsed());
+            return !ends.is_empty();
         }
         self.abandon();
         false
@@ -120,9 +116,7 @@ impl<T> ReadPipeline<T> {
     /// Forgets the requests in flight.
     pub(super) fn abandon(&mut self) {
         self.in_flight.clear();
-        if self.stream != Stream::Unsupported {
-            self.stream = Stream::None;
-        }
+        self.stream = Stream::None;
     }
 }
 
@@ -169,12 +163,5 @@ mod tests {
             assert!(!respond(&mut pipeline, &reply, 3) && !pipeline.is_bound());
             assert_eq!(fill(&mut pipeline, 3), [Some(4)]);
         }
-    }
-
-    #[test]
-    fn a_node_without_streams_gets_plain_reads() {
-        let mut pipeline = streaming();
-        assert!(!respond(&mut pipeline, &ReplyV1::Trimmed { first_index: 1 }, 3) && pipeline.pop().is_none());
-        assert_eq!(fill(&mut pipeline, 3), [None]);
     }
 }

@@ -171,12 +171,12 @@ impl Shared {
         NodeHealth {
             version: env!("CARGO_PKG_VERSION").into(),
             lone_write: lone_write.into(),
-            clock_ms: std::time::UNIX_EPOCH.elapsed().ok().map(|since| since.as_millis() as u64),
+            clock_ms: std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64),
             io: self.config.io,
             certificate_not_after: self.tls.as_ref().map(|tls| tls.expiry().not_after()),
             metrics: self.metrics_address.get().map(ToString::to_string),
-            ready: Some(metrics.unready().is_empty()),
-            ready_for_reads: Some(metrics.unready_for_reads().is_empty()),
+            ready: metrics.unready().is_empty(),
+            ready_for_reads: metrics.unready_for_reads().is_empty(),
             links: metrics
                 .peers
                 .iter()

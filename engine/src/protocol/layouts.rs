@@ -1,6 +1,6 @@
 //! The fixed-size parts of clients' requests. Released clients send these bytes, so no layout may change.
 
-use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// The start of a request of [`v1`](super::v1) or [`log_requests`](super::log_requests). The arguments follow.
@@ -72,16 +72,6 @@ pub(super) struct ReadLayout {
 }
 
 const _: () = assert!(size_of::<ReadLayout>() == 16);
-
-/// The arguments of `CreateGroup`.
-#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
-#[repr(C)]
-pub(super) struct CreateGroupLayout {
-    pub(super) wait_ms: U32,
-    pub(super) phase_2: U16,
-}
-
-const _: () = assert!(size_of::<CreateGroupLayout>() == 6);
 
 /// The arguments of `PlaceGroup`.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]

@@ -1,9 +1,7 @@
-//! Requests added after the first release: log retention and status, reader cursors, peers, health and placement.
+//! Requests for log retention and status, reader cursors, peers, health and placement.
 //!
-//! Programs written for the first release match exhaustively on [`Request`](super::v1::Request) and
-//! [`ReplyV1`](super::v1::ReplyV1), so those are frozen and new messages are defined here. They use the same wire
-//! frames and request header, `[operation u8][0 x 7][group u64]`, with operations from 100 up. A node of the first
-//! release responds with "malformed request" and closes the connection.
+//! They use the same wire frames and request header as a [`Request`](super::v1::Request), `[operation u8][0 x 7][group
+//! u64]`, with operations from 100 up.
 //!
 //! A response is `[SYNODLOG][kind u64]`, followed by a payload that depends on the kind. A log's or reader's
 //! description starts with an extensible list, `[count u64][value u64]...`: later releases append values, which earlier
@@ -80,7 +78,7 @@ pub fn check_reader_name(name: &str) -> Result<(), String> {
     }
 }
 
-/// A client request added after the first release.
+/// A client request with an operation from 100 up.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum LogRequest {
@@ -146,8 +144,8 @@ pub enum LogRequest {
         /// The maximum number of groups to list; the node may list fewer.
         count: u32,
     },
-    /// Drop a group only if it has this uid. Send it to the leader of the group's catalog. The response is as for
-    /// [`Request::DropGroup`](super::v1::Request::DropGroup). If it lists a group with a different uid, that
+    /// Drop a group only if it has this uid. Send it to the leader of the group's catalog. The response is
+    /// [`ReplyV1::Groups`](super::v1::ReplyV1::Groups). If it lists a group with a different uid, that
     /// group now has the id, and nothing was dropped.
     DropGroup {
         /// The group.
@@ -314,13 +312,13 @@ pub struct LogInfo {
     pub bytes: u64,
     /// Why the node rejects the group's proposals as overloaded, and for how many seconds it has done so.
     pub refuses: Option<(Overload, u64)>,
-    /// Whether the group has a state machine on this node. Earlier releases send neither this nor the fields that follow.
-    pub has_machine: Option<bool>,
+    /// Whether the group has a state machine on this node.
+    pub has_machine: bool,
     /// Remaining WAL capacity for groups with [`Retention::UntilTrimmed`]. Also `None` if this group's state machine takes
     /// checkpoints, which allow trimming.
     pub room_bytes: Option<u64>,
     /// The replica's health.
-    pub health: Option<ReplicaHealth>,
+    pub health: ReplicaHealth,
     /// The epoch of the log's [exclusive writer](crate::log::Log::exclusive_writer); 0 if it has none.
     pub writer_epoch: u64,
     /// Whether the log is [sealed](crate::log::Log::seal).
@@ -338,12 +336,10 @@ impl LogInfo {
         let keep = self.keep.map_or(0, Retention::number);
         // The position of the `Overload` variant plus 1; 0 means none.
         let (why, seconds) = self.refuses.map_or((0, 0), |(why, seconds)| (why as u64 + 1, seconds));
-        let machine = optional(self.has_machine.map(u64::from));
+        let machine = present(self.has_machine.into());
         let reservation = optional(self.room_bytes);
-        let flags = optional(self.health.map(|health| {
-            u64::from(health.catching_up) | u64::from(health.stopping) << 1 | u64::from(health.damaged) << 2
-        }));
-        let ReplicaHealth { voters, voters_available, .. } = self.health.unwrap_or_default();
+        let ReplicaHealth { catching_up, stopping, damaged, voters, voters_available } = self.health;
+        let flags = present(u64::from(catching_up) | u64::from(stopping) << 1 | u64::from(damaged) << 2);
         let Self { group, first_index, next_index, bytes, .. } = *self;
         let voters = voters as u64;
         let available = voters_available as u64;
@@ -380,15 +376,16 @@ impl LogInfo {
         let why = (why as usize).checked_sub(1).and_then(|position| Overload::ALL.get(position).copied());
         let keep = Retention::of_number(keep);
         let refuses = why.map(|why| (why, seconds));
-        let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
+        let flags = flags.saturating_sub(1);
+        let health = ReplicaHealth {
             catching_up: flags & 1 != 0,
             stopping: flags & 2 != 0,
             damaged: flags & 4 != 0,
             voters: voters as usize,
             voters_available: available as usize,
-        });
+        };
         let uid = join_u128(low, high);
-        let has_machine = optional_flag(machine);
+        let has_machine = is_set(machine);
         let room_bytes = reservation.checked_sub(1);
         Self {
             group,
@@ -466,18 +463,18 @@ pub struct NodeHealth {
     pub certificate_not_after: Option<u64>,
     /// The address of the metrics server, if there is one.
     pub metrics: Option<String>,
-    /// Whether `/readyz?write` returns 200. Earlier releases send neither this nor the next two fields.
-    pub ready: Option<bool>,
+    /// Whether `/readyz?write` returns 200.
+    pub ready: bool,
     /// Whether `/readyz?read` returns 200.
-    pub ready_for_reads: Option<bool>,
+    pub ready_for_reads: bool,
     /// The free space on the node's fullest file system.
     pub disk_free_bytes: Option<u64>,
     /// Problems with the node's certificates and shards, with remedies.
     pub problems: Vec<String>,
-    /// The links to the connected peers. Release 0.1.0 reports none.
+    /// The links to the connected peers.
     pub links: Vec<LinkHealth>,
-    /// The time on the node's clock, in milliseconds since 1970. Releases up to 0.1.1 report none.
-    pub clock_ms: Option<u64>,
+    /// The time on the node's clock, in milliseconds since 1970.
+    pub clock_ms: u64,
 }
 
 /// A node's link to a peer.
@@ -571,7 +568,7 @@ impl LogReply {
                 }
             }
             Self::Health { health } => {
-                let [ready, reads] = [health.ready, health.ready_for_reads].map(|flag| optional(flag.map(u64::from)));
+                let [ready, reads] = [health.ready, health.ready_for_reads].map(|flag| present(flag.into()));
                 let not_after = health.certificate_not_after.unwrap_or(0);
                 let portable = u64::from(health.io == IoDriver::Portable);
                 let mut numbers = vec![not_after, ready, reads, optional(health.disk_free_bytes), portable];
@@ -579,7 +576,7 @@ impl LogReply {
                 for link in &health.links {
                     numbers.extend([link.node, link.round_trip.as_micros() as u64, link.is_socket_limited.into()]);
                 }
-                numbers.extend(health.clock_ms);
+                numbers.push(health.clock_ms);
                 put_list(&mut out, &numbers);
                 put_text(&mut out, &health.version);
                 put_text(&mut out, &health.lone_write);
@@ -644,11 +641,10 @@ impl LogReply {
 }
 
 fn take_health(reader: &mut Reader<'_>) -> Option<NodeHealth> {
-    // The list has six fixed values, three values per link, and then the clock. The fixed values are read a second
-    // time, so that missing ones are 0.
-    let numbers = take_all(&mut reader.clone(), |reader| reader.u64())?;
-    let fixed @ [not_after, ready, ready_for_reads, disk_free, portable, link_count] = take_list(reader)?;
-    let (triples, _) = numbers.get(fixed.len()..).unwrap_or_default().as_chunks::<3>();
+    // The list has six fixed values, three values per link, and then the clock.
+    let numbers = take_all(reader, |reader| reader.u64())?;
+    let (&[not_after, ready, ready_for_reads, disk_free, portable, link_count], rest) = numbers.split_first_chunk()?;
+    let (triples, _) = rest.as_chunks::<3>();
     let links = triples.get(..link_count as usize)?;
     let link = |&[node, round_trip_us, limited]: &[u64; 3]| LinkHealth {
         node,
@@ -661,10 +657,10 @@ fn take_health(reader: &mut Reader<'_>) -> Option<NodeHealth> {
     let problems = take_all(reader, take_counted)?;
     Some(NodeHealth {
         links: links.iter().map(link).collect(),
-        clock_ms: numbers.get(fixed.len() + 3 * links.len()).copied(),
+        clock_ms: *rest.get(3 * links.len())?,
         certificate_not_after: (not_after > 0).then_some(not_after),
-        ready: optional_flag(ready),
-        ready_for_reads: optional_flag(ready_for_reads),
+        ready: is_set(ready),
+        ready_for_reads: is_set(ready_for_reads),
         disk_free_bytes: disk_free.checked_sub(1),
         io: if portable == 0 { IoDriver::Uring } else { IoDriver::Portable },
         version,
@@ -674,14 +670,18 @@ fn take_health(reader: &mut Reader<'_>) -> Option<NodeHealth> {
     })
 }
 
-/// Encodes an optional value as value + 1, since a field that an earlier release omits is read as 0.
-fn optional(number: Option<u64>) -> u64 {
-    number.map_or(0, |number| number.saturating_add(1))
+/// Encodes a value as value + 1, since 0 stands for none.
+fn present(number: u64) -> u64 {
+    number.saturating_add(1)
 }
 
-/// Decodes an [`optional`] `bool`.
-fn optional_flag(number: u64) -> Option<bool> {
-    number.checked_sub(1).map(|flag| flag > 0)
+fn optional(number: Option<u64>) -> u64 {
+    number.map_or(0, present)
+}
+
+/// Decodes a [`present`] `bool`.
+fn is_set(number: u64) -> bool {
+    number > present(0)
 }
 
 pub(crate) fn split_u128(uid: u128) -> [u64; 2] {
@@ -783,8 +783,8 @@ mod tests {
     fn log() -> LogInfo {
         let (keep, refuses) = (Some(Retention::Window), Some((Overload::Disk, 31)));
         let health =
-            Some(ReplicaHealth { catching_up: true, stopping: false, damaged: false, voters: 3, voters_available: 2 });
-        let (has_machine, room_bytes) = (Some(false), Some(0));
+            ReplicaHealth { catching_up: true, stopping: false, damaged: false, voters: 3, voters_available: 2 };
+        let (has_machine, room_bytes) = (true, Some(0));
         LogInfo {
             writer_epoch: 3,
             is_sealed: true,
@@ -828,11 +828,11 @@ mod tests {
                     io: IoDriver::Portable,
                     certificate_not_after: Some(9),
                     metrics: None,
-                    ready: Some(false),
-                    ready_for_reads: Some(true),
+                    ready: false,
+                    ready_for_reads: true,
                     disk_free_bytes: Some(0),
                     problems: vec!["one".into()],
-                    clock_ms: Some(5),
+                    clock_ms: 5,
                     links: vec![LinkHealth {
                         node: 2,
                         round_trip: Duration::from_micros(80_100),
@@ -847,7 +847,7 @@ mod tests {
     fn what_is_asked_and_answered_comes_back() {
         for request in requests() {
             let bytes = request.encode();
-            assert!(bytes[0] >= 100 && Request::decode(&bytes).is_err(), "an older node must not take it for another");
+            assert!(bytes[0] >= 100 && Request::decode(&bytes).is_err());
             assert_eq!(LogRequest::decode(&bytes), Some(request));
         }
         for reply in replies() {
@@ -856,7 +856,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_of_an_older_node_is_none() {
+    fn a_basic_reply_is_no_log_reply() {
         for text in [MALFORMED, ""] {
             assert_eq!(LogReply::decode(&ReplyV1::Failed { text: text.into() }.encode()), None);
         }
@@ -873,19 +873,8 @@ mod tests {
         };
         let later = [&log().numbers()[..], &[1, 2, 3]].concat();
         assert_eq!(reply(&later), Some(LogReply::Logs { logs: vec![log(); 2] }));
-        let released = LogInfo {
-            has_machine: None,
-            room_bytes: None,
-            health: None,
-            writer_epoch: 0,
-            is_sealed: false,
-            sole_copy: None,
-            backup: BackupStatus::default(),
-            ..log()
-        };
-        assert_eq!(reply(&log().numbers()[..9]), Some(LogReply::Logs { logs: vec![released, log()] }));
-        let earlier = LogInfo { uid: 0, keep: None, next_index: 0, bytes: 0, refuses: None, ..released };
-        assert_eq!(reply(&[7, 3]), Some(LogReply::Logs { logs: vec![earlier, log()] }));
+        let shorter = LogInfo { sole_copy: None, ..log() };
+        assert_eq!(reply(&log().numbers()[..19]), Some(LogReply::Logs { logs: vec![shorter, log()] }));
     }
 
     #[test]

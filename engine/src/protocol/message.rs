@@ -1,5 +1,5 @@
-//! The body of any wire frame between a client and a node: a message from [`v1`](super::v1) (the first
-//! release), [`log_requests`](super::log_requests) or [`submissions`](super::submissions).
+//! The body of any wire frame between a client and a node: a message from [`v1`](super::v1),
+//! [`log_requests`](super::log_requests) or [`submissions`](super::submissions).
 
 use synod_transport::tls::Access;
 

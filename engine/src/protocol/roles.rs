@@ -3,7 +3,7 @@
 use synod_transport::tls::Access;
 
 use super::log_requests::{AdminRequest, LogRequest};
-use super::submissions::{KNOWS_QUERIES, SubmitRequest};
+use super::submissions::{QUERY_TERMS_GROUP, SubmitRequest};
 use super::texts::DENIED;
 use super::v1::Request;
 use crate::codec::wire::log_calls::{BackupCall, Operation, Stamp};
@@ -26,8 +26,6 @@ impl Request {
             | Self::Introduce { .. }
             | Self::Transfer { .. }
             | Self::Trim { .. }
-            | Self::CreateGroup { .. }
-            | Self::DropGroup { .. }
             | Self::PlaceGroup { .. } => Access::Admin,
         }
     }
@@ -52,7 +50,7 @@ impl LogRequest {
 impl SubmitRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
-            Self::Terms { group: KNOWS_QUERIES } => Access::Read,
+            Self::Terms { group: QUERY_TERMS_GROUP } => Access::Read,
             Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } | Self::Bundle(_) | Self::Fragment { .. } => {
                 Access::Write
             }

@@ -3,10 +3,10 @@
 use super::v1::Request;
 use crate::api::outcome::GroupId;
 
-/// The top byte of `bytes_max` in a stream's read; the rest is the stream's id. Nodes of release 0.1.0 see a large limit.
+/// The top byte of `bytes_max` in a stream's read; the rest is the stream's id.
 const STREAM_MARK: u32 = 0xa5 << 24;
 const STREAM_ID_MASK: u32 = (1 << 24) - 1;
-/// The `from_index` of every read of a stream but the first. Nodes of release 0.1.0 respond that it is trimmed.
+/// The `from_index` of every read of a stream but the first.
 pub(crate) const CONTINUES: u64 = 0;
 
 /// A [`Request::Read`] that belongs to a stream.

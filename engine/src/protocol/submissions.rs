@@ -1,5 +1,5 @@
 //! The messages for submitting entries at any node; see `docs/internals/wire_format.md`. They are framed like
-//! [`log_requests`](super::log_requests). Releases up to `3b0b169` do not support them.
+//! [`log_requests`](super::log_requests).
 
 use super::bundles::Bundle;
 use super::log_requests::{MAGIC, put, put_entries, split_u128};
@@ -20,11 +20,12 @@ const LOG_CALL: u64 = 115;
 const FRAGMENT: u64 = 116;
 pub(super) const BUNDLE: u64 = 117;
 
-/// As the group of [`SubmitRequest::Terms`]: the client understands [`Terms::knows_uids`]. Release `4b983c3` ignores it.
-pub(crate) const KNOWS_UIDS: GroupId = GroupId::MAX;
-/// Likewise, but [`Terms::knows_uids`] is set only by a node that also accepts queries and bundles. Release `252f41d`
-/// would close the connection on those.
-pub(crate) const KNOWS_QUERIES: GroupId = KNOWS_UIDS - 1;
+/// The group of a [`SubmitRequest::Terms`]. Nodes of release 0.1.3 send [`TERMS_END`] only for this and the next one.
+pub(crate) const TERMS_GROUP: GroupId = GroupId::MAX;
+/// Clients of release 0.1.3 also request the terms with this group, before their first query or bundle.
+pub(crate) const QUERY_TERMS_GROUP: GroupId = TERMS_GROUP - 1;
+/// The last number of the terms. Without it, clients of release 0.1.3 send no uids, log calls, queries or bundles.
+const TERMS_END: u64 = 1;
 
 const REPLY_TERMS: u64 = 8;
 const EXECUTED: u64 = 9;
@@ -36,7 +37,7 @@ const PART: u64 = 14;
 const REPLY_UID: u64 = 32;
 const LOG_OUTCOME: u64 = 33;
 
-/// The rejections by a closed log. Clients of release 0.1.0 ignore `leader` here, and report a refusal.
+/// The rejections by a closed log. `leader` tells them apart from a refusal by the state machine.
 pub(crate) const FENCED: ReplyV1 = ReplyV1::Rejected { rejection: RejectionV1::Refused, leader: 1 };
 pub(crate) const SEALED: ReplyV1 = ReplyV1::Rejected { rejection: RejectionV1::Refused, leader: 2 };
 
@@ -51,8 +52,7 @@ const RESPONSE_PART_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) enum SubmitRequest {
-    /// Requests the node's clock and retry window ([`Terms`]). The group is ignored, except [`KNOWS_UIDS`] and
-    /// [`KNOWS_QUERIES`].
+    /// Requests the node's clock and retry window ([`Terms`]). The group only decides which role this needs.
     Terms {
         group: GroupId,
     },
@@ -91,8 +91,6 @@ pub(crate) struct Terms {
     pub(crate) clock_ns: u64,
     /// How long after its first attempt a request may be retried.
     pub(crate) repeat_ns: u64,
-    /// The node accepts [`SubmitRequest::Uid`], submissions with a uid, log calls and fragments.
-    pub(crate) knows_uids: bool,
 }
 
 /// A state machine's result for one entry.
@@ -290,11 +288,8 @@ impl SubmitResponse {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         match self {
-            Self::Terms(Terms { clock_ns, repeat_ns, knows_uids }) => {
-                put(&mut out, &[REPLY_TERMS, *clock_ns, *repeat_ns]);
-                if *knows_uids {
-                    put(&mut out, &[1]);
-                }
+            Self::Terms(Terms { clock_ns, repeat_ns }) => {
+                put(&mut out, &[REPLY_TERMS, *clock_ns, *repeat_ns, TERMS_END])
             }
             Self::Uid(uid) => {
                 put(&mut out, &[REPLY_UID]);
@@ -337,14 +332,8 @@ impl SubmitResponse {
         let reader = &mut Reader::new(body.strip_prefix(&MAGIC)?);
         let response = match reader.u64()? {
             REPLY_TERMS => {
-                let clock_ns = reader.u64()?;
-                let repeat_ns = reader.u64()?;
-                // The flag is either absent or 1.
-                let knows_uids = !reader.is_empty();
-                if knows_uids && reader.u64()? != 1 {
-                    return None;
-                }
-                Self::Terms(Terms { clock_ns, repeat_ns, knows_uids })
+                let terms = Terms { clock_ns: reader.u64()?, repeat_ns: reader.u64()? };
+                (reader.u64()? == TERMS_END).then_some(Self::Terms(terms))?
             }
             REPLY_UID if reader.is_empty() => Self::Uid(None),
             REPLY_UID => Self::Uid(Some(reader.u128()?)),
@@ -455,8 +444,7 @@ mod tests {
     fn responses_have_their_golden_bytes() {
         let answers = vec![Answer::None, Answer::Omitted, Answer::Bytes(b"hi".to_vec())];
         for (response, golden) in [
-            (SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2, knows_uids: false }), bytes(&[8, 1, 2], b"")),
-            (SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2, knows_uids: true }), bytes(&[8, 1, 2, 1], b"")),
+            (SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2 }), bytes(&[8, 1, 2, 1], b"")),
             (SubmitResponse::Uid(None), bytes(&[32], b"")),
             (SubmitResponse::Uid(Some(8 << 64 | 7)), bytes(&[32, 7, 8], b"")),
             (SubmitResponse::Executed(AT, answers), bytes(&[9, 5, 6, 3], b"\0\0\0\0\x01\0\0\0\x04\0\0\0hi")),

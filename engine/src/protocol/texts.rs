@@ -9,7 +9,6 @@ pub(crate) const MALFORMED: &str = "malformed request";
 pub(crate) const DENIED: &str = "permission denied: ";
 pub(crate) const ALREADY_MOVING: &str = "is moving already";
 pub(crate) const NO_GOOD_COPY: &str = "no other replica has a good copy";
-pub(crate) const OLDER_RELEASE: &str = "runs an older release, which cannot do this: upgrade it";
 pub(crate) const OUTCOME_UNKNOWN: &str = "was proposed, but its outcome is unknown";
 pub(crate) const NO_LEADER: &str = "has no leader that answers";
 pub(crate) const GROUP_BUSY: &str = "another change of this group is under way: try again when it is done";
@@ -29,6 +28,9 @@ pub(crate) const OUT_OF_SEQUENCE: &str = "retry the earlier entries first";
 pub(crate) const RESPONSE_LOST: &str = "(the response to an earlier attempt was lost: it may have been carried out)";
 /// The client has met a cluster that has its cluster's id, but other founders.
 pub(crate) const OTHER_BOOTSTRAP: &str = "belongs to another cluster than the one that this client reached first";
+/// Why a client does not use a node.
+pub(crate) const UNSUPPORTED_RELEASE: &str =
+    "runs Synod 0.1.2 or earlier: upgrade it to 0.1.3 first, or stop all nodes and upgrade them together";
 /// Prefix of the error for a connection that was never established.
 pub(crate) const CANNOT_CONNECT: &str = "cannot connect";
 

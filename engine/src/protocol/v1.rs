@@ -1,4 +1,4 @@
-//! The client protocol of the first release: requests and responses on a node's port.
+//! The basic client protocol: requests and responses on a node's port.
 //!
 //! A request is a wire frame of kind `CLIENT_REQUEST` whose tag is the request id. Its body is `[operation u8][0 x
 //! 7][group u64]`, followed by the arguments. The response carries the same tag; its body is an rkyv archive of
@@ -15,8 +15,8 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layouts::{
-    AppendPartLayout, ChangeMembershipLayout, CreateGroupLayout, PlaceGroupLayout, ReadLayout, ReadPartLayout,
-    ReadPointLayout, RequestHeader, SessionLayout, TransferLayout, TrimLayout,
+    AppendPartLayout, ChangeMembershipLayout, PlaceGroupLayout, ReadLayout, ReadPartLayout, ReadPointLayout,
+    RequestHeader, SessionLayout, TransferLayout, TrimLayout,
 };
 use crate::api::batch::{Batch, Entries};
 use crate::api::error::Error;
@@ -48,8 +48,7 @@ const OPEN_SESSION: u8 = 60;
 const CLOSE_SESSION: u8 = 61;
 const READ_POINT: u8 = 40;
 const TRANSFER: u8 = 41;
-const CREATE_GROUP: u8 = 80;
-const DROP_GROUP: u8 = 81;
+// Operations 80 and 81 are retired.
 const GROUPS: u8 = 82;
 const PLACE_GROUP: u8 = 83;
 const TRIM: u8 = 90;
@@ -158,22 +157,6 @@ pub enum Request {
         /// The node-side timeout.
         timeout_ms: u32,
     },
-    /// Create a group. Send it to the leader of the group's catalog.
-    CreateGroup {
-        /// The group id.
-        group: GroupId,
-        /// The phase 2 quorum; 0 means a majority.
-        phase_2: u16,
-        /// The node-side timeout.
-        wait_ms: u32,
-    },
-    /// Drop a dynamic group. Send it to the leader of the group's catalog.
-    DropGroup {
-        /// The group id.
-        group: GroupId,
-        /// The node-side timeout.
-        wait_ms: u32,
-    },
     /// Migrate a group to another shard on every node. Send it to the leader of the group's catalog.
     PlaceGroup {
         /// The group id.
@@ -230,8 +213,7 @@ impl Request {
             Self::ReadPoint { group, .. } | Self::Transfer { group, .. } | Self::Trim { group, .. } => *group,
             Self::Membership { group } | Self::ChangeMembership { group, .. } => *group,
             Self::OpenSession { group } | Self::CloseSession { group, .. } => *group,
-            Self::CreateGroup { group, .. } | Self::DropGroup { group, .. } | Self::Groups { group, .. } => *group,
-            Self::PlaceGroup { group, .. } => *group,
+            Self::Groups { group, .. } | Self::PlaceGroup { group, .. } => *group,
             Self::Introduce { group, .. } | Self::Introductions { group } => *group,
         }
     }
@@ -246,9 +228,7 @@ impl Request {
             Self::Groups { .. } => GROUPS,
             Self::Introductions { .. } => REGISTRATIONS,
             Self::Introduce { .. } => INTRODUCE,
-            Self::CreateGroup { .. } => CREATE_GROUP,
             Self::PlaceGroup { .. } => PLACE_GROUP,
-            Self::DropGroup { .. } => DROP_GROUP,
             Self::Membership { .. } => MEMBERSHIP,
             Self::ChangeMembership { change, .. } => match change {
                 MembershipChange::Add(_) => ADD_VOTER,
@@ -291,13 +271,9 @@ impl Request {
             Self::Info { behind, .. } | Self::Groups { behind, .. } => put(&mut out, &U64::new(behind)),
             Self::Introductions { .. } | Self::Membership { .. } | Self::OpenSession { .. } => {}
             Self::Introduce { member, witness, .. } => put(&mut out, &encode_node(member, witness)),
-            Self::CreateGroup { phase_2, wait_ms, .. } => {
-                put(&mut out, &CreateGroupLayout { wait_ms: wait_ms.into(), phase_2: phase_2.into() });
-            }
             Self::PlaceGroup { shard, wait_ms, .. } => {
                 put(&mut out, &PlaceGroupLayout { wait_ms: wait_ms.into(), shard: shard.into() });
             }
-            Self::DropGroup { wait_ms, .. } => put(&mut out, &U32::new(wait_ms)),
             Self::ChangeMembership { version, change, wait_ms, .. } => {
                 let operand = match change {
                     MembershipChange::Add(node)
@@ -398,17 +374,9 @@ impl Request {
                 let (member, witness) = decode_node(node).map_err(|Malformed(text)| MalformedRequest(text))?;
                 Ok(Self::Introduce { group, member, witness })
             }
-            CREATE_GROUP => {
-                let command: &CreateGroupLayout = exactly(rest, "the length of a group command")?;
-                Ok(Self::CreateGroup { group, phase_2: command.phase_2.get(), wait_ms: command.wait_ms.get() })
-            }
             PLACE_GROUP => {
                 let command: &PlaceGroupLayout = exactly(rest, "the length of a group command")?;
                 Ok(Self::PlaceGroup { group, shard: command.shard.get(), wait_ms: command.wait_ms.get() })
-            }
-            DROP_GROUP => {
-                let wait_ms = exactly::<U32>(rest, "the length of a group command")?.get();
-                Ok(Self::DropGroup { group, wait_ms })
             }
             MEMBERSHIP if rest.is_empty() => Ok(Self::Membership { group }),
             operation @ (ADD_VOTER | ADD_WITNESS | REMOVE_VOTER | REPLACE_VOTER | QUORUM) => {
@@ -963,8 +931,6 @@ mod tests {
             Request::ReadPoint { group: 1, consistency: Consistency::AtLeast(9), wait_ms: 5 },
             Request::Transfer { group: 1, to: 2, timeout_ms: 5 },
             Request::Trim { group: 1, before: 7, wait_ms: 5 },
-            Request::CreateGroup { group: 9, phase_2: 2, wait_ms: 5 },
-            Request::DropGroup { group: 9, wait_ms: 5 },
             Request::PlaceGroup { group: 9, shard: 3, wait_ms: 5 },
             Request::Groups { group: SHARDS, behind: 9 },
             Request::Introduce {

@@ -287,7 +287,7 @@ fn writes_go_on_while_the_state_machine_of_the_leader_is_blocked() {
     let cluster = start(3, 1);
     let leader = cluster.leader(1);
     let mut client = Client::new(cluster.configs[0].cluster());
-    let mut is_ready = || client.health(leader.node(), PATIENCE).unwrap().ready == Some(true);
+    let mut is_ready = || client.health(leader.node(), PATIENCE).unwrap().ready;
     wait_until("a ready node", &mut is_ready);
     let _blocked = block(&leader);
     drop(leader.propose(1, b"waits"));

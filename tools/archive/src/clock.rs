@@ -16,7 +16,7 @@ const READING_AGE_MAX: Duration = Duration::from_secs(60);
 /// A node's clock has shown this time between two instants.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading {
-    pub(crate) time: Option<Time>,
+    pub(crate) time: Time,
     pub(crate) asked: Instant,
     pub(crate) received: Instant,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Clocks(BTreeMap<NodeId, Reading>);
 /// How far other clocks support a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Support {
-    /// No node reports its clock.
+    /// No node's clock has been read lately.
     Alone,
     Majority,
     Disputed,
@@ -55,9 +55,9 @@ impl Clocks {
         let recent = self.0.values().filter(|reading| at - reading.asked < READING_AGE_MAX);
         let nearest = |&Reading { time, asked, received }| {
             let rounding = Duration::from_millis(2);
-            Some(own.clamp(time?.plus(at - received), time?.plus(at - asked + rounding)))
+            own.clamp(time.plus(at - received), time.plus(at - asked + rounding))
         };
-        let mut times = Vec::from_iter(recent.filter_map(nearest).chain([own]));
+        let mut times = Vec::from_iter(recent.map(nearest).chain([own]));
         times.sort_unstable();
         let time = times[times.len() / 2];
         let agreeing = times.iter().filter(|other| (time.minus(TOLERANCE)..=time.plus(TOLERANCE)).contains(other));
@@ -103,7 +103,7 @@ mod tests {
             (5, &[], 5, Support::Alone),
         ] {
             let at = Instant::now();
-            let readings = nodes.iter().map(|day| Reading { time: Some(Time(day * DAY)), asked: at, received: at });
+            let readings = nodes.iter().map(|day| Reading { time: Time(day * DAY), asked: at, received: at });
             let now = Clocks((1..).zip(readings).collect()).now(Time(own * DAY));
             assert_eq!((now.time.0 / DAY, now.support), (day, support));
             assert_eq!(now.following(Time(20 * DAY)).0 / DAY, if support == Support::Majority { day } else { 20 });

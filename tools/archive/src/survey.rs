@@ -174,5 +174,5 @@ fn ask(client: &mut Client, node: NodeId) -> std::result::Result<(Vec<NodeId>, V
 
 fn read_clock(client: &mut Client, node: NodeId) -> Option<Reading> {
     let asked = Instant::now();
-    Some(Reading { time: client.health(node, TIMEOUT).ok()?.clock_ms.map(Time), asked, received: Instant::now() })
+    Some(Reading { time: Time(client.health(node, TIMEOUT).ok()?.clock_ms), asked, received: Instant::now() })
 }

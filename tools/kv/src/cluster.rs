@@ -5,7 +5,6 @@
 //! | `open`, `topology`, `peers` | the number of groups, their locations, and the heartbeats that report them |
 //! | `write`, `read`, `batcher` | writes and reads, for local and remote groups |
 //! | `requests` | RPCs between nodes, outside the log |
-//! | `legacy` | compatibility with nodes of release 3b0b169 during a rolling upgrade |
 //! | `coordinator`, `transaction` | cross-group transactions |
 //! | `runner`, `script_queues`, `holds` | script execution, from snapshot to commit |
 //! | `blocking`, `channels`, `backup` | blocking pops, pub/sub, consistent backups |
@@ -21,7 +20,6 @@ pub(crate) mod channels;
 pub(crate) mod clock;
 pub(crate) mod coordinator;
 mod holds;
-pub(crate) mod legacy;
 mod maintenance;
 mod open;
 mod peers;
@@ -56,7 +54,6 @@ use channels::Channels;
 use clock::Clock;
 use clock::keeper::Keeper;
 use holds::Holds;
-use legacy::Legacy;
 use runtime::RuntimeHandle;
 use script_queues::ScriptQueues;
 use topology::Topology;
@@ -90,7 +87,6 @@ pub(crate) struct Cluster {
     holds: Holds,
     script_queues: ScriptQueues,
     dumps: Dumps,
-    legacy: Legacy,
 }
 
 /// The background threads of a [`Cluster`]. Dropping this stops and joins them.
@@ -144,7 +140,6 @@ impl Cluster {
             holds: Holds::default(),
             script_queues: ScriptQueues::default(),
             dumps: Dumps::default(),
-            legacy: Legacy::new(nodes),
         });
         requests::serve(&cluster);
         let mut threads = Threads { cluster: Arc::clone(&cluster), handles: Vec::new() };

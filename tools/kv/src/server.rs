@@ -64,8 +64,7 @@ const TOO_MANY_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
 pub struct Settings {
     /// The address on which this node listens for clients.
     pub listen: SocketAddr,
-    /// The client address of each node. A peer's entry is used until the peer reports its own address. During an
-    /// upgrade, all nodes of release 3b0b169 must be listed.
+    /// The client address of each node. A peer's entry is used until the peer reports its own address.
     pub nodes: BTreeMap<NodeId, SocketAddr>,
     /// Keys are sharded over groups `1..=groups`. The servers create any groups that the nodes' configs lack. Applies
     /// only to a new store: the number is then fixed in the log, and all servers use that.

@@ -113,10 +113,9 @@ impl Log {
         Some((holders[0], before))
     }
 
-    /// Whether the group has a state machine. With nodes of earlier releases, a checkpoint is the only evidence.
+    /// Whether the group has a state machine. A checkpoint shows that even if the nodes no longer respond.
     pub(crate) fn has_machine(&mut self) -> bool {
-        self.has_checkpoint
-            || self.logs().into_iter().any(|(_, log)| log.is_ok_and(|log| log.has_machine == Some(true)))
+        self.has_checkpoint || self.logs().into_iter().any(|(_, log)| log.is_ok_and(|log| log.has_machine))
     }
 
     /// The commit index, from a quorum read; 0 if the log is empty.

@@ -68,11 +68,6 @@ impl Preservation {
                  appended; run `synod group keep --group {group} until_trimmed` first, or accept the loss with --window"
             ))
         };
-        if let Some(older) =
-            logs.iter().find_map(|(_, log)| log.as_ref().err().filter(|error| error.is_older_release()))
-        {
-            return Err(refused(older));
-        }
         check_complete(log, &logs, is_window(&logs))?;
         // A node that is down may default to `window` retention, but that alone is no reason to fail.
         let changed = log.client.set_retention(group, Retention::UntilTrimmed);

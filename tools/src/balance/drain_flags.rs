@@ -36,18 +36,13 @@ impl DrainFlags {
     ) -> Result<(), ClientError> {
         let is_change = before.node(node).is_some_and(|entry| entry.drained != drained);
         for directory in 0..planned.directories {
-            let plain = PlacementCommand::Drain { directory, node, drained };
-            let mut order = match directory == 0 && drained {
+            let order = match directory == 0 && drained {
                 true => PlacementCommand::DrainBeside { directory, node, drained: drained_nodes(planned) },
-                false => plain.clone(),
+                false => PlacementCommand::Drain { directory, node, drained },
             };
             let mut may_be_set = false;
             let outcome = retry_unknown(timeout, None, || {
-                let mut outcome = client.place_replicas(&order);
-                if outcome.as_ref().is_err_and(ClientError::is_older_release) && order != plain {
-                    order = plain.clone();
-                    outcome = client.place_replicas(&order);
-                }
+                let outcome = client.place_replicas(&order);
                 may_be_set |= outcome.as_ref().err().is_none_or(may_have_taken_effect);
                 outcome
             });

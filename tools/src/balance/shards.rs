@@ -51,7 +51,7 @@ pub(super) fn spread(
         }
         if !args.dry_run {
             match retry_unknown(args.timeout(), None, || client.migrate_group(group, shard)) {
-                // The nodes are balanced, and a cluster that is being upgraded or is full can do no more.
+                // The nodes are balanced, and a cluster that is full can do no more.
                 Err(ClientError::Failed(why)) => {
                     complain(format_args!("the remaining groups stay on their shards: {why}"));
                     break;

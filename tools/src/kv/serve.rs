@@ -29,8 +29,7 @@ Examples:
     --listen 0.0.0.0:6379 --users users \\
     --tls-certificate db-1.pem --tls-key db-1.key
 
-Nodes exchange their client addresses, so each needs only its own --client. Nodes of release 3b0b169 do not: pass a \
---client for each of those too.
+Nodes exchange their client addresses, so each needs only its own --client.
 
 The users file and the certificates are reloaded within a second of a change.";
 

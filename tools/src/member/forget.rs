@@ -16,8 +16,7 @@ Examples:
   synod member forget --cluster demo/cluster.toml --node 4
 
 First remove the node's votes and replicas, with `synod member remove` for each group and catalog, or with `synod \
-balance --drain`. Until then the command fails, and lists the remaining ones. Every group must have a leader, and all \
-running nodes must run this release.
+balance --drain`. Until then the command fails, and lists the remaining ones. Every group must have a leader.
 
 Afterwards no node connects to the forgotten node, accepts its connections or certificate, or reports it as missing, \
 even if a config still lists it. Nodes that are down are notified later. The forgotten node may be up or down.

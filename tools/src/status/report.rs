@@ -27,7 +27,7 @@ const LAG_GRACE: Duration = Duration::from_secs(1);
 pub(super) struct Report {
     pub(super) survey: Survey,
     pub(super) logs: Logs,
-    /// Each node's health. Nodes of an older release do not report it.
+    /// The health of each node that has reported it.
     pub(super) health: BTreeMap<NodeId, NodeHealth>,
     pub(super) verdict: Verdict,
     /// This and `failure` are both empty only if any one node can be stopped and all nodes except witnesses are ready.
@@ -87,12 +87,10 @@ impl Report {
                     problems.extend(reported.problems.iter().map(|problem| format!("node {node}: {problem}")));
                     health.insert(node, reported);
                 }
-                Err(error) if error.is_older_release() => {}
                 Err(error) => problems.push(format!("node {node} does not report its health: {error}")),
             }
         }
-        let advises = |node| health.get(&node).is_some_and(|of| !matches!(&*of.version, "0.1.0" | "0.1.1"));
-        problems.extend(out_of_space_messages(&logs, advises));
+        problems.extend(out_of_space_messages(&logs));
         let is_witness = |node, group| survey.group(node, group).is_some_and(|info| info.witness);
         problems.extend(sole_copy_messages(&logs, is_witness));
         problems.extend(disconnected_pairs(&peers));
@@ -113,7 +111,7 @@ impl Report {
                 survey.answers().any(|up| up.node == node && up.groups.iter().any(|info| info.witness))
                     || survey.layout.node(node).is_some_and(|layout| layout.witness)
             };
-            let unready = health.iter().filter(|(node, health)| health.ready == Some(false) && !is_witness(**node));
+            let unready = health.iter().filter(|(node, health)| !health.ready && !is_witness(**node));
             problems.extend(
                 unready.map(|(node, _)| format!("node {node} is not ready for clients: its status page says why")),
             );

@@ -1,4 +1,4 @@
-//! Collects the inputs of the [health check](super::verdict). Nodes of earlier releases report only some of them.
+//! Collects the inputs of the [health check](super::verdict).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ pub(super) struct Snapshot {
 impl Snapshot {
     pub(super) fn take(clients: &mut Clients, cluster: &Cluster) -> Self {
         let survey = Survey::take(clients, cluster);
-        // A node of Synod's first release reports no layout, and cannot change its shard count.
+        // The layout is empty if no node has reported it.
         let directory_count =
             Some(survey.layout.directories).filter(|count| *count > 0).unwrap_or(cluster.shards as u64);
         let mut snapshot = Self { survey, directory_count, ..Self::default() };
@@ -59,7 +59,7 @@ impl Snapshot {
         let up = self.survey.nodes[skipped..].iter().filter(|(_, answer)| answer.is_ok());
         let parts = clients.ask(up.map(|(node, _)| *node), |client, node| {
             let mut part = Self { directory_count: self.directory_count, ..Self::default() };
-            part.silent = part.query_node(client, node).is_err_and(|error| !error.is_older_release()).then_some(node);
+            part.silent = part.query_node(client, node).is_err().then_some(node);
             part
         });
         for (_, part) in parts {
@@ -71,7 +71,6 @@ impl Snapshot {
         }
     }
 
-    /// Requests that Synod's first release does not support come last, so that their failure loses nothing else.
     fn query_node(&mut self, client: &mut Client, node: NodeId) -> Result<(), ClientError> {
         let catalogs = Vec::from_iter((0..self.directory_count).map(catalog_group));
         let groups = client.info_of_groups(node, &catalogs, TIMEOUT)?;
@@ -81,21 +80,11 @@ impl Snapshot {
         logs.extend(client.logs_of_groups(node, &catalogs, TIMEOUT)?);
         self.logs.extend(logs.into_iter().map(
             |LogInfo {
-                 group,
-                 first_index,
-                 keep,
-                 bytes,
-                 refuses,
-                 health,
-                 writer_epoch,
-                 is_sealed,
-                 backup,
-                 sole_copy,
-                 ..
+                 group, first_index, keep, refuses, health, writer_epoch, is_sealed, backup, sole_copy, ..
              }| {
                 (
                     (node, group),
-                    LogStatus { first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, backup, sole_copy },
+                    LogStatus { first_index, keep, refuses, health, writer_epoch, is_sealed, backup, sole_copy },
                 )
             },
         ));
@@ -111,8 +100,7 @@ impl Snapshot {
                 survey.replicas(group).filter(|(_, info)| info.votes && info.configuration == newest.configuration);
             // The phase 1 and phase 2 quorums overlap, so together they exceed the number of voters.
             let at_most = (newest.phase_1 + newest.phase_2).saturating_sub(1) as usize;
-            let voters =
-                self.logs.get(&(node, group)).and_then(|log| log.health).map_or(at_most, |health| health.voters);
+            let voters = self.logs.get(&(node, group)).map_or(at_most, |log| log.health.voters);
             (survey.layout.group(group).is_none() && voting.count() < voters).then_some((group, node))
         };
         for (group, node) in self.groups_and_catalogs(cluster).filter_map(is_unclear).collect::<Vec<_>>() {

@@ -153,7 +153,7 @@ fn voters(snapshot: &Snapshot, survey: &Survey, leader: &GroupInfoV1) -> Result<
 
 fn check_replica(snapshot: &Snapshot, node: NodeId, info: &GroupInfoV1, voters: &[NodeId]) -> Result<(), Obstacle> {
     let (group, log) = (info.group, snapshot.logs.get(&(node, info.group)));
-    let health = log.and_then(|log| log.health).unwrap_or_default();
+    let health = log.map(|log| log.health).unwrap_or_default();
     if health.stopping {
         return Err(Obstacle::Stopping(node));
     }
@@ -163,8 +163,8 @@ fn check_replica(snapshot: &Snapshot, node: NodeId, info: &GroupInfoV1, voters: 
     if !voters.contains(&node) {
         return Ok(());
     }
-    // Any voter may be the next leader. A node of Synod's first release reports only its log's size.
-    if log.map_or(info.log_bytes >= info.log_bytes_max, |log| log.refuses.is_some()) {
+    // Any voter may be the next leader.
+    if log.is_some_and(|log| log.refuses.is_some()) {
         return Err(Obstacle::NoRoom(node, group));
     }
     let mut peers = snapshot.peers.get(&node).into_iter().flatten().filter(|peer| voters.contains(&peer.node));

@@ -229,38 +229,6 @@ fn a_store_refuses_a_plain_port_beside_tls() {
         .wait_stderr("[tls] does not cover");
 }
 
-/// The replicas of the older release get only writes, whoever leads.
-#[test]
-#[ignore = "needs the earlier releases"]
-fn scripts_and_expiry_work_beside_released_nodes() {
-    let released = crate::released::releases().second;
-    let (cluster, addresses) = (TestCluster::unpack_stopped("store-3b0b169.tar.xz"), free_addresses(3));
-    let start = |(program, node): (&Path, u64)| {
-        let clients = addresses.iter().zip(1..).map(|(address, node)| format!("--client={node}={address}"));
-        let file = cluster.config_file(node);
-        let command = ["kv", "serve", "--forward", "--config", arg(&file)].map(String::from);
-        Running::start_as(program, &command.into_iter().chain(clients).collect::<Vec<_>>())
-    };
-    let _nodes = [(Path::new(SYNOD), 1), (&released, 2), (&released, 3)].map(start);
-    cluster.wait_whole();
-    let mut nodes: Vec<redis::Connection> = addresses.iter().copied().map(connect).collect();
-    let script = "local t,s={},0 for i=1,200 do local k={} t[k]=1 t[k]=nil t[i*2]=1 t[i]=1 s=s+#t end \
-                  s = s .. redis.call('time')[2] redis.call('set', KEYS[1], s) redis.call('set', KEYS[2], s, 'px', 50) return s";
-    // In each of the three groups.
-    for key in ["a", "b", "c"] {
-        let short = format!("{{{key}}}short");
-        let run = redis::cmd("eval").arg(script).arg(2).arg(key).arg(&short).clone();
-        let value: String = wait_for("the script", || run.query(&mut nodes[0]).ok());
-        let crash =
-            redis::cmd("eval").arg("return {unpack({1,2,3}, 0, 2147483647)}").arg(1).arg(key).exec(&mut nodes[0]);
-        assert!(crash.unwrap_err().to_string().contains("too many results"));
-        for node in &mut nodes {
-            assert_eq!(wait_for("the value", || redis::cmd("get").arg(key).query::<String>(node).ok()), value);
-            wait_for("the expiry", || (redis::cmd("exists").arg(&short).query(node) == Ok(0)).then_some(()));
-        }
-    }
-}
-
 #[test]
 fn locks_and_piped_backups_work_where_the_announced_addresses_do_not() {
     let cluster = TestCluster::prepare(1, 1, 1, |_| ());

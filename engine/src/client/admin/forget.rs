@@ -35,8 +35,8 @@ impl Client {
     /// are down or have not persisted the removal yet; they learn of it from the others.
     ///
     /// # Errors
-    /// If the node still has a vote or a replica, a group has no leader to confirm that it has none, or a node runs an
-    /// older release. Nothing has changed then, unless the [outcome is unknown](ClientError::is_outcome_unknown).
+    /// If the node still has a vote or a replica, or a group has no leader to confirm that it has none. Nothing has
+    /// changed then, unless the [outcome is unknown](ClientError::is_outcome_unknown).
     #[doc(alias("remove_node", "decommission"))]
     pub fn forget(&mut self, node: NodeId) -> Result<Vec<NodeId>, ClientError> {
         let call = self.begin_call(self.timeout);
@@ -67,7 +67,7 @@ impl Client {
     /// Lists the [permanently removed](Client::forget) nodes that `node` knows, sorted by id.
     ///
     /// # Errors
-    /// If the node does not respond, or runs an older release.
+    /// If the node does not respond.
     pub fn forgotten(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<NodeId>, ClientError> {
         match self.admin(node, SHARDS, AdminRequest::Forgotten, timeout)? {
             AdminReply::Nodes(nodes) => Ok(nodes),

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ use super::window::{self, Window};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, CLIENT_BODY_BYTES_MAX, CLIENT_OUTBOX_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::client::connector::refusal_in;
-use crate::client::error::{lost, older_release};
+use crate::client::error::lost;
 use crate::client::flow::SILENCE;
 use crate::client::retry::GRACE;
 use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
@@ -32,9 +32,7 @@ use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::Member;
 use crate::protocol::bundles::split_tag;
 use crate::protocol::message::Response;
-use crate::protocol::submissions::{
-    KNOWS_QUERIES, KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms, fragments,
-};
+use crate::protocol::submissions::{RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, TERMS_GROUP, Terms, fragments};
 use crate::protocol::v1::{ReplyV1, Request};
 
 /// The limit on the expected bytes of outstanding responses.
@@ -53,8 +51,7 @@ const LOADED_INTERVALS_MAX: usize = 24;
 /// An idle connection is closed after this many ping intervals.
 const IDLE_INTERVALS_MAX: usize = 240;
 
-/// Submissions use separate connections, so that they do not queue behind long reads, and reads are unaffected when an
-/// older node closes the connection on an unknown request.
+/// Submissions use separate connections, so that they do not queue behind long reads.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
     Reads,
@@ -84,7 +81,6 @@ pub(super) struct Connection {
     requests: mpsc::UnboundedSender<Outgoing>,
     responses: Arc<Semaphore>,
     pub(super) window: Arc<Window>,
-    knows_queries: Arc<OnceLock<bool>>,
     is_silent: watch::Receiver<bool>,
     state: watch::Receiver<State>,
 }
@@ -134,15 +130,7 @@ impl Connection {
             };
             callers.fail(error).await;
         });
-        Self {
-            member,
-            requests,
-            window,
-            knows_queries: Arc::default(),
-            is_silent,
-            responses: Arc::new(Semaphore::new(RESPONSES_BYTES_MAX)),
-            state,
-        }
+        Self { member, requests, window, is_silent, responses: Arc::new(Semaphore::new(RESPONSES_BYTES_MAX)), state }
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
@@ -196,19 +184,6 @@ impl Connection {
     pub(super) fn terms(&self) -> Result<Terms, CallError> {
         let State::Open(Some((terms, received_ns))) = *self.state.borrow() else { return Err(self.failure()) };
         Ok(Terms { clock_ns: terms.clock_ns.saturating_add(now_ns() - received_ns), ..terms })
-    }
-
-    /// Whether the node accepts queries and bundles. An older node would close the connection on one, and fail the other
-    /// calls there.
-    pub(super) async fn knows_queries(&self) -> Result<bool, CallError> {
-        if let Some(knows) = self.knows_queries.get() {
-            return Ok(*knows);
-        }
-        let request = SubmitRequest::Terms { group: KNOWS_QUERIES }.encode();
-        let response = self.send(self.reserve(0, 0).await?, request, Duration::ZERO).await?;
-        // An older node may also refuse the request, for which it wants the role `write`.
-        let knows = matches!(response, Response::Submit(SubmitResponse::Terms(Terms { knows_uids: true, .. })));
-        Ok(*self.knows_queries.get_or_init(|| knows))
     }
 
     /// Sends a request at once; `wait` is its node-side timeout.
@@ -265,10 +240,6 @@ impl Connection {
 
     pub(super) fn no_answer(&self) -> CallError {
         lost(self.member, "does not answer").into()
-    }
-
-    pub(super) fn older_release(&self) -> CallError {
-        older_release(self.member.node).into()
     }
 
     fn failure(&self) -> CallError {
@@ -363,8 +334,8 @@ impl<'a> Task<'a> {
                 callers.state.send_replace(State::Open(None));
                 Request::Info { group, behind: 0 }.encode()
             }
-            // Open only after the first pong, so that no submission is in flight if an older node disconnects.
-            Purpose::Submissions => SubmitRequest::Terms { group: KNOWS_UIDS }.encode(),
+            // Open only after the first pong, which has the terms.
+            Purpose::Submissions => SubmitRequest::Terms { group: TERMS_GROUP }.encode(),
         };
         let mut ticks = tokio::time::interval(PING_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -502,7 +473,6 @@ impl<'a> Task<'a> {
             Response::Submit(SubmitResponse::Terms(terms)) => {
                 self.callers.state.send_replace(State::Open(Some((*terms, now_ns()))));
             }
-            _ if response.is_from_older_release() => return Err(older_release(self.member.node).into()),
             Response::V1(ReplyV1::Failed { text }) => return Err(CallError::reported(self.member.node, text)),
             _ => return Err(CallError::unexpected(self.member.node, response)),
         }

@@ -15,7 +15,7 @@ use super::waiter::Lost;
 use crate::api::batch::Entries;
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::log::LogError;
-use crate::api::outcome::{GroupId, NodeId};
+use crate::api::outcome::GroupId;
 use crate::client::ErrorKind;
 use crate::client::budget::Budget;
 use crate::client::flow::PROBE_INTERVAL;
@@ -66,14 +66,8 @@ impl ClientLink {
         turn: Option<MutexGuard<'_, ()>>,
         outcome: &mut Option<LogOutcome>,
     ) -> Result<LogOutcome, CallError> {
-        if matches!(call.operation, Operation::Query(_)) && !to.knows_queries().await? {
-            return Err(to.older_release());
-        }
         let reservation =
             self.under_backpressure(to, to.reserve(entries.body_bytes(), response_bytes(call.operation))).await?;
-        if !call.operation.only_reads() && !to.terms()?.knows_uids {
-            return Err(to.older_release());
-        }
         let response =
             to.send(reservation, encode_log_call(self.group, &call, entries), Duration::from_nanos(call.wait_ns()));
         *outcome = Some(LogOutcome::Unknown);
@@ -110,7 +104,7 @@ impl Link for ClientLink {
             let mut outcome = None;
             let attempt = async |to: Connection| {
                 let ended = self.attempt(&to, call, &entries, turn, &mut outcome).await;
-                match outcome.insert(ended.unwrap_or_else(|error| without_effect(to.member.node, &error))) {
+                match outcome.insert(ended.unwrap_or_else(|error| without_effect(&error))) {
                     // Only backpressure names a delay, and another node would not help against it.
                     LogOutcome::NotLeader(_) | LogOutcome::Unknown | LogOutcome::Retry { after_ms: 0, .. } => {
                         Err(Failure::transient(CallError::timed_out(self.group)))
@@ -120,7 +114,11 @@ impl Link for ClientLink {
             };
             match (self.router.attempt(self.group, purpose, attempt).await, outcome) {
                 (Err(Failure::Transient(error, _)), None) => LogOutcome::retry(error),
-                (Err(Failure::Final(error)), None) => without_effect(0, &error),
+                // The lookup has found that of every node.
+                (Err(Failure::Final(error)), None) if error.kind() == ErrorKind::NeedsUpgrade => {
+                    LogOutcome::Rejected(LogError::NeedsUpgrade(self.router.nodes()[0]))
+                }
+                (Err(Failure::Final(error)), None) => without_effect(&error),
                 (_, outcome) => outcome.expect("an attempt that ends has an outcome"),
             }
         })
@@ -137,11 +135,10 @@ fn response_bytes(operation: Operation) -> usize {
     }
 }
 
-fn without_effect(node: NodeId, error: &CallError) -> LogOutcome {
+fn without_effect(error: &CallError) -> LogOutcome {
     match error.kind() {
         ErrorKind::NotFound => LogOutcome::Rejected(LogError::NotFound),
         ErrorKind::Denied => LogOutcome::Rejected(LogError::Denied(error.to_string())),
-        ErrorKind::NeedsUpgrade => LogOutcome::Rejected(LogError::NeedsUpgrade(node)),
         _ => LogOutcome::retry(error),
     }
 }

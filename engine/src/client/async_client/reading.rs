@@ -1,4 +1,4 @@
-//! Reads and subscriptions. They work with every release.
+//! Reads and subscriptions.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -76,8 +76,6 @@ enum Incarnation {
     Unbound,
     /// The group's uid, and the connection that confirmed it last.
     Bound(u128, Option<Connection>),
-    /// Synod's first release reports no uids.
-    Unreported,
 }
 
 impl Cursor {
@@ -201,7 +199,6 @@ impl Cursor {
         let group = self.group;
         let incarnation = lock(&self.incarnation).clone();
         let (bound, before) = match incarnation {
-            Incarnation::Unreported => return entries(&connection, group, self.next_index).await,
             Incarnation::Unbound => (None, self.uid_at(&connection, None).await?),
             Incarnation::Bound(uid, Some(last)) if last.is_same(&connection) => (Some(uid), uid),
             Incarnation::Bound(uid, _) => (Some(uid), self.uid_at(&connection, Some(uid)).await?),
@@ -225,7 +222,6 @@ impl Cursor {
     ) -> Attempted<CommittedEntries> {
         let incarnation = lock(&self.incarnation).clone();
         let bound = match incarnation {
-            Incarnation::Unreported => return read.await,
             Incarnation::Unbound => None,
             Incarnation::Bound(uid, _) => Some(uid),
         };
@@ -242,12 +238,7 @@ impl Cursor {
         let found = match connection.query(uid_request(self.group).encode(), 0, Duration::ZERO).await {
             Ok(Response::Log(LogReply::Logs { logs })) => logs.first().copied(),
             Ok(response) => return Err(Failure::transient(connection.unexpected(&response))),
-            Err(error) => {
-                if error.kind() == ErrorKind::NeedsUpgrade {
-                    *lock(&self.incarnation) = Incarnation::Unreported;
-                }
-                return Err(Failure::transient(error));
-            }
+            Err(error) => return Err(Failure::transient(error)),
         };
         check_uid(self.group, bound, found.map(|log| log.uid)).map_err(CallError::from)?;
         found.ok_or_else(|| Failure::transient(CallError::no_group(self.group)))

@@ -153,7 +153,7 @@ impl Request {
         clearance: &Clearance,
         bodies: &mut Bodies,
     ) -> Option<Attempt> {
-        let Clearance { terms: Terms { clock_ns, repeat_ns, knows_uids }, now_ns, transit, .. } = *clearance;
+        let Clearance { terms: Terms { clock_ns, repeat_ns }, now_ns, transit, .. } = *clearance;
         self.expire(group, now_ns)?;
         self.shed_late_calls(clearance);
         // With an earlier deadline, one call's timeout would put the others in doubt, or cost them their responses.
@@ -167,10 +167,6 @@ impl Request {
             [call] => Cow::Borrowed(&call.entries),
             calls => Cow::Owned(merge(calls)),
         };
-        if entries.is_large() && !knows_uids {
-            self.fail(&clearance.connection.older_release());
-            return None;
-        }
         let wait = Duration::from_nanos(window_ns.min(deadline_ns - now_ns))
             .min(ATTEMPT_TIMEOUT + entries.transfer_time().max(transit));
         let attempt = Attempt { sent_ns: now_ns, wait, follows_doubt: self.is_in_doubt() };

@@ -66,8 +66,6 @@ enum View {
     Elsewhere(Vec<NodeId>),
     /// The node knows no such group. Only the catalog's leader is certain to know a new group.
     Missing { catalog_leader: Option<NodeId> },
-    /// The node knows no such group, and runs Synod's first release, in which every node has every group.
-    MissingInFirstRelease,
 }
 
 impl Router {
@@ -190,7 +188,6 @@ impl Router {
         let mut queried = Vec::new();
         let mut found = Vec::new();
         let mut holders = Vec::new();
-        let mut missing = 0;
         let mut errors = Vec::new();
         while let Some(node) = queue.pop_front() {
             let is_needless = !found.is_empty() && !self.is_usable(node, group);
@@ -233,12 +230,11 @@ impl Router {
                         queue.push_front(leader);
                     }
                 }
-                Ok(View::MissingInFirstRelease) => missing += 1,
                 Err(error) => errors.push(error),
             }
         }
         if found.is_empty() {
-            return Err(failure_of_lookup(group, missing, errors));
+            return Err(failure_of_lookup(group, errors));
         }
         let others = if holders.is_empty() { known } else { holders };
         let is_untried =
@@ -297,7 +293,6 @@ impl Router {
         let named = match &view {
             View::Replica { leader } | View::Missing { catalog_leader: leader } => leader.as_slice(),
             View::Elsewhere(nodes) => nodes,
-            View::MissingInFirstRelease => &[],
         };
         self.learn_addresses(&connection, named).await;
         Ok(view)
@@ -335,11 +330,7 @@ async fn layout_known_to(connection: &Connection, group: GroupId) -> Result<Layo
 }
 
 async fn view_without_replica(connection: &Connection, group: GroupId) -> Result<View, CallError> {
-    let layout = match layout_known_to(connection, group).await {
-        Ok(layout) => layout,
-        Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::MissingInFirstRelease),
-        Err(error) => return Err(error),
-    };
+    let layout = layout_known_to(connection, group).await?;
     // The archiver reads a group until its drop is complete.
     if let Some(placed) = layout.group(group)
         && (!placed.is_dropped() || placed.moving)
@@ -350,14 +341,12 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
     Ok(View::Missing { catalog_leader: leader_known_to(connection, directory).await?.flatten() })
 }
 
-/// The error when no node could locate the group: `missing` nodes of the first release do not know it. The
-/// others failed, or do not know it but may lag behind the catalog's leader.
-fn failure_of_lookup(group: GroupId, missing: usize, mut errors: Vec<CallError>) -> Failure<CallError> {
-    let is_denied = missing == 0 && errors.iter().all(|error| error.kind() == ErrorKind::Denied);
+/// The error when no node could locate the group. Each has failed, or does not know the group but may lag behind the
+/// catalog's leader.
+fn failure_of_lookup(group: GroupId, mut errors: Vec<CallError>) -> Failure<CallError> {
+    let are_all = |kind| errors.iter().all(|error| error.kind() == kind);
+    let is_final = are_all(ErrorKind::Denied) || are_all(ErrorKind::NeedsUpgrade);
     errors.sort_by_key(|error| error.kind() == ErrorKind::NotFound);
-    match errors.pop() {
-        Some(error) if is_denied => error.into(),
-        Some(error) if missing <= errors.len() + 1 => Failure::transient(error),
-        _ => CallError::no_group(group).into(),
-    }
+    let error = errors.pop().unwrap_or_else(|| CallError::no_group(group));
+    if is_final { error.into() } else { Failure::transient(error) }
 }

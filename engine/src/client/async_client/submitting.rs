@@ -204,15 +204,11 @@ impl Task {
             count += 1;
         }
         let requests = Vec::from_iter(self.ready.drain(..count));
-        let has_bundle = requests.iter().any(Request::is_bundle);
-        let clearance = Clearance::obtain(Arc::clone(&self.router), self.group, load, self.uid, has_bundle).boxed();
+        let clearance = Clearance::obtain(Arc::clone(&self.router), self.group, load, self.uid).boxed();
         Some(Boarding { requests, clearance })
     }
 
-    fn send_cleared(&mut self, mut requests: Vec<Request>, clearance: Clearance) {
-        if !clearance.takes_bundles && requests.iter().any(Request::is_bundle) {
-            requests = requests.into_iter().flat_map(Request::unbundle).collect();
-        }
+    fn send_cleared(&mut self, requests: Vec<Request>, clearance: Clearance) {
         if let Some(uid) = clearance.uid
             && !uid.is_cached
         {

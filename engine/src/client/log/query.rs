@@ -6,7 +6,6 @@ use super::Log;
 use crate::api::batch::Entries;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::limits::QUERY_BYTES_MAX;
-use crate::api::log::LogError;
 use crate::api::reads::Consistency;
 use crate::codec::wire::log_calls::{LogOutcome, Operation};
 use crate::codec::wire::queries::QueryFailure;
@@ -23,7 +22,7 @@ impl Log {
         async move {
             match self.retry(Operation::Query(consistency), &entries?, deadline, response_in).await {
                 Ok(response) => Ok(response?),
-                Err(error) => Err(describe(&error)),
+                Err(error) => Err(error.into()),
             }
         }
     }
@@ -42,14 +41,4 @@ fn entries_of(request: &[u8]) -> Result<Arc<Entries>, Error> {
 
 fn response_in(outcome: &LogOutcome) -> Option<Result<Vec<u8>, QueryFailure>> {
     if let LogOutcome::Queried(response) = outcome { Some(response.clone()) } else { None }
-}
-
-fn describe(error: &LogError) -> Error {
-    match error {
-        LogError::NeedsUpgrade(node) => Error::new(
-            ErrorKind::NeedsUpgrade,
-            format_args!("node {node} runs a release that serves no queries from other processes: upgrade it"),
-        ),
-        error => error.clone().into(),
-    }
 }

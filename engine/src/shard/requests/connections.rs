@@ -9,7 +9,7 @@ use crate::codec::wire::CLIENT_REQUEST;
 use crate::protocol::bundles::Bundle;
 use crate::protocol::message::ClientRequest;
 use crate::protocol::streams::StreamRead;
-use crate::protocol::submissions::{KNOWS_QUERIES, KNOWS_UIDS, SubmitRequest, SubmitResponse, Terms};
+use crate::protocol::submissions::{SubmitRequest, SubmitResponse, Terms};
 use crate::protocol::texts::MALFORMED;
 use crate::protocol::v1::{ReplyV1, Request, SHARDS, rejected};
 use crate::shard::Shard;
@@ -50,15 +50,11 @@ impl Shard {
                 self.on_fragment(address, total, offset, &bytes);
             }
             Some(ClientRequest::Submit(SubmitRequest::Bundle(bundle))) => self.on_bundle(address, &bundle),
-            Some(ClientRequest::Submit(SubmitRequest::Terms { group })) => {
+            Some(ClientRequest::Submit(SubmitRequest::Terms { .. })) => {
                 // Retries get half of a request id's lifetime: clocks drift, and an attempt takes time to reach the
                 // leader.
                 let repeat_ns = self.cx.config.request_id_seconds.saturating_mul(500_000_000);
-                let terms = SubmitResponse::Terms(Terms {
-                    clock_ns: self.cx.now_ns,
-                    repeat_ns,
-                    knows_uids: matches!(group, KNOWS_UIDS | KNOWS_QUERIES),
-                });
+                let terms = SubmitResponse::Terms(Terms { clock_ns: self.cx.now_ns, repeat_ns });
                 self.clients.send_reply(address, &terms.encode(), &mut self.cx);
             }
             Some(decoded) => self.route_request(address, decoded, upload),

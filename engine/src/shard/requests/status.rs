@@ -124,9 +124,9 @@ impl Shard {
                 .storage
                 .overload_for(group, self.writes.queued_bytes(), &self.cx)
                 .map(|why| (why, self.storage.full_for_ns(&self.cx) / 1_000_000_000)),
-            has_machine: Some(group.has_machine()),
+            has_machine: group.has_machine(),
             room_bytes: if group.checkpoints.supported { None } else { room_bytes },
-            health: Some(self.replica_health(idx)),
+            health: self.replica_health(idx),
             writer_epoch: group.apply.control().writer_epoch(),
             is_sealed: group.apply.control().is_sealed(),
             backup: group.backup_status(&self.cx),

@@ -80,9 +80,7 @@ impl Shard {
         let named = |number| Target::named(number, self.cx.shards);
         match request {
             ClientRequest::V1(request) => match request {
-                Request::CreateGroup { .. } | Request::DropGroup { .. } | Request::PlaceGroup { .. } => {
-                    Target::Catalog(request.group())
-                }
+                Request::PlaceGroup { .. } => Target::Catalog(request.group()),
                 Request::Groups { .. } | Request::Info { .. } => named(request.group()),
                 _ => Target::Group(request.group()),
             },
@@ -164,11 +162,6 @@ fn translate_v1(
     writes: &Writes,
 ) -> Result<ShardRequest, Rejection> {
     let submitted_ns = cx.now_ns;
-    let change_groups = |change, wait_ms, caller: ClientCaller| ShardRequest::ChangeGroups {
-        change,
-        wait_ns: nanoseconds(wait_ms),
-        reply: caller.reply(),
-    };
     Ok(match request {
         Request::Append { session, entries, .. } => {
             let permit = writes.large_budget().admit(&entries)?;
@@ -222,13 +215,10 @@ fn translate_v1(
         Request::Trim { before, wait_ms, .. } => {
             ShardRequest::Trim { before, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
         }
-        Request::CreateGroup { group, phase_2, wait_ms } => {
-            change_groups(GroupChange::Create(group, phase_2), wait_ms, caller)
-        }
         Request::PlaceGroup { group, shard, wait_ms } => {
-            change_groups(GroupChange::Migrate(group, shard as usize), wait_ms, caller)
+            let change = GroupChange::Migrate(group, shard as usize);
+            ShardRequest::ChangeGroups { change, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
         }
-        Request::DropGroup { group, wait_ms } => change_groups(GroupChange::Drop(group, None), wait_ms, caller),
         Request::Groups { behind, .. } => ShardRequest::Groups { after: Some(behind), reply: caller.reply() },
         Request::Introduce { member, witness, .. } => {
             ShardRequest::Introduce { member, witness, reply: caller.callback() }

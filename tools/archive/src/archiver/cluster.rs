@@ -34,15 +34,11 @@ pub(super) async fn current_archive(client: &AsyncClient, logs: &Logs) -> Result
     Ok(state.claim.or(others.into_iter().find_map(|other| other.ok()?.1.claim)).map(|claim| claim.archive))
 }
 
-/// Returns false if a catalog's leader runs an earlier release.
-async fn claim_catalogs(cluster: &Connector, claim: Option<Claim>) -> Result<bool> {
+async fn claim_catalogs(cluster: &Connector, claim: Option<Claim>) -> Result<()> {
     let mut client = cluster.client();
     client.set_timeout(TIMEOUT);
-    match tokio::task::spawn_blocking(move || client.claim_cluster(claim)).await? {
-        Ok(false) => Err(has_another_archive()),
-        Err(error) if error.is_older_release() => Ok(false),
-        claimed => Ok(claimed?),
-    }
+    let is_claimed = tokio::task::spawn_blocking(move || client.claim_cluster(claim)).await??;
+    if is_claimed { Ok(()) } else { Err(has_another_archive()) }
 }
 
 /// Claims the catalogs once in a run.
@@ -67,8 +63,7 @@ impl ClusterClaim {
     /// The catalogs decide between two new archives. An archive that has groups continues without them.
     pub(super) async fn make(&mut self, claim: Claim, is_new: bool) -> Result<()> {
         let cause = match claim_catalogs(&self.cluster, Some(claim)).await {
-            Ok(true) => None,
-            Ok(false) => Some("a node runs an earlier release".into()),
+            Ok(()) => None,
             Err(error) if is_new || error.kind() != ErrorKind::Cluster => return Err(error),
             Err(error) => Some(error.to_string()),
         };
@@ -88,7 +83,7 @@ impl ClusterClaim {
 pub async fn release(cluster: &Connector) -> Result<usize> {
     let catalogs = claim_catalogs(cluster, None).await;
     let released = for_each_claim(cluster, |source, claim| async move { source.release(claim.archive).await }).await?;
-    catalogs.map(|_| released)
+    catalogs.map(|()| released)
 }
 
 /// Lets the cluster write on while the store is down.

@@ -150,7 +150,7 @@ impl Endpoint {
     pub(super) fn connect_to_store(&self) -> Result<Link, Error> {
         let mut link = self.connect()?;
         if !link.knows(FORWARD)? {
-            return Err(link.error("this is a Redis server, or a store of an earlier release: upgrade it first"));
+            return Err(link.error("this is a Redis server, not a Synod store"));
         }
         link.query::<()>(&redis::cmd(FORWARD)).map(|()| link)
     }

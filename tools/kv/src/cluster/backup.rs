@@ -127,9 +127,7 @@ impl Backup {
             drop(hold);
             cluster.runtime.sleep(4 * time).await;
         }
-        Err(Error::new(
-            "TRYAGAIN the groups do not come to rest: nodes of an earlier release, or programs, keep writing",
-        ))
+        Err(Error::new("TRYAGAIN the groups do not come to rest: programs keep writing to their logs"))
     }
 
     fn keep(&self, keeps: bool) {

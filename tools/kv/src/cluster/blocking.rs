@@ -37,7 +37,7 @@ impl<'a> Blocked<'a> {
         Self { cluster, pop, ticket, keys: cluster.by_group(pop.sources.iter().copied()), is_new: true }
     }
 
-    /// The replicas to register at, leader first. If the leader runs an older release, the next replica has the queue.
+    /// The replicas to register at, leader first.
     fn replicas(&self, group: GroupId) -> Vec<NodeId> {
         let topology = &self.cluster.topology;
         let mut replicas = topology.replicas(group);

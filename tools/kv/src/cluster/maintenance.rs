@@ -177,14 +177,8 @@ impl Maintenance<'_> {
         if ahead_ms <= AHEAD_MS_MAX || !keeper.is_agreed() {
             return;
         }
-        let Some(members) = handle.membership(group) else { return };
-        // A replica of release 3b0b169 would skip the entry and diverge.
-        let mut replicas =
-            members.voters.iter().chain(&members.learners).filter(|node| !members.witnesses.contains(node));
-        if replicas.all(|node| *node == handle.node() || keeper.is_current(*node)) {
-            let ahead = time_text(Duration::from_secs((ahead_ms + 500) / 1000));
-            tracing::warn!(group, ahead, "setting the group's time back: a wrong clock left it ahead");
-            drop(handle.execute(group, &Machine::set_back(clock.now_ms())));
-        }
+        let ahead = time_text(Duration::from_secs((ahead_ms + 500) / 1000));
+        tracing::warn!(group, ahead, "setting the group's time back: a wrong clock left it ahead");
+        drop(handle.execute(group, &Machine::set_back(clock.now_ms())));
     }
 }

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use synod::NodeId;
-use synod::rpc::RpcError;
 
 use super::Cluster;
 use super::clock::keeper::Reading;
@@ -26,14 +25,14 @@ const HEARTBEAT_PERIOD: Duration = Duration::from_millis(400);
 /// The heartbeat period for an unresponsive peer, during startup or until the cluster clock is ready.
 const FIRST_PERIOD: Duration = Duration::from_millis(50);
 /// A slower response gives too imprecise a clock reading.
-pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The response to [`Request::Heartbeat`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Heartbeat {
     /// The responder's system time.
     pub(super) clock_us: u64,
-    /// The newest entry format that the responder can apply.
+    /// The newest entry format that the responder can apply. Release 0.1.3 checks it before it sets a time back.
     pub(super) format: u32,
     pub(super) status: Status,
 }
@@ -80,14 +79,10 @@ async fn send_heartbeats(cluster: Arc<Cluster>, node: NodeId) {
     loop {
         let taken = Instant::now();
         let before_us = monotonic_us();
-        let heartbeat = match requests::call::<Heartbeat>(&cluster, node, &Request::Heartbeat, HEARTBEAT_TIMEOUT).await
-        {
-            Err(RpcError::NeedsUpgrade) => cluster.legacy.heartbeat(node).await,
-            response => response.ok().and_then(Result::ok),
-        };
+        let response = requests::call::<Heartbeat>(&cluster, node, &Request::Heartbeat, HEARTBEAT_TIMEOUT).await;
+        let heartbeat = response.ok().and_then(Result::ok);
         let reading = heartbeat.as_ref().map(|heartbeat| Reading {
             offset_us: heartbeat.clock_us.min(u64::MAX / 4) as i64 - before_us.midpoint(monotonic_us()),
-            format: heartbeat.format,
             taken,
         });
         let is_starting = heartbeat.is_none() && (!cluster.clock.is_ready() || begin.elapsed() < 10 * HEARTBEAT_PERIOD);

@@ -19,7 +19,7 @@ use super::clock::monotonic_ms;
 use super::holds::Holder;
 use super::peers::Heartbeat;
 use super::runtime::until;
-use super::{Cluster, RETRY_PAUSE, TIMEOUT, runner, write};
+use super::{Cluster, RETRY_PAUSE, TIMEOUT, runner};
 use crate::machine::Machine;
 use crate::machine::reads::{self, Reads};
 use crate::machine::two_phase::TransactionId;
@@ -58,7 +58,7 @@ pub(super) enum Request {
     Group(GroupId, Query),
 }
 
-/// A request to a replica of a group. All but `Chunk` and `Propose` can be retried at any other replica.
+/// A request to a replica of a group. All but `Chunk` can be retried at any other replica.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Query {
     /// Returns each client's replies and remaining reads.
@@ -99,8 +99,8 @@ pub(super) enum Query {
         backup: u64,
         undo: Vec<TransactionId>,
     },
-    /// Proposes an entry with a request id at the leader, and returns a [`write::WriteResult`].
-    Propose(Vec<u8>),
+    /// Never sent. It keeps the next variant in its position.
+    Retired,
     /// Returns [`Machine::read_with_version`], with the reply in RESP2.
     ReadWithVersion(Strings),
 }
@@ -198,7 +198,7 @@ fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response
             let of_thread = Arc::clone(&shared);
             shared.runtime.blocking(move || of_thread.dumps.next_chunk(backup, group, &undo)).await
         }),
-        Query::Propose(entry) => response(write::propose_here(cluster, group, &entry).map(Ok)),
+        Query::Retired => response(ready(Err::<(), _>(Error::SYNTAX))),
         Query::ReadWithVersion(argv) => {
             let now_ms = cluster.clock.now_ms();
             response(local(cluster, group, false, move |machine| {
@@ -308,7 +308,7 @@ mod tests {
         reads.push(&[b"a"]);
         let of_group = |query| Request::Group(9, query);
         let time = Duration::from_secs(3);
-        let all: [(Request, &[u8]); 19] = [
+        let all: [(Request, &[u8]); 18] = [
             (Request::Heartbeat, b"\0"),
             (Request::Publish { channel: b"c".into(), message: b"m".into() }, b"\x01\x01c\x01m"),
             (Request::Hold { holder: (1, 2), keys: None, time, queues: true }, b"\x02\x01\x02\0\x03\0\x01"),
@@ -329,7 +329,6 @@ mod tests {
             (of_group(Query::StopWaiting(ticket)), b"\x05\x09\x09\x01\x02"),
             (of_group(Query::Dump { backup: 7 }), b"\x05\x09\x0a\x07"),
             (of_group(Query::Chunk { backup: 7, undo: vec![3] }), b"\x05\x09\x0b\x07\x01\x03"),
-            (of_group(Query::Propose(b"e".into())), b"\x05\x09\x0c\x01e"),
             (of_group(Query::ReadWithVersion(Vec::new())), b"\x05\x09\x0d\0"),
         ];
         all.iter().for_each(|(request, bytes)| assert_eq!(encode(request), *bytes));

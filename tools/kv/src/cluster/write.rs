@@ -1,21 +1,15 @@
 //! The write path: submits entries to a group's log.
 //!
-//! [`Handle::submit`](synod::Handle::submit) forwards, retries and deduplicates entries. A leader of release 0.1.0
-//! takes none above 1 MiB that way, and one of 3b0b169 none at all. Only for those leaders, the entry gets a [request
-//! id](crate::machine::dedup) and is sent directly.
+//! [`Handle::submit`](synod::Handle::submit) forwards, retries and deduplicates entries.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
-use synod::error::{Overload, ProposeError, Rejection};
-use synod::rpc::RpcError;
-use synod::{Entries, ExecutedBatch, GroupId, NodeId, SubmitError};
+use synod::error::{Overload, Rejection};
+use synod::{Entries, ExecutedBatch, GroupId, SubmitError};
 
-use super::requests::{self, Query, Request, lacks_group};
-use super::runtime::until;
+use super::requests::{self, Query, lacks_group};
 use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, RETRY_PAUSE, TIMEOUT, batcher};
 use crate::machine::entry::ENTRY_BYTES_MAX;
 use crate::machine::parked::PARKED_MARKER;
@@ -26,14 +20,12 @@ use crate::resp::Error;
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of groups to which one client's pipeline has writes in flight.
 const BATCHES_MAX: usize = 32;
-/// How often to check for a new leader while a request is in flight.
-const LEADER_PERIOD: Duration = Duration::from_millis(100);
 
 pub(crate) const TOO_LONG: Error = Error::new("ERR the command is too long");
 const NO_LEADER: Error = Error::new("CLUSTERDOWN no node leads the key's group now");
 
 /// Why a write has no reply.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// The entry has no effect.
     Rejected(Error),
@@ -115,9 +107,6 @@ pub(super) async fn submit(cluster: &Arc<Cluster>, group: GroupId, entries: &Ent
             }
             return results;
         }
-        Err(SubmitError::NeedsUpgrade(_)) => {
-            return Box::pin(send_each(cluster, group, entries)).await;
-        }
         Err(error) => failure_of(group, error),
     };
     vec![Err(failure); entries.len()]
@@ -140,74 +129,6 @@ async fn submit_large(cluster: &Cluster, group: GroupId, entries: &Entries) -> R
 
 async fn fetch_parked(cluster: &Arc<Cluster>, group: GroupId, index: u64) -> WriteResult {
     requests::query_any(cluster, group, Query::Parked { index }).await.or(Err(Failure::ReplyLost))
-}
-
-async fn send_each(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) -> Vec<WriteResult> {
-    let mut results: Vec<WriteResult> = Vec::new();
-    for entry in entries.iter() {
-        results.push(match results.last() {
-            // After one entry has timed out, fail the rest without waiting again.
-            Some(Err(Failure::Rejected(_) | Failure::Unknown(_))) => Err(Failure::Rejected(NO_LEADER)),
-            _ => send_to_leader(cluster, group, entry.to_vec()).await,
-        });
-    }
-    results
-}
-
-/// Sends an entry to the current leader, and retries until a reply arrives or the timeout expires.
-async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> WriteResult {
-    let _request_id = (!Machine::has_request_id(&entry)).then(|| cluster.request_ids.assign(group, &mut entry));
-    Machine::unmark_remote(&mut entry);
-    let begin = Instant::now();
-    let mut failure = Failure::Rejected(NO_LEADER);
-    while begin.elapsed() < TIMEOUT {
-        if let Some(leader) = cluster.leader(group).await {
-            // Only a new leader ends the wait early. A busy leader is unknown whenever it misses a heartbeat, and
-            // heartbeats queue behind large entries: a retry would discard the response and add to the load.
-            let is_over = async {
-                while begin.elapsed() < 2 * TIMEOUT && cluster.leader(group).await.is_none_or(|now| now == leader) {
-                    cluster.runtime.sleep(LEADER_PERIOD).await;
-                }
-            };
-            let result = until(is_over, propose_at(cluster, leader, group, &entry)).await;
-            match result.unwrap_or_else(|| Err(Failure::Unknown(format!("node {leader} has not answered")))) {
-                Ok(result) => return Ok(result),
-                Err(Failure::Rejected(_)) if !matches!(failure, Failure::Rejected(_)) => {}
-                Err(newer) => failure = newer,
-            }
-        }
-        cluster.runtime.sleep(RETRY_PAUSE).await;
-    }
-    Err(failure)
-}
-
-async fn propose_at(cluster: &Arc<Cluster>, node: NodeId, group: GroupId, entry: &[u8]) -> WriteResult {
-    if node == cluster.handle.node() {
-        return propose_here(cluster, group, entry).await;
-    }
-    match requests::call(cluster, node, &Request::Group(group, Query::Propose(entry.to_vec())), 2 * TIMEOUT).await {
-        Ok(Ok(result)) => result,
-        Ok(Err(error)) => Err(Failure::Unknown(error.0.into_owned())),
-        Err(RpcError::NeedsUpgrade) => cluster.legacy.execute(&cluster.runtime, node, group, entry).await,
-        Err(error @ RpcError::NoResponse) => Err(Failure::Unknown(format!("node {node}: {error}"))),
-        Err(error) => {
-            Err(Failure::Rejected(Error::coded("CLUSTERDOWN", format_args!("node {node}, which leads: {error}"))))
-        }
-    }
-}
-
-/// Proposes an entry at the local replica, without forwarding or retries. Proposes before returning.
-pub(super) fn propose_here(
-    cluster: &Cluster,
-    group: GroupId,
-    entry: &[u8],
-) -> impl Future<Output = WriteResult> + Send + use<> {
-    cluster.handle.execute(group, entry).map(move |outcome| match outcome {
-        Ok(executed) => executed.answer.ok_or(Failure::ReplyLost),
-        Err(ProposeError::Rejected(rejection)) => Err(rejected(group, rejection)),
-        Err(ProposeError::Superseded) => Err(Failure::Rejected(Error::new("TRYAGAIN the leader has changed"))),
-        Err(error) => Err(Failure::Unknown(error.to_string())),
-    })
 }
 
 /// Commits one entry, at most once.

@@ -1,5 +1,5 @@
-//! Executes log entries that contain a script, on every replica. Nodes of release 3b0b169 propose such entries, and so
-//! may programs that call [`Machine::entry`](crate::Machine::entry).
+//! Executes log entries that contain a script, on every replica. Logs of release 3b0b169 have such entries, and programs
+//! that call [`Machine::entry`](crate::Machine::entry) may propose them.
 //!
 //! A script is stopped after a step budget, and keeps its effects so far. Steps count instructions and Lua's memory, so
 //! **any change to the prelude, or to allocations in Lua, changes which scripts in existing logs complete**. The guards

@@ -3,7 +3,7 @@
 //! A checkpoint has a version, the group's time, the [layout](crate::store::layout), the two-phase commit state, the
 //! locks, the deduplication table, and each key with its value. Integers are little-endian. Version 1 had only the time
 //! and the keys, version 2 no staged transactions, and version 3 no layout. Version 5 adds the highest time so far
-//! after the current time. It is written only while the two differ, since release 3b0b169 reads up to version 4.
+//! after the current time. It is written only while the two differ.
 
 use std::io::{self, BufRead, Read, Write};
 use std::sync::Arc;

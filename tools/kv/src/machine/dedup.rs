@@ -1,10 +1,10 @@
-//! Deduplicates entries that a server retries outside the engine. Servers of release 3b0b169 use this for all writes.
+//! Deduplicates entries that a server retries outside the engine. In logs of release 3b0b169, that is every write.
 //!
 //! Each such entry carries a request id and the server's lowest unacknowledged id. The group caches replies from that
 //! watermark on. A retry gets the cached reply; a request below the watermark is ignored.
 //!
-//! Invariant: only the presence of a cached reply decides whether an entry takes effect, never its bytes. Releases up to
-//! 4b983c3 cache [`LOST`] for every long reply, and still reach the same keys.
+//! Invariant: only the presence of a cached reply decides whether an entry takes effect, never its bytes. So replicas
+//! that have cached [`LOST`] instead of a reply still reach the same keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -4,7 +4,7 @@
 //! argument holds the versions of the watched keys, and each further argument is a command, encoded the same way. In a
 //! cross-group transaction, a [two-phase commit message](super::two_phase) precedes them.
 //!
-//! A version 2 entry is only a header, and sets the group's time back. Release 3b0b169 knows all other entries.
+//! A version 2 entry is only a header, and sets the group's time back.
 
 use synod::machine::Format;
 
@@ -78,7 +78,7 @@ impl Machine {
         entry
     }
 
-    /// Builds the entry that sets the group's time back. All replicas must support [`FORMAT_VERSION`].
+    /// Builds the entry that sets the group's time back.
     pub(crate) fn set_back(now_ms: u64) -> Vec<u8> {
         [&[SET_BACK_VERSION, 0][..], &now_ms.to_le_bytes()].concat()
     }
@@ -137,11 +137,6 @@ impl Machine {
     /// Marks an entry as submitted by a node that has no replica of the group.
     pub(crate) fn mark_remote(entry: &mut [u8]) {
         entry[1] |= FLAG_REMOTE;
-    }
-
-    /// For an entry that is sent directly to the leader, which returns the full reply.
-    pub(crate) fn unmark_remote(entry: &mut [u8]) {
-        entry[1] &= !FLAG_REMOTE;
     }
 }
 

@@ -229,7 +229,6 @@ impl Sandbox {
 pub(crate) fn is_committed(response: &[u8]) -> Result<bool, Error> {
     match Reply::read(response) {
         Some((Reply::NoList, _)) => Ok(false),
-        // A leader of release 3b0b169 that has just reached its memory limit rejects some of the writes.
         Some((Reply::List(replies), _)) => replies.into_iter().try_fold(true, |_, reply| match reply {
             Reply::Error(error) => Err(Error(error.into())),
             _ => Ok(true),

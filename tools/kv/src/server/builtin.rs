@@ -9,7 +9,7 @@ use super::session::{DEFAULT_USER, Session, Transaction};
 use super::view::node_id;
 use super::{info, subscriptions};
 use crate::cluster::backup::Backup;
-use crate::cluster::{channels, legacy, read, runner};
+use crate::cluster::{channels, read, runner};
 use crate::command::{self, Args, Response, is};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
@@ -61,7 +61,6 @@ const COMMANDS: &[(&str, isize, Option<Access>)] = &[
     ("script", -2, Some(Access::Write)),
     (FORWARD, 1, Some(Access::Admin)),
     (BACKUP, 2, Some(Access::Admin)),
-    (legacy::EXECUTE, -3, Some(Access::Admin)),
 ];
 
 static BY_NAME: LazyLock<FxHashMap<&[u8], usize>> =
@@ -133,7 +132,6 @@ pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -
         "pubsub" => return subscriptions::inspect(session, args).ok_or_else(unknown),
         "script" => return script(session, args).await,
         BACKUP => return backup(session, args[0]).await,
-        legacy::EXECUTE => return legacy::serve(&session.cluster, args).await,
         "auth" => auth(session, args).await?,
         "quit" => session.ends = true,
         "select" if args[0] != b"0" => return Err(Error::new("ERR SELECT is not allowed in cluster mode")),

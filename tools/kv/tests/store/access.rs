@@ -39,17 +39,7 @@ fn users_may_do_what_their_roles_allow_while_they_are_in_the_file() {
     cluster.run(1);
     let connect = || Client::connect(cluster.clients[&1]).unwrap();
     let [mut ann, mut app, mut root] = [(); 3].map(|()| connect());
-    for line in [
-        "get a",
-        "ping",
-        "multi",
-        "subscribe c",
-        "evalsha x 0",
-        "eval x 0",
-        "synod.execute 1 x",
-        "synod.backup begin",
-        "info",
-    ] {
+    for line in ["get a", "ping", "multi", "subscribe c", "evalsha x 0", "eval x 0", "synod.backup begin", "info"] {
         assert_eq!(ann.ask(line), "-NOAUTH Authentication required.", "{line}");
     }
     assert!(ann.ask("hello 3").starts_with("-NOAUTH HELLO"));
@@ -69,9 +59,7 @@ fn users_may_do_what_their_roles_allow_while_they_are_in_the_file() {
         [ann.ask("multi"), ann.ask("del a"), ann.ask("exec")].map(|reply| reply[..3].to_owned()),
         ["+OK", "-NO", "-EX"]
     );
-    for line in
-        ["flushall", "script flush", "synod.execute 1 x", "synod.backup begin", "synod.forward", "lock.end l me 1"]
-    {
+    for line in ["flushall", "script flush", "synod.backup begin", "synod.forward", "lock.end l me 1"] {
         assert!(app.ask(line).starts_with("-NOPERM"), "{line}");
     }
     assert_eq!(

@@ -17,8 +17,8 @@ fn now() -> i64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs() as i64
 }
 
-/// Responds to heartbeats for a node without a server. Reports a clock that is `offset` seconds off, and the entry
-/// format of release 3b0b169. Ignores other calls.
+/// Responds to heartbeats for a node without a server. Reports a clock that is `offset` seconds off. Ignores other
+/// calls.
 fn pretend(node: &Node, offset: Arc<AtomicI64>) {
     let unanswered = std::sync::Mutex::new(Vec::new());
     node.handle().on_call(move |call| {
@@ -27,7 +27,7 @@ fn pretend(node: &Node, offset: Arc<AtomicI64>) {
         }
         let clock_us = UNIX_EPOCH.elapsed().unwrap().as_micros() as i64 + offset.load(Ordering::SeqCst) * 1_000_000;
         // The clock, the format, no address, and no groups that it leads or that are full.
-        call.respond(postcard::to_vec(&Ok::<_, ()>((clock_us as u64, 1_u32, "", [0_u8; 2]))).unwrap());
+        call.respond(postcard::to_vec(&Ok::<_, ()>((clock_us as u64, 2_u32, "", [0_u8; 2]))).unwrap());
     });
 }
 
@@ -86,7 +86,7 @@ fn a_leader_goes_by_the_clocks_of_the_majority() {
 }
 
 #[test]
-fn a_store_whose_time_is_ahead_recovers_once_all_nodes_can_follow() {
+fn a_store_whose_time_is_ahead_recovers() {
     let mut cluster = Cluster::stopped(3, 2, true);
     let third = cluster.start_node(3);
     pretend(&third, Arc::default());
@@ -97,14 +97,12 @@ fn a_store_whose_time_is_ahead_recovers_once_all_nodes_can_follow() {
     (1..=2).for_each(|group| jump(&[cluster.node(1), cluster.node(2), &third], group));
     // `a` and `b` are in different groups.
     assert_eq!(client.ask("mset a 1 b 2"), "+OK", "transactions depend on no time of day");
-    wait_problem(cluster.node(1), "run this release, also node 3");
-    std::thread::sleep(Duration::from_millis(1200));
-    assert!(client.ask("ttl {a}long")[1..].parse::<i64>().unwrap() < 93_000, "node 3 would not follow");
+    wait_until("the time to be set back", || client.ask("ttl {a}long")[1..].parse().is_ok_and(|ttl: i64| ttl > 99_000));
 
     third.shutdown();
     (1..=2).for_each(|node| cluster.stop(node));
     (1..=3).for_each(|node| cluster.run(node));
-    wait_until("the time to be set back", || cluster.ask("ttl {a}long")[1..].parse::<i64>().unwrap() > 99_000);
+    wait_until("the same time after a restart", || cluster.ask("ttl {a}long")[1..].parse::<i64>().unwrap() > 99_000);
     expires(cluster.clients[&2], "{a}short");
     assert_eq!([cluster.ask("mset a 3 b 4"), cluster.ask("mget a b")], ["+OK", "3 4"]);
 }

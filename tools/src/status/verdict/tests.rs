@@ -20,7 +20,7 @@ fn healthy() -> Snapshot {
     };
     let mut health = ReplicaHealth::default();
     (health.voters, health.voters_available) = (3, 3);
-    let held = LogStatus { health: Some(health), ..LogStatus::default() };
+    let held = LogStatus { health, ..LogStatus::default() };
     let logs = (1..=3).flat_map(|node| [1, 2, DIRECTORY].map(|group| ((node, group), held))).collect();
     Snapshot {
         survey: survey(&[1, 2]),
@@ -46,7 +46,7 @@ fn held(look: &mut Snapshot, node: NodeId, group: GroupId) -> &mut LogStatus {
 }
 
 fn health(look: &mut Snapshot, node: NodeId, group: GroupId) -> &mut ReplicaHealth {
-    held(look, node, group).health.as_mut().unwrap()
+    &mut held(look, node, group).health
 }
 
 fn after(change: impl FnOnce(&mut Snapshot)) -> Verdict {
@@ -120,16 +120,6 @@ fn the_configuration_must_survive_unless_few_copies_were_asked_for() {
         assert_eq!(two_voters(0), Ok(vec![group]));
         assert_eq!(two_voters(1), Err(UnusedReplica { node: 3, group }));
     }
-}
-
-#[test]
-fn nodes_of_the_first_release_are_judged_by_what_they_report() {
-    assert_eq!(after(|look| look.logs.clear()), Ok(vec![]));
-    let full = |look: &mut Snapshot| {
-        look.logs.clear();
-        replica(look, 2, 1).log_bytes = 5 << 30;
-    };
-    assert_eq!(after(full), Err(NoRoom(2, 1)));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex};
 
 use synod::client::log_requests::LogRequest;
-use synod::client::protocol::{ReplyV1, Request};
+use synod::client::protocol::ReplyV1;
 use synod_sim::free_addresses;
 use synod_transport::{Decoder, encode_frame};
 
@@ -16,12 +16,6 @@ use crate::process::{Finished, PATIENCE, Running, arg};
 /// Wire frame kinds.
 const CLIENT_REQUEST: u8 = 7;
 const CLIENT_REPLY: u8 = 8;
-
-/// A request, in either of the two encodings.
-pub(crate) enum Step {
-    First(Request),
-    Later(LogRequest),
-}
 
 struct Frame {
     kind: u8,
@@ -61,7 +55,7 @@ struct Proxy {
 }
 
 /// Which request to hold back, and who gets it; `None` once that has happened.
-type Trap = Arc<Mutex<Option<(fn(Step) -> bool, Sender<(Proxy, Frame)>)>>>;
+type Trap = Arc<Mutex<Option<(fn(LogRequest) -> bool, Sender<(Proxy, Frame)>)>>>;
 
 impl Proxy {
     fn exchange(&mut self, request: &Frame) -> Option<Frame> {
@@ -73,7 +67,7 @@ impl Proxy {
         loop {
             let request = self.client.receive()?;
             let body = if request.kind == CLIENT_REQUEST { &request.body[..] } else { &[] };
-            let step = Request::decode(body).ok().map(Step::First).or(LogRequest::decode(body).map(Step::Later));
+            let step = LogRequest::decode(body);
             let sprung = trap.lock().unwrap().take_if(|(is_it, _)| step.is_some_and(*is_it));
             if let Some((_, held)) = sprung {
                 return held.send((self, request)).ok();
@@ -94,7 +88,7 @@ pub(crate) struct Held {
 
 impl Held {
     /// Runs a command up to the first request of a kind.
-    pub(crate) fn at(cluster: &TestCluster, command: &str, is_it: fn(Step) -> bool) -> Self {
+    pub(crate) fn at(cluster: &TestCluster, command: &str, is_it: fn(LogRequest) -> bool) -> Self {
         let (held, holding) = mpsc::channel();
         let trap: Trap = Arc::new(Mutex::new(Some((is_it, held))));
         let file = cluster.write_false_file(|file| {
@@ -115,7 +109,7 @@ impl Held {
     }
 
     /// Resumes the command until its next matching request.
-    pub(crate) fn next(self, is_it: fn(Step) -> bool) -> Self {
+    pub(crate) fn next(self, is_it: fn(LogRequest) -> bool) -> Self {
         let Self { command, mut proxy, request, trap } = self;
         let (held, holding) = mpsc::channel();
         *trap.lock().unwrap() = Some((is_it, held));

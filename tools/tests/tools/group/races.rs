@@ -2,43 +2,32 @@
 
 use synod::admin::catalog_group;
 use synod::client::log_requests::{AdminRequest, LogRequest};
-use synod::client::protocol::Request;
 use synod::config::Retention;
 use synod::error::GroupError;
 use synod::placement::PlacementCommand;
 use synod::{GroupId, NodeId};
 
-use super::interceptor::{Held, Step};
+use super::interceptor::Held;
 use crate::cluster::TestCluster;
 use crate::process::{PATIENCE, wait_for};
 
-fn is_create(step: Step) -> bool {
+fn is_create(step: LogRequest) -> bool {
+    matches!(step, LogRequest::Admin { request: AdminRequest::Create { .. }, .. })
+}
+
+fn is_keep(step: LogRequest) -> bool {
+    matches!(step, LogRequest::Admin { request: AdminRequest::Keep { .. }, .. })
+}
+
+fn is_drain(step: LogRequest) -> bool {
     matches!(
         step,
-        Step::First(Request::CreateGroup { .. })
-            | Step::Later(
-                LogRequest::Place { order: PlacementCommand::Create { .. }, .. }
-                    | LogRequest::Admin { request: AdminRequest::Create { .. }, .. }
-            )
+        LogRequest::Place { order: PlacementCommand::Drain { .. } | PlacementCommand::DrainBeside { .. }, .. }
     )
 }
 
-fn is_keep(step: Step) -> bool {
-    matches!(step, Step::Later(LogRequest::Keep { .. } | LogRequest::Admin { request: AdminRequest::Keep { .. }, .. }))
-}
-
-fn is_drain(step: Step) -> bool {
-    matches!(
-        step,
-        Step::Later(LogRequest::Place {
-            order: PlacementCommand::Drain { .. } | PlacementCommand::DrainBeside { .. },
-            ..
-        })
-    )
-}
-
-fn is_move(step: Step) -> bool {
-    matches!(step, Step::Later(LogRequest::Place { order: PlacementCommand::Move(_), .. }))
+fn is_move(step: LogRequest) -> bool {
+    matches!(step, LogRequest::Place { order: PlacementCommand::Move(_), .. })
 }
 
 fn keep_of(cluster: &TestCluster, group: GroupId) -> Option<Retention> {
@@ -113,7 +102,7 @@ fn a_create_spares_what_was_done_to_its_number_since() {
 fn a_move_that_another_order_replaces_fails() {
     let cluster = start(3, 1, 1);
     cluster.run("group create --group 9 --nodes 1,2").success();
-    let is_wait = |step| matches!(step, Step::Later(LogRequest::Layout { count: 1, .. }));
+    let is_wait = |step| matches!(step, LogRequest::Layout { count: 1, .. });
     // The first look at the group precedes the order.
     let first = Held::at(&cluster, "group place --group 9 --nodes 2,3", is_wait).next(is_wait);
     cluster.run("group place --group 9 --nodes 1,3 --force").success();
@@ -126,9 +115,8 @@ fn of_two_drains_that_exclude_each_other_one_succeeds() {
     cluster.run("balance --copies 3").success();
     let second = Held::at(&cluster, "balance --drain 2", is_drain);
     // It has marked its node in one directory of two.
-    let is_halfway = |step| {
-        matches!(step, Step::Later(LogRequest::Place { order: PlacementCommand::Drain { directory: 1, .. }, .. }))
-    };
+    let is_halfway =
+        |step| matches!(step, LogRequest::Place { order: PlacementCommand::Drain { directory: 1, .. }, .. });
     let first = Held::at(&cluster, "balance --drain 1", is_halfway);
     second.release().check_failure(&["cannot move"]);
     assert_eq!(drained(&cluster), [1]);

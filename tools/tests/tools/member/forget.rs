@@ -7,7 +7,7 @@ use synod::{Config, NodeId};
 use synod_sim::{free_addresses, http_get};
 
 use crate::cluster::TestCluster;
-use crate::group::interceptor::{Held, Step};
+use crate::group::interceptor::Held;
 use crate::process::{PATIENCE, wait_for};
 
 fn text(cluster: &TestCluster, command: &str) -> String {
@@ -123,7 +123,7 @@ fn a_node_gets_no_vote_while_it_is_being_forgotten() {
     for voters in ["--group 1", "--directory 0"] {
         text(&cluster, &format!("member remove {voters} --node 3"));
     }
-    let is_fence = |step| matches!(step, Step::Later(LogRequest::Admin { request: AdminRequest::Fence { .. }, .. }));
+    let is_fence = |step| matches!(step, LogRequest::Admin { request: AdminRequest::Fence { .. }, .. });
     let forget = Held::at(&cluster, "member forget --node 3", is_fence);
     text(&cluster, "member add --group 1 --node 3");
     forget.release().check_failure(&["it votes in group 1"]);
@@ -134,7 +134,7 @@ fn a_node_gets_no_vote_while_it_is_being_forgotten() {
     text(&cluster, "member add --group 1 --node 3 --timeout 15");
     text(&cluster, "member remove --group 1 --node 3");
 
-    let is_last = |step| matches!(step, Step::Later(LogRequest::Admin { request: AdminRequest::Forget { .. }, .. }));
+    let is_last = |step| matches!(step, LogRequest::Admin { request: AdminRequest::Forget { .. }, .. });
     let forget = Held::at(&cluster, "member forget --node 3", is_last);
     cluster.run("member add --group 1 --node 3 --timeout 1").check_failure(&["nothing was changed"]);
     cluster.run("group create --group 9 --nodes 3").check_failure(&["node 3 cannot be reached"]);

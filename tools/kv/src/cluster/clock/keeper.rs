@@ -12,7 +12,6 @@ use synod::{GroupId, NodeId};
 use super::vote::{TOLERANCE_US, Vote};
 use super::{AHEAD_MS_MAX, monotonic_us, own_offset_us};
 use crate::cluster::Cluster;
-use crate::machine::entry::FORMAT_VERSION;
 
 /// Older readings are discarded.
 const READING_AGE_MAX: Duration = Duration::from_secs(2);
@@ -23,7 +22,6 @@ const GRACE: Duration = Duration::from_secs(3);
 pub(crate) struct Reading {
     /// The peer's system time minus this node's monotonic time.
     pub(crate) offset_us: i64,
-    pub(crate) format: u32,
     pub(crate) taken: Instant,
 }
 
@@ -54,18 +52,13 @@ impl Keeper {
         self.state().is_agreed
     }
 
-    /// Whether a node is up and supports this release's entry format.
-    pub(crate) fn is_current(&self, node: NodeId) -> bool {
-        self.state().readings.get(&node).is_some_and(|reading| reading.format >= FORMAT_VERSION)
-    }
-
     pub(crate) fn set_latest(&self, group: GroupId, now_ms: u64) {
         let mut state = self.state();
         state.latest_group = group;
         state.latest_ms = now_ms;
     }
 
-    /// `None` if the node did not respond. Its reading is dropped: it may restart with another clock or release.
+    /// `None` if the node did not respond. Its reading is dropped: it may restart with another clock.
     pub(crate) fn set_reading(&self, node: NodeId, reading: Option<Reading>) {
         match reading {
             Some(reading) => self.state().readings.insert(node, reading),
@@ -104,7 +97,7 @@ impl Keeper {
                 )
             }),
             lacks_majority.then(|| no_majority(cluster, state, own)),
-            (clock.is_ready() && ahead_ms > AHEAD_MS_MAX).then(|| group_ahead(cluster, state, ahead_ms)),
+            (clock.is_ready() && ahead_ms > AHEAD_MS_MAX).then(|| group_ahead(state, ahead_ms)),
         ];
         let kinds = problems.each_ref().map(Option::is_some);
         let logged = std::mem::replace(&mut state.logged, kinds);
@@ -140,13 +133,10 @@ fn no_majority(cluster: &Cluster, state: &State, own: i64) -> String {
     format!("no majority of the clocks agrees, so keys may expire at the wrong time: {}", peers.join(", "))
 }
 
-fn group_ahead(cluster: &Cluster, state: &State, ahead_ms: u64) -> String {
-    let is_missing = |node: &NodeId| state.readings.get(node).is_none_or(|reading| reading.format < FORMAT_VERSION);
-    let missing: String =
-        cluster.topology.servers().into_iter().filter(is_missing).map(|node| format!(", also node {node}")).collect();
+fn group_ahead(state: &State, ahead_ms: u64) -> String {
     format!(
         "a wrong clock has left the time of group {} {} ahead, so its keys do not expire; its leader sets the time back once \
-         most clocks agree and all nodes are up and run this release{missing}",
+         most clocks agree",
         state.latest_group,
         time_text(Duration::from_secs((ahead_ms + 500) / 1000)),
     )
