@@ -33,6 +33,7 @@ mod moving;
 mod producers;
 mod quorums;
 mod recreated;
+mod released;
 mod repair;
 mod request_ids;
 mod router;

@@ -11,5 +11,6 @@ mod linearizable;
 mod nodes;
 mod placed;
 mod queues;
+mod released;
 mod scripts;
 mod time;
