@@ -142,12 +142,7 @@ impl Producer for ShardProducer {
         let completion = match outcome {
             Ok(_) => Completion::Committed,
             Err(ProposeError::Rejected(_) | ProposeError::Superseded) => Completion::Refused,
-            Err(
-                ProposeError::Unknown
-                | ProposeError::Duplicate
-                | ProposeError::OutOfSession
-                | ProposeError::SessionExpired,
-            ) => Completion::Unknown,
+            Err(_) => Completion::Unknown,
         };
         self.0.borrow_mut().completed(group, tag, count.into(), completion, now_ns);
     }

@@ -127,7 +127,7 @@ pub mod backup {
     pub use crate::client::log::restore::{Restore, Upload};
 }
 
-/// Certificate identities and roles, and a CA for development. [`TlsConfig`] enables TLS.
+/// Certificate identities and roles, and a CA for development. [`TlsConfig`](config::TlsConfig) enables TLS.
 pub mod tls {
     #[cfg(feature = "tls")]
     pub use synod_transport::tls::DevAuthority;

@@ -258,7 +258,7 @@ pub struct CertificateMetrics {
 
 impl Metrics {
     /// How many groups are in a state.
-    pub fn groups_in(&self, state: GroupState) -> u64 {
+    pub(crate) fn groups_in(&self, state: GroupState) -> u64 {
         self.shards.iter().filter_map(|shard| shard.states.get(&state)).sum()
     }
 

@@ -81,6 +81,7 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a node cannot be initialized or started.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// The config is invalid.
     #[error(transparent)]

@@ -150,7 +150,7 @@ pub unsafe extern "C" fn synod_register_node(
         // SAFETY: the caller lends a string.
         let member = Member { node, address: hosts::parse(unsafe { text(address, "address") }?).map_err(invalid)? };
         let at_node = |node: &Handle, timeout| {
-            let registered = if is_witness { node.register_witness(member) } else { node.register_node(member) };
+            let registered = node.register_node(member, is_witness);
             Ok(registered.wait_timeout(timeout).unwrap_or(Err(RegisterError::Unknown))?)
         };
         let by_client = |client: &mut Client, timeout| {

@@ -43,7 +43,7 @@ type EntryTest = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 /// The formats that a state machine supports, each with a predicate that recognizes its entries.
 ///
 /// ```
-/// use synod::{Format, Formats};
+/// use synod::machine::{Format, Formats};
 ///
 /// const WITH_EXPIRY: Format = Format::new("sessions", 2);
 /// const SET_WITH_EXPIRY: u8 = 7;

@@ -82,6 +82,7 @@ impl GroupChange {
 /// Why creating, dropping or migrating a group failed. After [`GroupError::Unknown`] the command may have taken effect;
 /// after [`GroupError::Ending`] the group will eventually be dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum GroupError {
     /// The command was rejected: see [`Rejection`]. `NotLeader` means that the catalog's leader was not reached in time.
     #[error("{0}")]

@@ -111,8 +111,6 @@ pub const GROUPS_PLACED_MAX: usize = 1024;
 pub const DIRECTORY_BYTES_MAX: usize = 768 << 10;
 /// Maximum length of a zone name.
 pub const ZONE_BYTES_MAX: usize = 64;
-/// Not a limit of this release. A shard of release 0.1.0 creates no groups once it has dropped this many.
-pub const GROUPS_DROPPED_MAX: usize = 1 << 16;
 /// Maximum commands to create or drop a group that are in progress per shard.
 #[doc(alias = "GROUP_COMMANDS_MAX")]
 pub const GROUP_ORDERS_MAX: usize = 256;

@@ -51,6 +51,7 @@ impl MembershipChange {
 
 /// Why a membership change failed. Only after [`MembershipError::Unknown`] may it have taken effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum MembershipError {
     /// The node rejected the request: see [`Rejection`].
     #[error("{0}")]

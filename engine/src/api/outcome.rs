@@ -64,6 +64,7 @@ pub struct ExecutedBatch {
 #[doc(alias = "Backpressure")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
+#[non_exhaustive]
 pub enum Overload {
     /// The shard's mailbox is full: its thread cannot keep up.
     Shard,
@@ -155,6 +156,7 @@ impl std::fmt::Display for Overload {
 
 /// Why a proposal was rejected before replication. It never takes effect, so a retry is safe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Rejection {
     /// Another node leads the group, or no leader is elected yet.
     #[error("this node does not lead the group{}", match leader { Some(l) => format!("; node {l} does"), None => String::new() })]
@@ -197,6 +199,7 @@ pub enum Rejection {
 
 /// Why a proposal did not return a committed position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ProposeError {
     /// The entry was never proposed.
     #[error("rejected: {0}")]
@@ -229,6 +232,7 @@ pub type Outcome = Result<Committed, ProposeError>;
 
 /// Why a leadership transfer failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum TransferError {
     /// This node does not lead the group.
     #[error("this node does not lead the group{}: ask its leader", match leader { Some(l) => format!("; node {l} does"), None => String::new() })]

@@ -55,6 +55,7 @@ impl CommittedEntries {
 
 /// Why a read failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReadError {
     /// The requested index has been trimmed.
     #[error("the log of this group was trimmed: it begins at index {first_index}")]

@@ -84,7 +84,8 @@ impl Client {
     /// use std::path::Path;
     ///
     /// use synod::client::Client;
-    /// use synod::{Cluster, Entries};
+    /// use synod::Entries;
+    /// use synod::config::Cluster;
     ///
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let mut client = Client::new(Cluster::read(Path::new("demo/cluster.toml"))?);

@@ -54,6 +54,7 @@ impl ErrorKind {
 
 /// Why a call of the blocking client failed. Match on its [kind](ClientError::kind).
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ClientError {
     /// The connection could not be established, or broke. Requests in flight have an unknown outcome.
     #[error("node {node} at {}: {reason}", hosts::show(*.address))]

@@ -41,6 +41,7 @@ pub struct NodeRegistration {
 
 /// Why registering a node failed. Only after [`RegisterError::Unknown`] may it have taken effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RegisterError {
     /// The responding node rejected the request: see [`Rejection`].
     #[error("{0}")]

@@ -19,6 +19,7 @@ const SESSION_IDLE_SECONDS_MAX: u64 = 365 * 24 * 3600;
 
 /// An unreadable or invalid config.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("{path}: {error}")]

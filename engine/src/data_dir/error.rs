@@ -7,6 +7,7 @@ use crate::data_dir::sealed::Broken;
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum DataDirError {
     /// The data directory does not exist, or was never initialized.
     #[error(

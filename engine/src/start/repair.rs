@@ -66,6 +66,7 @@ const UNFINISHED: &str = "repairing";
 
 /// Why a repair is not possible.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RepairError {
     /// A config is invalid, or does not fit the repaired node.
     #[error(transparent)]

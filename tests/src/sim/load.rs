@@ -489,6 +489,7 @@ impl Load {
             Err(ProposeError::OutOfSession) => ("out of session", history::Outcome::Unknown),
             Err(ProposeError::SessionExpired) => ("session expired", history::Outcome::Unknown),
             Err(ProposeError::Unknown) => ("unknown", history::Outcome::Unknown),
+            Err(error) => panic!("the simulator does not model this outcome: {error:?}"),
         };
         let name = if proposal.committed_at.is_some() { "said again" } else { name };
         if proposal.mode == Mode::Submitted {

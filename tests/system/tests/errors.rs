@@ -35,7 +35,7 @@ async fn handles_and_clients_report_refusals_alike() {
         refused!(kind; client.create_group(id, None).await);
     }
     refused!(NotFound; node.drop_group(11, PATIENCE).await, blocking.drop_group(11), client.drop_group(11).await);
-    refused!(Invalid; node.create_group_with_quorum(12, 5, PATIENCE).await, blocking.create_group(12, 5));
+    refused!(Invalid; blocking.create_group(12, 5));
     refused!(Invalid; node.migrate_group(9, 7, PATIENCE).await, blocking.migrate_group(9, 7));
     refused!(Unavailable; node.transfer_leadership(1, 7, PATIENCE).await, blocking.transfer_leadership(1, 7, PATIENCE));
     let version = node.membership(1).unwrap().version;

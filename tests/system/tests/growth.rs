@@ -88,7 +88,7 @@ fn a_running_cluster_grows_by_a_node_that_is_introduced() {
     // It may start before any node knows it.
     cluster.start_node(4);
     let known = [introduction(fourth, 1)];
-    assert_eq!(cluster.node(2).register_node(fourth).wait(), Ok(known[0]));
+    assert_eq!(cluster.node(2).register_node(fourth, false).wait(), Ok(known[0]));
     (1..=4).for_each(|node| wait_known(&cluster.node(node), &known));
     assert_eq!(cluster.leader(1).membership(1).expect("the group is there").voters, [1, 2, 3], "it has no vote yet");
     // Even without a vote it reads what was acknowledged before.
@@ -128,7 +128,7 @@ fn a_node_that_is_down_learns_who_was_introduced() {
     cluster.stop_node(3);
     let fourth = make_joining(&mut cluster, 4, |_| {});
     let known = [introduction(fourth, 1)];
-    assert_eq!(cluster.node(1).register_node(fourth).wait(), Ok(known[0]));
+    assert_eq!(cluster.node(1).register_node(fourth, false).wait(), Ok(known[0]));
     cluster.start_node(4);
     assert_eq!(change(&cluster, MembershipChange::Add(4)), [1, 2, 3, 4]);
     cluster.start_node(3);
@@ -146,10 +146,10 @@ fn a_cluster_grows_by_a_witness_that_is_introduced() {
     let third = make_joining(&mut cluster, 3, |config| config.witnesses.push(3));
     cluster.start_node(3);
     // Introduced differently from its own configuration, it could not be given a vote.
-    assert_eq!(cluster.node(1).register_node(third).wait(), Ok(introduction(third, 1)));
+    assert_eq!(cluster.node(1).register_node(third, false).wait(), Ok(introduction(third, 1)));
     (1..=3).for_each(|node| wait_known(&cluster.node(node), &[introduction(third, 1)]));
     let known = NodeRegistration { witness: true, ..introduction(third, 2) };
-    assert_eq!(cluster.node(2).register_witness(third).wait(), Ok(known));
+    assert_eq!(cluster.node(2).register_node(third, true).wait(), Ok(known));
     (1..=3).for_each(|node| wait_known(&cluster.node(node), &[known]));
     assert_eq!(change(&cluster, MembershipChange::AddWitness(3)), [1, 2, 3]);
     // Any two of the three go on, even after a restart.
@@ -174,8 +174,8 @@ fn an_introduced_node_moves() {
     let [fourth, fifth] = [4, 5].map(|node| make_joining(&mut cluster, node, |_| {}));
     assert!(!cluster.configs[4].members.contains(&fourth), "node 5 is told of node 4 by others only");
     cluster.start_node(4);
-    assert_eq!(cluster.node(1).register_node(fourth).wait(), Ok(introduction(fourth, 1)));
-    assert_eq!(cluster.node(2).register_node(fifth).wait(), Ok(introduction(fifth, 1)));
+    assert_eq!(cluster.node(1).register_node(fourth, false).wait(), Ok(introduction(fourth, 1)));
+    assert_eq!(cluster.node(2).register_node(fifth, false).wait(), Ok(introduction(fifth, 1)));
     let heard = cluster.start_with_events(5, None);
     let met = |event: &Event| *event == Event::PeerConnected { shard: 0, node: 4 };
     heard.wait(1, met);
@@ -189,7 +189,7 @@ fn an_introduced_node_moves() {
     let itself = cluster.configs[3].members.iter_mut().find(|member| member.node == 4).expect("it is one");
     itself.address = moved.address;
     cluster.start_node(4);
-    assert_eq!(cluster.node(3).register_node(moved).wait(), Ok(introduction(moved, 2)));
+    assert_eq!(cluster.node(3).register_node(moved, false).wait(), Ok(introduction(moved, 2)));
     heard.wait(2, met);
     let known = [introduction(moved, 2), introduction(fifth, 1)];
     (1..=5).for_each(|node| wait_known(&cluster.node(node), &known));
@@ -205,25 +205,25 @@ fn what_a_node_cannot_be_introduced_as() {
     let handle = cluster.node(1);
     let [first, second] = [cluster.configs[0].members[0], cluster.configs[0].members[1]];
     let third = Member { node: 3, address: free_addresses(1)[0] };
-    let refused = |member: Member| handle.register_node(member).wait().expect_err("it cannot be");
+    let refused = |member: Member| handle.register_node(member, false).wait().expect_err("it cannot be");
     assert_eq!(refused(Member { node: 0, ..third }), RegisterError::NoNumber);
     assert_eq!(refused(first), RegisterError::Itself(1));
     let configured = RegisterError::Configured { node: 2, address: second.address, witness: false };
     assert_eq!(refused(Member { node: 2, ..third }), configured);
-    assert_eq!(handle.register_witness(second).wait(), Err(configured));
+    assert_eq!(handle.register_node(second, true).wait(), Err(configured));
     let taken = RegisterError::AddressInUse { address: second.address, node: 2 };
     assert_eq!(refused(Member { node: 3, ..second }), taken);
     let anywhere = "0.0.0.0:7003".parse().expect("an address");
     assert_eq!(refused(Member { node: 3, address: anywhere }), RegisterError::NoAddress(anywhere));
-    assert_eq!(handle.register_node(second).wait(), Ok(introduction(second, 0)), "the configuration says so");
+    assert_eq!(handle.register_node(second, false).wait(), Ok(introduction(second, 0)), "the configuration says so");
     assert_eq!(handle.registered_nodes(), Some(Vec::new()));
     // Whether a node is a witness is part of its introduction.
     let witness = NodeRegistration { witness: true, ..introduction(third, 1) };
-    assert_eq!(handle.register_witness(third).wait(), Ok(witness));
-    assert_eq!(handle.register_witness(third).wait(), Ok(witness));
+    assert_eq!(handle.register_node(third, true).wait(), Ok(witness));
+    assert_eq!(handle.register_node(third, true).wait(), Ok(witness));
     wait_known(&cluster.node(2), &[witness]);
     cluster.stop_node(1);
-    assert!(matches!(handle.register_node(third).wait(), Err(RegisterError::Rejected(_))), "it is gone");
+    assert!(matches!(handle.register_node(third, false).wait(), Err(RegisterError::Rejected(_))), "it is gone");
     std::fs::write(cluster.configs[0].dir.join("introduced"), b"no list").expect("its directory is there");
     let error = Node::start(cluster.configs[0].clone(), Options::default()).err().expect("its file is damaged");
     assert!(error.to_string().contains("introduced is damaged: remove it"), "{error}");

@@ -44,13 +44,13 @@ pub(crate) enum Run {
 
 /// The positions of a command's keys, as in the reply to `COMMAND`. The command's name is at position 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keys {
+pub(crate) struct Keys {
     /// The position of the first key; 0 if there is none.
-    pub first: usize,
+    pub(crate) first: usize,
     /// The position of the last key: from the end if negative; 0 if the argument before `first` is the key count.
-    pub last: isize,
+    pub(crate) last: isize,
     /// The distance between keys.
-    pub step: usize,
+    pub(crate) step: usize,
 }
 
 const NONE: Keys = Keys { first: 0, last: 0, step: 0 };
@@ -63,13 +63,13 @@ const COUNTED: Keys = Keys { first: 3, last: 0, step: 1 };
 
 /// A Redis command that the store implements.
 #[derive(Debug)]
-pub struct Command {
+pub(crate) struct Command {
     /// The name, in lowercase.
-    pub name: &'static str,
+    pub(crate) name: &'static str,
     /// The number of arguments, including the name. If negative, the absolute value is the minimum.
-    pub arity: isize,
+    pub(crate) arity: isize,
     /// The positions of the keys.
-    pub keys: Keys,
+    pub(crate) keys: Keys,
     pub(crate) run: Run,
     /// Whether the command is rejected at the memory limit.
     pub(crate) needs_memory: bool,
@@ -78,7 +78,7 @@ pub struct Command {
 
 impl Command {
     /// Whether the command may modify the store, and so must go through the log.
-    pub fn writes(&self) -> bool {
+    pub(crate) fn writes(&self) -> bool {
         matches!(self.run, Run::Write(_))
     }
 
@@ -102,7 +102,7 @@ impl Command {
     }
 
     /// The keys in `argv`, which starts with the command's name.
-    pub fn keys_of<'a>(&self, argv: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    pub(crate) fn keys_of<'a>(&self, argv: &[&'a [u8]]) -> Vec<&'a [u8]> {
         self.key_indexes(argv).map(|at| argv[at]).collect()
     }
 
@@ -228,7 +228,7 @@ pub(crate) fn look_up<T: Copy>(table: &FxHashMap<&[u8], T>, name: &[u8]) -> Opti
 }
 
 /// Looks up a command that [`Machine`](crate::Machine) executes, by its case-insensitive name.
-pub fn find(name: &[u8]) -> Option<&'static Command> {
+pub(crate) fn find(name: &[u8]) -> Option<&'static Command> {
     look_up(&OF_LOG, name)
 }
 

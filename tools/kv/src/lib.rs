@@ -37,7 +37,6 @@ mod simulation;
 mod store;
 
 pub use client::lock::{HeldLock, LockClient, LockError};
-pub use command::{Command, find};
-pub use machine::{Machine, MemoryLimit, Refusal};
+pub use machine::{Machine, MemoryLimit};
 pub use resp::reply::{Protocol, Reply};
 pub use server::{ExecuteError, NewUser, Options, Server, Settings, TlsFiles};

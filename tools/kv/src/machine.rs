@@ -113,7 +113,7 @@ pub struct Machine {
 /// The error for a proposal that is not a valid entry of the key-value store.
 #[derive(Debug, thiserror::Error)]
 #[error("this is no command of a key-value store: the entry was not made with `Machine::entry`")]
-pub struct Refusal;
+struct Refusal;
 
 impl Machine {
     /// Creates an empty store. Once its keys use about `bytes_max` of memory, commands that need more are rejected.
@@ -219,11 +219,6 @@ impl Machine {
     /// Prefetches the first argument, usually the key, of the first [`PREFETCHED`] length-prefixed `commands`.
     pub(crate) fn prefetch<'c>(&self, commands: impl Iterator<Item = &'c [u8]>) {
         self.store.prefetch(commands.take(PREFETCHED).filter_map(|argv| split(argv).nth(1)));
-    }
-
-    /// The next key expiry, in Unix milliseconds. A key expires once an entry's timestamp reaches its deadline.
-    pub fn next_deadline_ms(&self) -> Option<u64> {
-        self.store.next_deadline_ms()
     }
 
     fn run(&mut self, argv: &[&[u8]]) -> Reply {

@@ -18,16 +18,9 @@ impl Handle {
     /// config. Of concurrent calls for one id, at most one succeeds, and the others get [`GroupError::Exists`].
     ///
     /// Any node takes the call, and sends it to the leader of the group's [catalog](crate::admin::catalog_group). It retries
-    /// while there is no such leader. If that leader fails during the call, the outcome is [`GroupError::Unknown`]. A leader
-    /// of release `252f41d` or earlier takes only its own node's calls: the others get [`Rejection::NotLeader`] at once.
+    /// while there is no such leader. If that leader fails during the call, the outcome is [`GroupError::Unknown`].
     pub fn create_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
-        self.create_group_with_quorum(group, 0, timeout)
-    }
-
-    /// Like [`Handle::create_group`], with an initial phase-2 quorum of `phase_2` voters; 0 means a majority.
-    /// [`MembershipChange::Quorum`](crate::admin::MembershipChange::Quorum) explains the trade-off.
-    pub fn create_group_with_quorum(&self, group: GroupId, phase_2: u16, timeout: Duration) -> Pending<GroupOutcome> {
-        self.change_groups(GroupChange::Create(group, phase_2), timeout)
+        self.change_groups(GroupChange::Create(group, 0), timeout)
     }
 
     /// Drops a dynamic group, or one [placed on specific nodes](crate::placement). The group stops accepting proposals,
@@ -52,8 +45,7 @@ impl Handle {
     /// stalls, the group returns to that replica's shard.
     ///
     /// Fails with [`Overload::Log`] if this node's replica would not fit into that shard's WAL; the node logs the sizes.
-    /// Fails with [`GroupError::Busy`] if shard counts differ and a node runs release 0.1.2 or earlier. So it does for a
-    /// group that is [placed on nodes](crate::placement), if the group is static or a node runs release 0.1.1 or earlier.
+    /// Fails with [`GroupError::Busy`] for a static group that is [placed on nodes](crate::placement).
     pub fn migrate_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
         let request = LogRequest::CheckMigration { group, shard: u32::try_from(shard).unwrap_or(u32::MAX) };
         let catalog = self.senders[self.shard_table.catalog_shard(group)].clone();

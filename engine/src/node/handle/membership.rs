@@ -47,14 +47,10 @@ impl Handle {
     /// Registering a node again, on any node, is harmless. To change a node's address, register the new one on a node
     /// that knows the earlier registration ([`Handle::registered_nodes`]), or on all nodes. Otherwise both registrations
     /// may get the same version, and then the greater address wins.
-    pub fn register_node(&self, member: Member) -> Pending<RegisterOutcome> {
-        let request = |reply| ShardRequest::Introduce { member, witness: false, reply };
-        self.request_or_reject(Target::Shard(0), RegisterError::Unknown, request)
-    }
-
-    /// Like [`Handle::register_node`], for a node that is configured as a witness.
-    pub fn register_witness(&self, member: Member) -> Pending<RegisterOutcome> {
-        let request = |reply| ShardRequest::Introduce { member, witness: true, reply };
+    ///
+    /// `witness` must match the node's own config.
+    pub fn register_node(&self, member: Member, witness: bool) -> Pending<RegisterOutcome> {
+        let request = |reply| ShardRequest::Introduce { member, witness, reply };
         self.request_or_reject(Target::Shard(0), RegisterError::Unknown, request)
     }
 

@@ -120,7 +120,6 @@ impl Handle {
     /// | `Invalid` | the group has no state machine, or one without that method |
     /// | `TooLarge` | the request or the response exceeds its limit |
     /// | `NotFound` | there is no such group |
-    /// | `NeedsUpgrade` | the node that should serve the query runs release `252f41d` or earlier |
     /// | `Unavailable`, `Overloaded` | no replica has served the query in time |
     pub fn query_bytes(
         &self,

@@ -66,7 +66,6 @@ pub(super) const HANDLE: &[Case<Handle>] = cases! { node:
     block_on(node.wait_leader_async(1, TIMEOUT)).is_none(),
     node.transfer_leadership(1, 2, TIMEOUT).wait() == Err(TransferError::TimedOut),
     node.create_group(9, TIMEOUT).wait() == Err(GroupError::Unknown),
-    node.create_group_with_quorum(9, 1, TIMEOUT).wait() == Err(GroupError::Unknown),
     node.drop_group(9, TIMEOUT).wait() == Err(GroupError::Unknown),
     node.migrate_group(2, 0, TIMEOUT).wait() == Err(GroupError::Unknown),
     node.place_replicas(create(), TIMEOUT).wait() == Err(PlacementError::Unknown),

@@ -46,7 +46,7 @@ pub(super) const FLAG_REMOTE: u8 = 128;
 pub(super) const LAYOUT_NAME: &[u8] = b"synod.groups";
 
 impl Machine {
-    /// Builds the log entry for a [write](crate::Command::writes) command. Its reply will be encoded in `protocol`.
+    /// Builds the log entry for a write command. Its reply will be encoded in `protocol`.
     pub fn entry(argv: &[&[u8]], protocol: Protocol) -> Vec<u8> {
         let flags = if protocol == Protocol::Three { FLAG_RESP3 } else { 0 };
         // Reserve space for a request id.

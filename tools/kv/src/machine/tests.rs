@@ -110,7 +110,7 @@ fn entries_and_checkpoints_stay_what_they_are() {
     assert_eq!(run(&mut old, 10, "get a"), "$1\r\n1\r\n");
     let mut older = Machine::new(usize::MAX);
     older.restore(9, &mut &include_bytes!("checkpoint-1")[..]).unwrap();
-    assert_eq!((older.version(b"a"), older.next_deadline_ms(), older.store.len()), (7, Some(1005), 5));
+    assert_eq!((older.version(b"a"), older.store.next_deadline_ms(), older.store.len()), (7, Some(1005), 5));
 }
 
 #[test]
