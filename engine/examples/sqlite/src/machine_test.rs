@@ -275,6 +275,53 @@ fn what_is_refused_is_refused_in_its_hiding_places_too() {
     assert_eq!(fixture.number("SELECT count(*) FROM t"), 0);
 }
 
+/// Every version of SQLite must accept and reject the same entries here, or replicas would diverge.
+#[test]
+fn a_default_value_is_rejected_only_when_it_is_computed() {
+    let mut fixture = Fixture::with_table();
+    for (sql, is_accepted) in [
+        ("CREATE TABLE d (a, b NOT NULL DEFAULT CURRENT_TIMESTAMP, c DEFAULT (random()))", true),
+        ("CREATE TABLE unknown (a DEFAULT (nowhere()))", true),
+        ("INSERT OR REPLACE INTO d VALUES (1, 2, 3)", true),
+        ("UPDATE OR REPLACE d SET b = 4", true),
+        ("INSERT INTO d (a) SELECT 1 WHERE 0", true),
+        ("INSERT INTO d (a, b) VALUES (1, 2)", false),
+        ("UPDATE OR REPLACE d SET b = NULL", false),
+        ("CREATE TABLE checked (a CHECK (random()))", false),
+    ] {
+        let outcome = fixture.sql(sql);
+        assert_eq!(outcome.error.is_none(), is_accepted, "{sql}: {outcome:?}");
+    }
+}
+
+#[test]
+fn a_call_is_rejected_even_if_it_never_runs() {
+    let mut fixture = Fixture::new();
+    let connection = Connection::open_in_memory().unwrap();
+    let mut functions = connection.prepare("SELECT name, iif(narg < 0, 3, narg) FROM pragma_function_list").unwrap();
+    for function in functions.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap() {
+        let (name, arguments): (String, usize) = function.unwrap();
+        if !crate::rules::is_allowed_function(&name) {
+            let sql = format!("SELECT \"{}\"({}) WHERE 0", name.to_uppercase(), vec!["1"; arguments].join(", "));
+            assert!(fixture.sql(&sql).error.is_some_and(|error| error.contains("may differ")), "{sql}");
+        }
+    }
+}
+
+#[test]
+fn the_wording_of_a_rejection_is_not_replicated_state() {
+    let mut fixture = Fixture::new();
+    fixture.sql("CREATE TABLE copy (at INTEGER PRIMARY KEY, changes INTEGER NOT NULL, error TEXT)");
+    // SQLite has a shortcut for copying between tables of the same shape.
+    assert!(fixture.sql("INSERT INTO copy SELECT * FROM synod_outcomes").error.is_some());
+    let content = fixture.content();
+    let other_version = Connection::open(database::file_in(fixture.dir.path())).unwrap();
+    other_version.execute_batch("UPDATE synod_outcomes SET error = 'other words' WHERE at = 2").unwrap();
+    assert_eq!(fixture.content(), content);
+    other_version.execute_batch("UPDATE synod_outcomes SET error = NULL WHERE at = 2").unwrap();
+    assert_ne!(fixture.content(), content);
+}
+
 #[test]
 fn ordinary_sql_is_carried_out() {
     let mut fixture = Fixture::with_table();

@@ -64,7 +64,7 @@ impl Transaction {
     /// Decodes a log entry.
     ///
     /// # Errors
-    /// If the entry is malformed. The message becomes the entry's outcome, so it must be the same on all nodes.
+    /// If the entry is malformed. The message becomes the entry's outcome.
     pub fn decode(entry: &[u8]) -> Result<Self, String> {
         serde_json::from_slice(entry).map_err(|error| format!("the entry is no transaction: {error}"))
     }
