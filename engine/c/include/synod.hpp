@@ -1,4 +1,4 @@
-// Synod for C++17: ownership, exceptions, futures, and a base class for state machines.
+// Synod for C++17 and later: ownership, exceptions, futures, and a base class for state machines.
 //
 // Each method has the rules of the function that it wraps in synod.h. For the other functions, use raw() and check():
 //     synod::check(synod_create_group(handle.raw(), 100, 0));

@@ -1,4 +1,4 @@
-# Each release serves the programs of all earlier ones.
+# A program that asks for an earlier version accepts this one.
 set(PACKAGE_VERSION "@VERSION@")
 if(PACKAGE_VERSION VERSION_GREATER_EQUAL PACKAGE_FIND_VERSION)
   set(PACKAGE_VERSION_COMPATIBLE TRUE)

@@ -30,7 +30,7 @@ fn all_callbacks_may_unwind() {
 fn the_process_belongs_to_the_program() {
     let package = Package::install();
     package.run(
-        "c++ -std=c++17 $CFLAGS -fno-sanitize=all \"$SOURCE/tests/guest.cpp\" $(pkg-config --cflags --libs synod)",
+        "c++ -std=c++23 $CFLAGS -fno-sanitize=all \"$SOURCE/tests/guest.cpp\" $(pkg-config --cflags --libs synod)",
     );
     for scenario in package.run("./a.out").lines() {
         package.run(&format!("mkdir {scenario} && cd {scenario} && ../a.out $HOST {scenario}"));

@@ -38,8 +38,8 @@ fn c_programs_get_errors_for_bad_input_and_each_callback_once() {
     for holder in [Principal::Node(1), Principal::Client(Access::Write), Principal::Client(Access::Read)] {
         authority.issue(9, holder).unwrap();
     }
-    package.run("cc -std=c11 $CFLAGS \"$SOURCE/tests/calls.c\" $(pkg-config --cflags --libs synod) && ./a.out $HOST");
-    package.run("cc -std=c11 $CFLAGS -fsyntax-only \"$SOURCE/bench/load.c\" $(pkg-config --cflags synod)");
+    package.run("cc -std=c23 $CFLAGS \"$SOURCE/tests/calls.c\" $(pkg-config --cflags --libs synod) && ./a.out $HOST");
+    package.run("cc -std=c23 $CFLAGS -fsyntax-only \"$SOURCE/bench/load.c\" $(pkg-config --cflags synod)");
 }
 
 #[test]
@@ -53,13 +53,13 @@ fn cpp_programs_get_errors_for_their_exceptions() {
 #[ignore = "needs pkg-config, a C++ compiler and the sanitizers"]
 fn state_machines_open_once_unpinned_resume_and_checkpoint_in_the_background() {
     Package::install().run(
-        "c++ -std=c++17 $CFLAGS \"$SOURCE/tests/cpp/machines.cpp\" $(pkg-config --cflags --libs synod) && ./a.out $HOST",
+        "c++ -std=c++23 $CFLAGS \"$SOURCE/tests/cpp/machines.cpp\" $(pkg-config --cflags --libs synod) && ./a.out $HOST",
     );
 }
 
 #[test]
 #[ignore = "needs a C++ compiler"]
-fn the_programs_of_the_manual_compile() {
+fn the_headers_and_the_programs_of_the_manual_compile_as_c99_and_cpp17() {
     let package = Package::install();
     for (language, compiler) in [("c", "cc -std=c99"), ("cpp", "c++ -std=c++17")] {
         let mut blocks = include_str!("../../../../docs/c.md").split("```");

@@ -9,6 +9,18 @@ use std::sync::atomic::{AtomicU8, Ordering};
 /// AddressSanitizer includes LeakSanitizer, which also sees the library's allocations.
 const FLAGS: &str = "-Wall -Wextra -Wpedantic -Werror -pthread -fsanitize=address,undefined -fno-sanitize-recover=all";
 
+/// The directory of the static library that cargo built for this test.
+///
+/// Each unit of the package has a directory `HASH/out`, and cargo does not tell a test which one is its library's. It
+/// has just brought that one up to date, so the newest library is from the same sources.
+fn library_dir() -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    let units = std::fs::read_dir(test.ancestors().nth(3).unwrap()).unwrap();
+    let dirs = units.map(|unit| unit.unwrap().path().join("out"));
+    let built = dirs.filter_map(|dir| Some((dir.join("libsynod_c.a").metadata().ok()?.modified().unwrap(), dir)));
+    built.max().expect("cargo has built libsynod_c.a").1
+}
+
 pub(crate) struct Package {
     dir: tempfile::TempDir,
     /// A loopback address of this test's own.
@@ -38,7 +50,7 @@ impl Package {
         command
             .current_dir(&self.dir)
             .envs([("SOURCE", crate::ROOT), ("CFLAGS", FLAGS), ("CXXFLAGS", FLAGS), ("HOST", &self.host.to_string())])
-            .env("BUILT", std::env::current_exe().unwrap().parent().unwrap())
+            .env("BUILT", library_dir())
             .env("CMAKE_PREFIX_PATH", self.path("prefix"))
             .env("PKG_CONFIG_PATH", self.path("prefix/lib/pkgconfig"))
             .env_remove("LD_LIBRARY_PATH")

@@ -1,20 +1,15 @@
-//! Programs written against an earlier release work with this library, as source and as binaries.
+//! Programs written against the last release work with this library, as source and as binaries.
 //!
-//! `tests/released/COMMIT` has a release's headers, its library's symbols, and a program in each language.
+//! [`RELEASE`] has that release's headers, its library's symbols, and programs in each language.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 
-use crate::ROOT;
 use crate::package::Package;
 
+const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/b6ea905");
 const HEADER: &str = include_str!("../../include/synod.h");
 /// Callers allocate these structs or arrays of them, and pass no `struct_size`.
 const FIXED_SIZE: [&str; 3] = ["synod_bytes", "synod_completion", "synod_request_id"];
-
-fn releases() -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(Path::new(ROOT).join("tests/released")).unwrap().map(|entry| entry.unwrap().path())
-}
 
 /// The declarations of a header, which cbindgen separates by empty lines, without comments and white space.
 fn declarations(header: &str) -> Vec<String> {
@@ -38,12 +33,10 @@ fn changed(old: &str, new: &str) -> Vec<String> {
 #[test]
 fn released_declarations_and_symbols_are_all_there() {
     let exported = Package::install().run("nm --dynamic --defined-only prefix/lib/libsynod.so.0");
-    for release in releases() {
-        let read = |name| fs::read_to_string(release.join(name)).unwrap();
-        assert_eq!(changed(&read("synod.h"), HEADER), [""; 0], "since {}", release.display());
-        for symbol in read("symbols.txt").lines() {
-            assert!(exported.contains(&format!(" T {symbol}\n")), "{symbol} of {} is gone", release.display());
-        }
+    let read = |name| fs::read_to_string(format!("{RELEASE}/{name}")).unwrap();
+    assert_eq!(changed(&read("synod.h"), HEADER), [""; 0]);
+    for symbol in read("symbols.txt").lines() {
+        assert!(exported.contains(&format!(" T {symbol}\n")), "{symbol} is gone");
     }
 }
 
@@ -65,12 +58,11 @@ fn only_additions_at_the_end_are_compatible() {
 #[ignore = "needs pkg-config, a C++ compiler and the sanitizers"]
 fn released_programs_run_with_their_own_headers_and_with_ours() {
     let package = Package::install();
-    for release in releases() {
-        for headers in [&release, &package.path("prefix/include")] {
-            for (language, compiler) in [("c", "cc -std=c11"), ("cpp", "c++ -std=c++17")] {
-                let (headers, release) = (headers.display(), release.display());
+    for headers in [RELEASE, "../prefix/include"] {
+        for (language, compiler) in [("c", "cc -std=c11"), ("cpp", "c++ -std=c++17")] {
+            for program in ["calls", "snapshots"] {
                 package.run(&format!(
-                    "cd \"$(mktemp -d -p .)\" && {compiler} $CFLAGS -I '{headers}' '{release}/released.{language}' \
+                    "cd \"$(mktemp -d -p .)\" && {compiler} $CFLAGS -I '{headers}' '{RELEASE}/{program}.{language}' \
                      $(pkg-config --libs synod) && ./a.out $HOST:7001"
                 ));
             }

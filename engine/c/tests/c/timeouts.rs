@@ -32,7 +32,7 @@ fn each_function_has_a_row_or_no_timeout() {
 #[test]
 fn calls_end_while_the_shard_is_blocked() {
     Package::install().run(
-        "cc -std=c11 -Wall -Wextra -Werror -pthread -I prefix/include \"$SOURCE/tests/timeouts.c\" -L prefix/lib -lsynod \
+        "cc -std=c23 -Wall -Wextra -Werror -pthread -I prefix/include \"$SOURCE/tests/timeouts.c\" -L prefix/lib -lsynod \
          && LD_LIBRARY_PATH=prefix/lib ./a.out $HOST",
     );
 }

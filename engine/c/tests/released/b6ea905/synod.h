@@ -434,7 +434,9 @@ struct synod_error *synod_submit_once(const struct synod_handle *handle,
                                       uint32_t timeout_ms,
                                       struct synod_completion completion);
 
-// Passes a request to the `query` of this node's state machine, with a synod_consistency; sets `response`. Not for clients.
+// Passes a request to the `query` of a state machine, with a synod_consistency; sets `response`. For a client, or a node
+// without a replica, another node serves it: the request and the response may then have 1 MiB each, a missing response is
+// empty, and any error of `query` is SYNOD_ERROR_REFUSED.
 struct synod_error *synod_query(const struct synod_handle *handle,
                                 uint64_t group,
                                 uint32_t consistency,
@@ -528,11 +530,10 @@ void synod_subscription_free(struct synod_subscription *subscription);
 // modulo the cluster's first number of shards.
 uint64_t synod_catalog_group(uint16_t number);
 
-// Creates a group on all nodes, with an id above the config's "groups". A node must lead the group's catalog; a client
-// finds that leader. Blocks.
+// Creates a group on all nodes, with an id above the config's "groups". Blocks.
 struct synod_error *synod_create_group(const struct synod_handle *handle, uint64_t group, uint32_t timeout_ms);
 
-// Deletes a created group with all its data. A node must lead the group's catalog. Blocks.
+// Deletes a created group with all its data. Blocks.
 struct synod_error *synod_drop_group(const struct synod_handle *handle, uint64_t group, uint32_t timeout_ms);
 
 // Sets whether a log retains all entries until they are truncated, as a database's WAL must, or only the newest. The

@@ -1,4 +1,4 @@
-/* Uses most of synod.h as first released, on a one-node cluster. Run it in an empty directory: released [ADDRESS] */
+/* Uses most of synod.h, on a one-node cluster. Run it in an empty directory: calls [ADDRESS] */
 #define _POSIX_C_SOURCE 200809L
 #include <semaphore.h>
 #include <stdio.h>

@@ -1,4 +1,4 @@
-// Uses most of synod.hpp as first released, on a one-node cluster. Run it in an empty directory: released [ADDRESS]
+// Uses most of synod.hpp, on a one-node cluster. Run it in an empty directory: calls [ADDRESS]
 #include <atomic>
 #include <filesystem>
 #include <fstream>

@@ -1,4 +1,4 @@
-/* Uses what 252f41d added to synod.h, on a one-node cluster. Run it in an empty directory: released [ADDRESS] */
+/* Uses background checkpoints and the status of a one-node cluster. Run it in an empty directory: snapshots [ADDRESS] */
 #define _POSIX_C_SOURCE 200809L
 #include <semaphore.h>
 #include <stdio.h>

@@ -1,4 +1,4 @@
-// Uses what 252f41d added to synod.hpp, on a one-node cluster. Run it in an empty directory: released [ADDRESS]
+// Uses background checkpoints and the status of a one-node cluster. Run it in an empty directory: snapshots [ADDRESS]
 #include <filesystem>
 #include <fstream>
 #include <synod.hpp>
