@@ -25,7 +25,7 @@ pub fn frame(output: &mut Vec<u8>, group: usize, write: impl FnOnce(&mut Vec<u8>
 
 /// Appends a value in the format for the libraries that leave serialization to serde.
 pub fn encode(output: &mut Vec<u8>, value: &impl Serialize) {
-    postcard::to_io(value, output).expect("a vector accepts every write");
+    postcard::to_extend(value, output).expect("a vector accepts every write");
 }
 
 /// The inverse of [`encode`].

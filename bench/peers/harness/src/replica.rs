@@ -92,8 +92,7 @@ impl Replica {
     /// From then on, the process exits when its parent does, even if that is killed.
     pub fn connect(&self) -> Result<Vec<(u64, TcpStream)>> {
         // Otherwise the allocator releases the buffers of the preparation during the load.
-        // SAFETY: `mi_collect` has no preconditions, and touches only free memory.
-        unsafe { libmimalloc_sys::mi_collect(true) };
+        mimalloc::collect(true);
         // Two seconds after memory is freed, a virtual machine may return it to its host, which stalls the disk.
         std::thread::sleep(Duration::from_millis(2500));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;

@@ -15,6 +15,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use futures_util::future::{select, try_join_all};
 use harness::{NODES, Replica, Wal};
+use openraft::raft::WriteOption;
 use openraft::{Config, EmptyNode, SnapshotPolicy};
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 use serde::{Deserialize, Serialize};
@@ -101,7 +102,7 @@ async fn generate(groups: &[Raft], shared: &Shared) -> Result<Infallible> {
     loop {
         let due = shared.machine().take_due();
         for (group, entries) in due {
-            drop(groups[group].client_write_many(entries.into_iter().map(Data)).await?);
+            drop(groups[group].client_write_many(entries.into_iter().map(Data), WriteOption::default()).await?);
         }
         if let Some(tasks) = &tasks {
             tasks.readable().await?.clear_ready();

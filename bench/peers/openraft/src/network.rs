@@ -15,8 +15,7 @@ use harness::net::{self, Input};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft::{AnyError, EmptyNode, RaftNetworkFactory, RaftNetworkV2};
@@ -35,6 +34,7 @@ enum Message {
     Vote(VoteRequest<Types>),
     Voted(VoteResponse<Types>),
     Append(AppendEntriesRequest<Types>),
+    /// Without the hint of a conflict: no run changes its leader.
     Appended(StreamAppendResult<Types>),
     EndOfAppends,
     EndOfResults,
@@ -46,7 +46,7 @@ struct State {
     last_call: u64,
     /// This replica's calls that wait for responses.
     votes: HashMap<u64, oneshot::Sender<VoteResponse<Types>>>,
-    streams: HashMap<u64, UnboundedSender<StreamAppendResult<Types>>>,
+    streams: HashMap<u64, UnboundedSender<AppendResult<Types>>>,
 }
 
 /// The connection to one replica.
@@ -99,7 +99,7 @@ impl Link {
                         let _ = stream.send(request);
                     }
                     (call, Message::Appended(result)) => {
-                        self.state().streams.get(&call).map(|caller| caller.send(result));
+                        self.state().streams.get(&call).map(|caller| caller.send(result.map_err(Into::into)));
                     }
                     (call, Message::EndOfAppends) => {
                         if served.remove(&call).is_none() {
@@ -130,7 +130,8 @@ impl Link {
         let mut results = raft.stream_append(into_stream(requests)).boxed();
         tokio::spawn(async move {
             while let Some(result) = results.next().await {
-                link.send(group, call, Message::Appended(result.unwrap_or_else(|error| fail(error))));
+                let result = result.unwrap_or_else(|error| fail(error));
+                link.send(group, call, Message::Appended(result.map_err(Into::into)));
             }
             link.send(group, call, Message::EndOfResults);
         });
@@ -195,7 +196,7 @@ impl RaftNetworkV2<Types> for Client {
         &'s mut self,
         requests: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -214,13 +215,9 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<Types>> {
+    ) -> RpcResult<AppendResult<Types>> {
         let mut results = self.stream_append(stream::iter([request]), option).await?;
-        Ok(match results.next().await.ok_or_else(no_response)?? {
-            Ok(_) => AppendEntriesResponse::Success,
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        results.next().await.ok_or_else(no_response)?
     }
 
     async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> RpcResult<VoteResponse<Types>> {

@@ -111,9 +111,9 @@ pub fn neighbour(runner: &Runner, dir: &Path) -> Result<Figures> {
 fn write_lines(path: &Path) -> Result<()> {
     let (mut file, mut line, mut state) = (BufWriter::new(File::create(path)?), [0; LINE_BYTES], 1_u64);
     for _ in 0..LOG_MB * 1_000_000 / LINE_BYTES {
-        for word in line.chunks_exact_mut(8) {
+        for word in line.as_chunks_mut().0 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            word.copy_from_slice(&(state & 0x3f3f_3f3f_3f3f_3f3f | 0x4040_4040_4040_4040).to_le_bytes());
+            *word = (state & 0x3f3f_3f3f_3f3f_3f3f | 0x4040_4040_4040_4040).to_le_bytes();
         }
         line[LINE_BYTES - 1] = b'\n';
         file.write_all(&line)?;
