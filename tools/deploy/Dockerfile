@@ -1,12 +1,12 @@
 # From the repository's root: docker build -f tools/deploy/Dockerfile -t synod .
 # The container needs no privileges: see docs/deployment.md.
-FROM rust:1-bookworm AS build
+FROM rust:1.100-trixie AS build
 WORKDIR /source
 COPY . .
 # Backtraces keep their function names.
 RUN CARGO_PROFILE_RELEASE_DEBUG=0 CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo build --release --locked -p synod-tools
 
-FROM debian:bookworm-slim
+FROM debian:trixie-slim
 # curl for health checks; the certificates for `synod kv copy` from a hosted Redis.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 synod && install -d -o synod /var/lib/synod

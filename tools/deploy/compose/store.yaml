@@ -4,7 +4,7 @@ name: synod-kv
 
 x-node: &node
   # The first service builds it for all.
-  image: localhost/synod
+  image: localhost/synod:0.2.0
   pull_policy: never
   command: [kv, start, "--listen=0.0.0.0:6379", --forward]
   environment:

@@ -57,7 +57,7 @@ spec:
                 matchLabels: {app: synod}
       containers:
         - name: synod
-          image: localhost/synod:0.1.3
+          image: localhost/synod:0.2.0
           args: [start]
           env:
             # Generate a new id for each cluster: openssl rand -hex 16

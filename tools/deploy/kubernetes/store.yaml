@@ -66,7 +66,7 @@ spec:
                 matchLabels: {app: synod-kv}
       containers:
         - name: synod
-          image: localhost/synod:0.1.3
+          image: localhost/synod:0.2.0
           args: [kv, start, "--listen=0.0.0.0:6379", --forward]
           env:
             # Generate a new id for each cluster: openssl rand -hex 16
