@@ -367,7 +367,7 @@ pub fn ack_specimens() -> Vec<Vec<u8>> {
     let mut two = 12u64.to_le_bytes().to_vec();
     ack.append(&mut two);
     ack.append(&mut two);
-    vec![two, Heartbeat { sent_ns: 5, condition: Some(Default::default()), full: true, support: 7 }.encode().to_vec()]
+    vec![two, Heartbeat { sent_ns: 5, condition: Default::default(), full: true, support: 7 }.encode().to_vec()]
 }
 
 /// Valid lists of node registrations.

@@ -194,7 +194,7 @@ impl Shard {
         self.storage.wait_before_voting(&self.cx);
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
         self.storage.open_wal(spares, &self.groups);
-        self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
+        self.catalog.schedule_all_placed(&self.groups);
         self.cx.due.mark(Part::Catalog);
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);

@@ -319,11 +319,6 @@ impl SimShard {
         self.shard.crowd();
     }
 
-    /// Makes the shard treat request ids like release 252f41d, and tell its peers so. Call it before the start.
-    pub fn act_as_earlier_release(&mut self) {
-        self.shard.act_as_earlier_release();
-    }
-
     /// Reports the disk's free space, in bytes.
     pub fn on_free_space(&mut self, bytes: u64) {
         self.shard.on_free_space(bytes);

@@ -471,11 +471,8 @@ fn one_shard_of_a_node_does_not_stand_for_another() {
 }
 
 /// The group migrates while node 3, which has another shard count, is down. Then node 3 starts and catches up.
-fn join_after_a_migration(counts: &[usize], to: usize, is_old: bool) -> Cluster {
+fn join_after_a_migration(counts: &[usize], to: usize) -> Cluster {
     let mut cluster = Cluster::new(counts);
-    for at in cluster.shards(2) {
-        cluster.world.nodes[at].is_old = is_old;
-    }
     (0..2).for_each(|node| cluster.start(node));
     cluster.run_until("no command is accepted", |cluster| cluster.others_migrate(to));
     cluster.run_until("nothing is committed on the new shard", |cluster| {
@@ -495,15 +492,9 @@ fn join_after_a_migration(counts: &[usize], to: usize, is_old: bool) -> Cluster 
 
 fn a_migrated_group_meets_a_node_with_other_shards_where_it_is() {
     for (counts, to, shards) in [([2, 2, 4], 1, [1, 1, 1]), ([4, 4, 2], 3, [3, 3, 1])] {
-        let cluster = join_after_a_migration(&counts, to, false);
+        let cluster = join_after_a_migration(&counts, to);
         assert_eq!([0, 1, 2].map(|node| cluster.shard_of(node, GROUP)), shards);
     }
-}
-
-fn a_migrated_group_goes_home_to_meet_an_earlier_release_with_other_shards() {
-    let mut cluster = join_after_a_migration(&[2, 2, 4], 1, true);
-    assert_eq!(cluster.shard_of(2, GROUP), GROUP as usize % 4);
-    assert!(!cluster.others_migrate(1), "the group may leave its home shard again");
 }
 
 /// The nodes grow from two shards to four, one after the other.
@@ -536,7 +527,6 @@ fn a_migrated_group_keeps_its_shard_while_the_nodes_are_resharded() {
 pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     one_shard_of_a_node_does_not_stand_for_another shows AnyShardStandsForItsNode,
     a_migrated_group_meets_a_node_with_other_shards_where_it_is shows CounterpartsIgnoreKeys,
-    a_migrated_group_goes_home_to_meet_an_earlier_release_with_other_shards shows GuestsStayApart,
     a_migrated_group_keeps_its_shard_while_the_nodes_are_resharded shows ReshardingIgnoresKeys,
     a_group_moves_whole_or_not_at_all shows GroupsMoveEarly,
     a_guest_ends_whole_or_not_at_all shows GuestsGoEarly,

@@ -32,6 +32,8 @@ pub const MS: u64 = 1_000_000;
 
 /// The wire frame kind that carries records.
 const RECORDS: u8 = 3;
+/// The kind of the wire frames between submitters and leaders, which also carry pages of request ids.
+const FORWARDING: u8 = 52;
 
 /// Holds a response once it has arrived.
 pub type Told<T> = Arc<Mutex<Option<T>>>;
@@ -120,8 +122,6 @@ pub struct Node {
     pub replica: u128,
     /// The id of the WAL, if resharding has made it.
     copied_log: Option<u128>,
-    /// From its next start on, it acts as an earlier release.
-    pub is_old: bool,
     /// Its process is paused.
     pub paused: bool,
     /// The fatal error that it exited with.
@@ -130,6 +130,8 @@ pub struct Node {
     pub may_end: bool,
     /// The uid of a group whose incoming records are dropped.
     pub misses: Option<u128>,
+    /// It receives no forwarding messages.
+    pub misses_forwarding: bool,
     /// Bytes written to the WAL.
     pub written: u64,
     /// Writes to the WAL.
@@ -174,11 +176,11 @@ impl Node {
             drift_ppm: 0,
             replica: u128::from(node),
             copied_log: None,
-            is_old: false,
             paused: false,
             ended: None,
             may_end: false,
             misses: None,
+            misses_forwarding: false,
             written: 0,
             writes: 0,
             reads: 0,
@@ -372,9 +374,6 @@ impl Shards {
         let (mut shard, _) = SimShard::recover(&node.config, place, &mut node.disk, &node.files, machines)?;
         if setup.crowded {
             shard.crowd();
-        }
-        if node.is_old {
-            shard.act_as_earlier_release();
         }
         if setup.apply_threads {
             shard.use_apply_threads(synod::limits::APPLY_QUEUE_BYTES_MAX);
@@ -695,10 +694,14 @@ impl Shards {
     /// Passes bytes from a connection to a node, without running a turn.
     pub fn receive(&mut self, at: usize, connection: u64, decoder: &mut Decoder, mut bytes: &[u8]) {
         let misses = self.nodes[at].misses;
+        let misses_forwarding = self.nodes[at].misses_forwarding;
         let shard = self.shard(at);
         while !bytes.is_empty() {
             bytes = &bytes[decoder.push(bytes)..];
             while let Some(frame) = decoder.next().unwrap() {
+                if misses_forwarding && frame.header.kind == FORWARDING {
+                    continue;
+                }
                 let Some(uid) = misses.filter(|_| frame.header.kind == RECORDS) else {
                     shard.receive(connection, &frame);
                     continue;

@@ -13,15 +13,15 @@ mod layout;
 
 pub use facts::ClusterFacts;
 pub use founders::Founders;
-pub use judge::{Identity, KnownPeer, Refusal, judge, judge_reply};
+pub use judge::{Identity, KnownPeer, Refusal, judge, judge_release, judge_reply};
 
 use layout::{HelloLayout, REPLY_BYTES, RULE_BYTES, ReplyLayout, RuleLayout};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// The lowest supported protocol version.
+/// The lowest supported protocol version: that of all releases up to 0.1.3.
 pub const PROTOCOL_VERSION_MIN: u16 = 11;
 /// The highest supported protocol version.
-pub const PROTOCOL_VERSION_MAX: u16 = 11;
+pub const PROTOCOL_VERSION_MAX: u16 = 12;
 /// The size of a hello's body in this release, without the [`ReplicaRule`]s after it.
 pub const HELLO_BYTES: usize = 256;
 /// The most [`ReplicaRule`]s that fit into a handshake.
@@ -150,7 +150,7 @@ pub struct Hello {
     pub wal_sequence_seen: u64,
 }
 
-/// Optional fields of a [`Hello`], which the first release does not send.
+/// Optional fields of a [`Hello`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Extension<'a> {
     /// The dialer's own address, or empty.
@@ -429,7 +429,7 @@ pub struct HelloReply {
     pub wal_sequence_seen: u64,
     /// In a reply to an [inquiry](Hello::is_inquiry): the registered and forgotten nodes, in the engine's encoding.
     pub registrations: Vec<u8>,
-    /// `None` from releases up to 0.1.2.
+    /// `None` in a [bare](Self::bare) reply, and from releases up to 0.1.2.
     pub facts: Option<ClusterFacts>,
     /// The human-readable reason and remedy. Truncated to [`REPLY_TEXT_BYTES_MAX`] bytes.
     pub text: String,

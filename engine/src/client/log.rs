@@ -182,20 +182,13 @@ impl Log {
     /// first 256 characters of its error. Takes at most about a second. `None` if the leader has changed or does not
     /// respond, or its shard has rejected thousands of entries since.
     pub async fn refusal_reason(&self, entry: &[u8]) -> Option<String> {
-        // The inner `None` is the response of a leader that does not know this kind of name.
         let reason_in = |outcome: &LogOutcome| match outcome {
-            LogOutcome::Data(text) => Some(Some(String::from_utf8_lossy(text).into_owned())),
-            LogOutcome::State(_) => Some(None),
+            LogOutcome::Data(text) => Some(String::from_utf8_lossy(text).into_owned()),
             _ => None,
         };
-        let deadline = Deadline::after(GRACE);
-        for name in [EntryName::digest, EntryName::crc] {
-            let operation = Operation::refusal_reason(name(entry));
-            if let Some(reason) = self.retry(operation, &Arc::default(), deadline, reason_in).await.ok()? {
-                return (!reason.is_empty()).then_some(reason);
-            }
-        }
-        None
+        let operation = Operation::refusal_reason(EntryName::of(entry));
+        let reason = self.retry(operation, &Arc::default(), Deadline::after(GRACE), reason_in).await.ok()?;
+        (!reason.is_empty()).then_some(reason)
     }
 
     fn deadline(&self) -> Deadline {

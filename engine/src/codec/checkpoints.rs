@@ -9,7 +9,7 @@ use crate::state::apply::ApplyState;
 
 /// Offers a checkpoint. Numbers: slot, id, file size. Body: the apply state.
 const OFFER: u8 = 50;
-/// Requests an offer. Number: the lowest index that the checkpoint must cover; 0 from earlier releases.
+/// Requests an offer. Number: the lowest index that the checkpoint must cover.
 const WANT: u8 = 51;
 /// Requests file data. Numbers: slot, id, offset, length.
 const PULL: u8 = 52;

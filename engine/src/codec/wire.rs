@@ -52,7 +52,7 @@ pub(crate) const UDP_OFFER: u8 = 9;
 pub(crate) const ACCEPTS_DATAGRAMS: u64 = 1;
 
 /// The size limit that marks a catch-up request as one for repair: its sender wants no checkpoint, and understands
-/// [`kind::DAMAGED`] and [`kind::DOUBTFUL`]. Earlier releases never send this limit, and round it up.
+/// [`kind::DAMAGED`] and [`kind::DOUBTFUL`].
 pub(crate) const REPAIR_REQUEST_BYTES: u32 = 1;
 
 /// The version of all record layouts.
@@ -406,7 +406,7 @@ pub(crate) enum Incoming {
     },
 }
 
-/// Appends a hint. Releases without hints treat it as a Commit.
+/// Appends a hint.
 pub(crate) fn append_hint(out: &mut Vec<u8>, uid: u128, hint: Hint) {
     let Hint { ballot, first, chosen } = hint;
     append_record(out, &plain_header(kind::COMMIT, uid, [0, ballot.pack(), 0, first.0, chosen.0, 0, 1]), &[]);
@@ -627,8 +627,7 @@ impl Ack {
 pub(crate) struct Heartbeat {
     /// The requester's clock in nanoseconds, which the response echoes.
     pub(crate) sent_ns: u64,
-    /// `None` from earlier releases.
-    pub(crate) condition: Option<Condition>,
+    pub(crate) condition: Condition,
     /// The sender's disk is full, so it rejects proposals.
     pub(crate) full: bool,
     /// In a response: the id of the lease grant. In a heartbeat: [`ACCEPTS_DATAGRAMS`], or 0.
@@ -652,7 +651,7 @@ impl Heartbeat {
     pub(crate) fn encode(&self) -> [u8; 32] {
         let layout = HeartbeatLayout {
             sent_ns: self.sent_ns.into(),
-            condition: self.condition.map_or(0, Condition::pack).into(),
+            condition: self.condition.pack().into(),
             full: u64::from(self.full).into(),
             support: self.support.into(),
         };
@@ -849,7 +848,7 @@ mod tests {
         let (log_end, acks) = Ack::decode_all(&bytes).unwrap();
         assert_eq!((log_end, acks.collect::<Vec<_>>()), (12, vec![ack, ack]));
         assert!(Ack::decode_all(&bytes[1..]).is_err());
-        let heartbeat = Heartbeat { sent_ns: 5, condition: Some(Condition::default()), full: true, support: 7 };
+        let heartbeat = Heartbeat { sent_ns: 5, condition: Condition::default(), full: true, support: 7 };
         assert_eq!(Heartbeat::decode(&heartbeat.encode()), Ok(heartbeat));
     }
 

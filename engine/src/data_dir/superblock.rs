@@ -39,7 +39,7 @@ pub(crate) struct Superblock {
     pub(crate) essential: u64,
     pub(crate) durable: u64,
     pub(crate) watermarks: Vec<Watermark>,
-    /// The number of the release that each peer last ran.
+    /// Unused, but part of the encoding. Release 0.1.3 keeps the release of each peer here, and learns a missing one again.
     pub(crate) releases: Vec<(NodeId, u8)>,
     /// The trims, whose space may not be freed yet: a group's uid, and its first index to keep.
     pub(crate) trims: Vec<(u128, u64)>,

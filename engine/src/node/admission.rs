@@ -6,12 +6,14 @@ use std::sync::{Arc, PoisonError};
 
 use synod_transport::hello::{
     ClusterFacts, Extension, Founders, Hello, HelloReply, HelloStatus, Identity, Refusal, ReplicaRule, Role, judge,
+    judge_release,
 };
 use synod_transport::net::listen::reply;
 use synod_transport::net::socket::Socket;
 
 use super::Shared;
 use super::calls::Calls;
+use super::dialers::DialerEvent;
 use super::mailbox::{Mail, MailSender};
 use super::shard_pairs::Pair;
 use crate::api::outcome::NodeId;
@@ -72,7 +74,7 @@ impl Shared {
         self.members.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Responds to a handshake (hello) and passes the connection to its shard. Returns whether a peer was accepted.
+    /// Responds to a handshake (hello) and passes the connection to its shard. Returns news for the peer's dialer.
     pub(super) fn welcome(
         &self,
         hello: &Hello,
@@ -80,14 +82,14 @@ impl Shared {
         stream: Socket,
         senders: &[MailSender],
         calls: &Arc<Calls>,
-    ) -> bool {
+    ) -> Option<DialerEvent> {
         let pair = Pair::requested(hello, extension.target, senders.len());
         let shard = pair.own;
         let met = match self.judge(hello, extension, pair) {
             Ok(met) => met,
             Err(refusal) => {
                 // Not worth logging: this is how a dialer discovers the shard count.
-                let is_question = refusal.status == HelloStatus::ShardCountDiffers && extension.target.is_some();
+                let is_question = refusal.status == HelloStatus::ShardCountDiffers;
                 if !is_question && !hello.is_inquiry() && self.count_rejection(&refusal.text) {
                     tracing::warn!(node = hello.node, reason = refusal.text, "a connection is refused");
                 }
@@ -97,7 +99,8 @@ impl Shared {
                 }
                 // Best effort: the connection is closed in any case.
                 let _ = reply(&stream, &answer);
-                return false;
+                let is_unproven = hello.role == Role::Peer && answer.status == HelloStatus::OlderVersion;
+                return is_unproven.then_some(DialerEvent::CallBack(pair));
             }
         };
         let greet = met.as_ref().is_some_and(|met| met.greet);
@@ -123,14 +126,16 @@ impl Shared {
                         seen: hello.wal_sequence_seen,
                     };
                     let peer = self.peer_hello(pair, said);
-                    return senders[shard].send(Mail::Peer { node: hello.node, stream, peer: Box::new(peer) }).is_ok();
+                    senders[shard].send(Mail::Peer { node: hello.node, stream, peer: Box::new(peer) }).ok()?;
+                    return (!extension.address.is_empty())
+                        .then(|| DialerEvent::Advertised(extension.address.to_owned()));
                 }
             }
             None if answered.is_err() => {}
             None if hello.role == Role::Caller => calls.accept(hello.node, stream),
             None => drop(senders[shard].send(Mail::Client { stream })),
         }
-        false
+        None
     }
 
     /// Counts a rejected connection, and returns whether to log it.
@@ -164,6 +169,7 @@ impl Shared {
         let is_of_cluster = self.check_founders(hello.node, &extension.founders);
         let judge = |known: Option<&_>| {
             judge(hello, &identity, known)?;
+            judge_release(hello, &extension)?;
             is_of_cluster?;
             self.presence.reject_twin(hello.node, hello.incarnation, known)?;
             pair.check(extension.target, self.config.shards)

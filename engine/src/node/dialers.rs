@@ -19,6 +19,8 @@ pub(crate) enum DialerEvent {
     Needed(usize, bool),
     /// The peer has dialed in, and advertised this address.
     Advertised(String),
+    /// The peer's hello for this pair did not show its release. Its reply to a dial does.
+    CallBack(Pair),
     /// The node is stopping, or the peer is unregistered.
     Stop,
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use synod_transport::hello::{
     Extension, Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Refusal, Role, judge_reply,
 };
-use synod_transport::net::listen::{DialError, HandshakeError, dial_from, dial_tls};
+use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::net::socket::Socket;
 use synod_transport::peer::Backoff;
 use synod_transport::tls::Proof;
@@ -160,6 +160,10 @@ impl Shared {
                     checked = advertised;
                 }
                 Ok(DialerEvent::Advertised(_)) => {}
+                Ok(DialerEvent::CallBack(pair)) => {
+                    let result = self.connect(node, address, pair, senders);
+                    links.on_dialed(pair, result, &mut watch);
+                }
                 Ok(DialerEvent::Stop) | Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
                     if let Some(pair) = links.down()
@@ -331,25 +335,22 @@ impl Shared {
                 Err(DialError::Refused { reply, .. }) if reply.status == HelloStatus::Greeted => (*reply, None),
                 Err(DialError::Refused { reply, .. })
                     if reply.status == HelloStatus::ShardCountDiffers
+                        && reply.facts.is_some()
                         && reply.shard_count as usize != pair.peer.shards =>
                 {
                     Pair::check_counts(senders.len(), reply.shard_count as usize)?;
                     return Err(DialFailure::ShardCountDiffers(reply.shard_count as usize));
                 }
                 Err(error) => {
-                    // If the two data directories do not belong together, this node can tell which one is wrong.
+                    // This node can tell which of the two data directories is wrong, or that the peer is too old.
                     if let DialError::Refused { reply, .. } = &error
-                        && reply.status == HelloStatus::OtherIncarnation
+                        && matches!(reply.status, HelloStatus::OtherIncarnation | HelloStatus::ShardCountDiffers)
                     {
                         judge_reply(reply, node, self.peers.founding(), self.peers.known(node).as_ref())?;
                     }
                     return Err(error.into());
                 }
             };
-            // Synod's first release ignores the requested shard.
-            if answer.shard_count as usize != pair.peer.shards {
-                return Err(DialFailure::ShardCountDiffers(senders.len()));
-            }
             let said = PeerIdentity {
                 node,
                 incarnation: answer.incarnation,
@@ -385,19 +386,10 @@ impl Shared {
 
     fn dial_as_caller(&self, node: NodeId, address: SocketAddr) -> Result<Socket, RpcError> {
         let unreachable = |why: &dyn std::fmt::Display| RpcError::Unreachable(why.to_string());
-        let as_client = client_hello(self.cluster, node, 0, 1);
-        let hello = Hello { role: Role::Caller, node: self.config.node, ..as_client.clone() };
-        match self.dial(address, &hello, None, DIAL_TIMEOUT).map_err(|error| unreachable(&error))? {
-            Ok((_, socket)) => Ok(socket),
-            // An earlier release hangs up on an unknown role. So does a stopping node, but that rejects clients too.
-            Err(DialError::Handshake { source: HandshakeError::Io(error), .. })
-                if error.kind() == io::ErrorKind::UnexpectedEof
-                    && matches!(self.dial(address, &as_client, None, DIAL_TIMEOUT), Ok(Ok(_))) =>
-            {
-                Err(RpcError::NeedsUpgrade)
-            }
-            Err(error) => Err(unreachable(&error)),
-        }
+        let hello = Hello { role: Role::Caller, node: self.config.node, ..client_hello(self.cluster, node, 0, 1) };
+        let dialed = self.dial(address, &hello, None, DIAL_TIMEOUT).map_err(|error| unreachable(&error))?;
+        let (reply, socket) = dialed.map_err(|error| unreachable(&error))?;
+        if reply.facts.is_some() { Ok(socket) } else { Err(RpcError::NeedsUpgrade) }
     }
 
     fn hello(&self, node: NodeId, Pair { own: shard, peer }: Pair) -> Hello {

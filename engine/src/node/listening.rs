@@ -11,7 +11,6 @@ use synod_transport::net::listen::{Listener, reply};
 use synod_transport::net::socket::Socket;
 use synod_transport::net::transport::Transport;
 
-use super::dialers::DialerEvent;
 use super::{Node, Shared, descriptors};
 use crate::config::{Config, hosts};
 use crate::platform::threads;
@@ -40,9 +39,8 @@ impl Node {
                 let _ = reply(&stream, &busy);
                 return;
             }
-            let is_accepted_peer = shared.welcome(&hello, extension, stream, &senders, &calls);
-            if is_accepted_peer && !extension.address.is_empty() {
-                dialers.notify(hello.node, DialerEvent::Advertised(extension.address.to_owned()));
+            if let Some(event) = shared.welcome(&hello, extension, stream, &senders, &calls) {
+                dialers.notify(hello.node, event);
             }
         };
         let serving = threads::with_signals_blocked(|| listener.serve_with(descriptors::handshake_limits(), welcome))?;

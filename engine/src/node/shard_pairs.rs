@@ -49,17 +49,11 @@ impl Pair {
     pub(super) fn check(self, target: Option<(u32, u32)>, shards: usize) -> Result<(), Refusal> {
         let theirs = self.peer.shards;
         Self::check_counts(shards, theirs)?;
-        match target {
-            None if theirs != shards => Err(refusal(format!(
-                "you have {theirs} shards, and this node has {shards}: upgrade all nodes before their numbers differ"
-            ))),
-            Some((_, count))
-                if count as usize != shards || !self.peer.overlaps(ShardOf { shard: self.own, shards }) =>
-            {
-                Err(refusal(format!("this node has {shards} shards: dial one that has groups of yours")))
-            }
-            _ => Ok(()),
+        let has_count = target.is_some_and(|(_, count)| count as usize == shards);
+        if has_count && self.peer.overlaps(ShardOf { shard: self.own, shards }) {
+            return Ok(());
         }
+        Err(refusal(format!("this node has {shards} shards: dial one that has groups of yours")))
     }
 }
 
@@ -77,8 +71,7 @@ mod tests {
     #[test]
     fn a_dialer_must_ask_for_a_counterpart() {
         let check = |own, target, shards| Pair { own, peer: ShardOf { shard: 1, shards: 2 } }.check(target, shards);
-        assert_eq!((check(1, None, 2), check(3, Some((3, 4)), 4)), (Ok(()), Ok(())));
-        assert!(check(1, None, 4).unwrap_err().text.contains("upgrade"));
+        assert_eq!((check(1, Some((1, 2)), 2), check(3, Some((3, 4)), 4)), (Ok(()), Ok(())));
         assert!(check(1, Some((1, 2)), 4).is_err() && check(2, Some((2, 4)), 4).is_err());
     }
 }

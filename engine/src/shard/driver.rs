@@ -151,10 +151,6 @@ impl Shard {
     pub(crate) fn restore_superblock(&mut self, found: &Superblock, log: u128, boot: u64) {
         self.storage.restore_superblock(found, log, boot, &mut self.groups);
         self.peers.restore_watermarks(&found.watermarks);
-        // If an earlier release has run here, the peers were probably rolled back too.
-        if !found.extent(log, boot - 1).may_be_outdated(self.storage.writer().newest_generation()) {
-            self.peers.restore_releases(&found.releases);
-        }
     }
 
     /// In a new cluster: fails if a state machine claims to have entries.

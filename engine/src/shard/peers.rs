@@ -13,11 +13,9 @@ pub(crate) mod identity;
 mod links;
 pub(crate) mod peer;
 pub(crate) mod registry;
-mod releases;
 pub(crate) mod steps;
 pub(crate) mod udp_heartbeats;
 
-use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
@@ -32,7 +30,6 @@ use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardMap;
 use crate::api::shard_table::ShardingKeys;
 use crate::codec::wire;
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
 use crate::data_dir::seen::{PeerWatermarks, Watermark};
 use crate::state::payload::Payload;
@@ -70,10 +67,6 @@ pub(crate) struct Peers {
     registry: NodeRegistry,
     /// The highest WAL frame of each peer that a received vote depends on.
     seen: Arc<PeerWatermarks>,
-    /// The release that each node last ran.
-    releases: BTreeMap<NodeId, Release>,
-    /// The release that this shard announces. Only the simulator lowers it.
-    own_release: Release,
     /// For the driver: nodes to start (`true`) or stop dialing.
     needed_changes: Vec<(NodeId, bool)>,
     shard_map: ShardMap,
@@ -93,8 +86,6 @@ impl Peers {
             udp: UdpHeartbeats::default(),
             registry: NodeRegistry::new(cx.node, nodes),
             seen,
-            releases: BTreeMap::new(),
-            own_release: Release::CURRENT,
             needed_changes: Vec::new(),
             shard_map: cx.shard_map,
             keys: Arc::default(),

@@ -213,7 +213,7 @@ fn events_report_a_peer_that_is_lost_and_returns() {
     connect(&mut shard, 2, 0);
     shard.cx.now_ns += PEER_LOST_NS + 1;
     shard.tick();
-    let heartbeat = Heartbeat { sent_ns: 1, condition: None, full: false, support: 0 };
+    let heartbeat = Heartbeat { sent_ns: 1, condition: Default::default(), full: false, support: 0 };
     for _ in 0..2 {
         shard.on_heartbeat(FIRST_PEER, &heartbeat.encode(), HeartbeatPath::Connection).unwrap();
     }
@@ -273,7 +273,7 @@ fn a_reconnecting_peer_is_compared_with_the_current_wal_end() {
 }
 
 fn heartbeat(sent_ns: u64, full: bool) -> [u8; 32] {
-    Heartbeat { sent_ns, condition: None, full, support: wire::ACCEPTS_DATAGRAMS }.encode()
+    Heartbeat { sent_ns, condition: Default::default(), full, support: wire::ACCEPTS_DATAGRAMS }.encode()
 }
 
 #[test]

@@ -107,11 +107,6 @@ impl TargetShard {
         self.shards & FOR_PLACED != 0
     }
 
-    /// The assignment that returns a group with this home to its default shard.
-    pub(crate) fn recalled(self, home: u64) -> Self {
-        Self { shard: home.checked_rem(self.shards() as u64).unwrap_or(0) as u16, ..self }
-    }
-
     fn pack(self) -> u64 {
         u64::from(self.shards) << 16 | u64::from(self.shard)
     }

@@ -5,7 +5,7 @@
 //! - Requests that share a slot have their ids in a [`block`] before the entries. Each replica collects them in its
 //!   [`table`], which is stored and transferred in [`pages`]. The apply state has only the range of their indexes.
 //! - A request that is alone in its slot has its id in the batch's header, and is remembered in the apply state
-//!   ([`lone`]). That is the way of large entries, and of clusters with nodes of release 252f41d or earlier.
+//!   ([`lone`]). That is the way of large entries. Releases up to 0.1.3 have also stored small ones so.
 
 pub(crate) mod block;
 pub(crate) mod lone;
@@ -33,7 +33,7 @@ const CLIENT_BITS: u32 = 62;
 pub(crate) struct RequestKey {
     client: u64,
     sequence: u32,
-    /// A digest; or a CRC, if a node of release 252f41d or earlier may have to compare it.
+    /// A digest; or a CRC, in lone requests that releases up to 0.1.3 have stored.
     checksum: u32,
 }
 
@@ -46,13 +46,13 @@ impl RequestKey {
     }
 
     /// Tells entries apart that a CRC cannot: all entries that end in their own CRC have the same one.
-    pub(crate) fn with_digest(self, entries: &Entries) -> Self {
+    fn with_digest(self, entries: &Entries) -> Self {
         let digest = entries.iter().fold(0, |earlier, entry| xxh3_64_with_seed(entry, earlier));
         Self { checksum: digest as u32, ..self }
     }
 
-    /// The key that release 252f41d and earlier ones give this request.
-    pub(crate) fn with_crc(self, entries: &Entries) -> Self {
+    /// The key under which releases up to 0.1.3 may have stored this request.
+    fn with_crc(self, entries: &Entries) -> Self {
         Self { checksum: entries.with_parts(body_crc), ..self }
     }
 

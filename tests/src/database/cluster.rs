@@ -464,9 +464,6 @@ impl Cluster {
         }
         let (mut shard, _) = recovered?;
         database.bind(at.0, |id| shard.uid(id));
-        if at.0 == 0 && self.nodes[0].boot <= 1 && database.features.uses(Feature::Upgrade) {
-            shard.act_as_earlier_release();
-        }
         if database.features.uses(Feature::ApplyThreads) {
             shard.use_apply_threads(2000);
         }

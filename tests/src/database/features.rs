@@ -47,8 +47,6 @@ features! {
     RequestIds,
     /// A write with a request id is also sent to a second node.
     Retries,
-    /// One node acts as an earlier release until its first restart.
-    Upgrade,
     /// Some entries are split into parts.
     LargeEntries,
     /// Linearizable reads.

@@ -39,7 +39,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_lagging_replica_turns_to_the_follower_that_can_take_a_checkpoint shows LearnersAskOnlyTheLeader,
     a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,
-    a_node_that_has_just_connected_is_not_taken_for_an_older_release,
+    a_placement_waits_for_the_profile_of_a_node_that_has_just_connected,
     a_node_without_a_replica_gets_answers_while_the_group_moves,
     calls_do_not_wait_for_the_replica_that_is_arriving_at_their_node shows RequestsWaitForMoves,
     a_larger_node_gets_more_new_groups,
@@ -203,7 +203,7 @@ fn a_move_survives_a_power_cut_at_any_step() {
     }
 }
 
-fn a_node_that_has_just_connected_is_not_taken_for_an_older_release() {
+fn a_placement_waits_for_the_profile_of_a_node_that_has_just_connected() {
     let mut world = World::new(3, 1, false, |_| {});
     world.wait("a leader of the directory", |world| world.leader(DIRECTORIES).is_some());
     let follower = (world.leader(DIRECTORIES).unwrap() + 1) % 3;

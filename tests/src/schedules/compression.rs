@@ -1,4 +1,4 @@
-//! Compressed batches: when they begin, and what their readers get.
+//! Compressed batches: what their readers get.
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards, answer};
@@ -20,19 +20,6 @@ fn commit(world: &mut Shards) -> u64 {
     world.run(1);
     assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "{told:?}");
     (world.nodes[0].sent - sent).max(world.nodes[1].written - written)
-}
-
-fn compression_waits_until_all_peers_are_known_to_read_it() {
-    let mut world = cluster();
-    (0..2).for_each(|at| world.start(at));
-    world.run(3000);
-    assert!(commit(&mut world) > 160_000);
-    world.start(2);
-    world.run(500);
-    assert!(commit(&mut world) < 10_000);
-    world.kill(2);
-    world.run(1000);
-    assert!(commit(&mut world) < 10_000, "the loss of a node does not multiply the others' load");
 }
 
 fn readers_get_plain_entries_within_their_limit_from_memory_and_from_the_wal() {
@@ -73,7 +60,6 @@ fn a_read_is_limited_although_no_earlier_one_predicts_its_size() {
 }
 
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
-    compression_waits_until_all_peers_are_known_to_read_it shows CompressionStartsEarly,
     readers_get_plain_entries_within_their_limit_from_memory_and_from_the_wal,
     a_read_is_limited_although_no_earlier_one_predicts_its_size shows ReadsCountCompressedBytes,
 };

@@ -208,8 +208,6 @@ fn a_restarted_quorum_gives_a_log_its_first_writer() {
     let mut world = cluster(3, |_| ());
     world.run(1100);
     (0..3).for_each(|at| world.kill(at));
-    // The leader has to learn the release of node 3 from node 2.
-    world.nodes[0].disk.lose_superblock();
     (0..2).for_each(|at| world.start(at));
     let seen = bounds(&mut world, 1);
     assert!(world.leads(0));

@@ -94,21 +94,10 @@ fn a_request_id_is_remembered_for_its_time_and_then_forgotten() {
     check_request(&mut world, 1, (7, 1), 2);
 }
 
-fn a_groups_first_request_id_waits_until_all_replicas_are_known_to_be_upgraded() {
+fn a_groups_first_request_id_needs_only_a_quorum() {
     let mut world = cluster(Kind::OnDisk, false);
     (0..3).for_each(|at| world.kill(at));
     world.nodes.iter_mut().for_each(|node| node.disk.lose_superblock());
-    (0..2).for_each(|at| world.start(at));
-    assert_eq!(error_of(&mut world, 0, (7, 1), b"x"), SubmitError::NeedsUpgrade(3));
-    world.start(2);
-    check_request(&mut world, 0, (7, 1), 1);
-    (0..3).for_each(|at| world.kill(at));
-    (0..2).for_each(|at| world.start(at));
-    check_request(&mut world, 0, (7, 2), 2);
-
-    let mut world = cluster(Kind::OnDisk, false);
-    world.run(1100);
-    (0..3).for_each(|at| world.kill(at));
     (0..2).for_each(|at| world.start(at));
     check_request(&mut world, 0, (7, 1), 1);
 }
@@ -127,13 +116,6 @@ fn slots_of_many(world: &mut Shards, at: usize, clients: std::ops::Range<u128>) 
     told.iter().map(|told| outcome(world, told).unwrap().committed.slot).collect()
 }
 
-fn restart(world: &mut Shards, at: usize, is_old: bool) {
-    world.kill(at);
-    world.nodes[at].is_old = is_old;
-    world.start(at);
-    world.run(3000);
-}
-
 fn index_of(world: &mut Shards, at: usize, id: (u128, u32)) -> u64 {
     let told = request(world, at, id, b"x");
     match outcome(world, &told) {
@@ -143,21 +125,15 @@ fn index_of(world: &mut Shards, at: usize, id: (u128, u32)) -> u64 {
     }
 }
 
-fn requests_share_slots_once_all_nodes_are_upgraded_and_earlier_ids_still_count() {
+fn requests_share_slots() {
     let mut world = cluster(Kind::OnDisk, false);
-    restart(&mut world, 2, true);
     assert_eq!(
-        [0, 1, 2].map(|at| slots_of_many(&mut world, at, 100 * at as u128..100 * at as u128 + 100).len()),
-        [100; 3]
-    );
-    assert_eq!(error_of(&mut world, 2, (7, 1), b"other"), SubmitError::IdReused);
-    restart(&mut world, 2, false);
-    assert_eq!(
-        [0, 1].map(|at| slots_of_many(&mut world, at, 1000 * (at as u128 + 1)..1000 * (at as u128 + 2)).len()),
+        [0, 1].map(|at| slots_of_many(&mut world, at, 1000 * at as u128..1000 * (at as u128 + 1)).len()),
         [1; 2]
     );
+    assert_eq!(error_of(&mut world, 2, (7, 1), b"other"), SubmitError::IdReused);
     assert_eq!(index_of(&mut world, 1, (7, 1)), 8);
-    check_request(&mut world, 1, (7, 2), 2301);
+    check_request(&mut world, 1, (7, 2), 2001);
     assert_eq!(error_of(&mut world, 2, (7, 1), b"x"), SubmitError::IdOutdated);
 }
 
@@ -218,15 +194,16 @@ fn a_leader_that_lacks_request_ids_takes_no_request_until_they_come_or_expire() 
         world.kill(2);
         check_request(&mut world, 0, (7, 1), 1);
         write_until_trimmed(&mut world, 0..2, 1);
-        // Node 3 asks no peer for pages that acts as an earlier release.
-        [1, 0].into_iter().for_each(|at| restart(&mut world, at, true));
-        restart(&mut world, 2, false);
+        world.nodes[2].misses_forwarding = true;
+        world.start(2);
+        world.run(3000);
         let leader = (0..3).find(|at| world.leads(*at)).unwrap();
         let transferred = world.transfer(leader, 3, 3000);
         assert_eq!(outcome(&mut world, &transferred), Ok(()));
         assert!(matches!(error_of(&mut world, 2, (7, 1), b"x"), SubmitError::Rejected(Rejection::Overloaded { .. })));
         if returns {
-            restart(&mut world, 1, false);
+            world.nodes[2].misses_forwarding = false;
+            world.run(3000);
         } else {
             world.run(70_000);
         }
@@ -276,9 +253,9 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     request_ids_outlive_restarts_and_answers_are_made_again_or_reported_lost,
     request_ids_outlive_the_log_and_come_with_a_checkpoint,
     a_request_id_is_remembered_for_its_time_and_then_forgotten,
-    a_groups_first_request_id_waits_until_all_replicas_are_known_to_be_upgraded shows PeerReleasesAreForgotten,
+    a_groups_first_request_id_needs_only_a_quorum,
     a_witness_gets_the_answer_to_a_request_from_the_leader,
-    requests_share_slots_once_all_nodes_are_upgraded_and_earlier_ids_still_count,
+    requests_share_slots,
     a_reused_id_is_recognized_although_both_entries_end_in_their_own_crc,
     request_ids_outlive_the_log_and_a_restart_of_all_nodes shows RequestsAreTrimmedWithTheLog,
     a_leader_that_lacks_request_ids_takes_no_request_until_they_come_or_expire shows LeadersOverlookMissingRequests,

@@ -579,7 +579,6 @@ fn as_outcome(entry: &[u8], submitted: Result<Executed, SubmitError>) -> Outcome
         Err(SubmitError::Rejected(rejection)) => Err(rejection.into()),
         Err(SubmitError::AnswerLost(_)) => Err(ProposeError::Duplicate),
         // A group's first request id needs all replicas to be reachable.
-        Err(SubmitError::NeedsUpgrade(_)) => Err(Rejection::Stopping.into()),
         Err(SubmitError::Unknown) => Err(ProposeError::Unknown),
         Err(error) => panic!("{error}"),
     }

@@ -200,8 +200,6 @@ plan! {
     timeout_step_ms: u64,
     /// The percentage of submissions that have a request id and may be retried.
     id_percent: u64,
-    /// The first node acts as an earlier release for this many of its starts.
-    old_boots: u64,
     /// `request_id_seconds`; 0: the default.
     id_seconds: u64,
     /// The mean time between restarts of nodes with another shard count.
@@ -381,7 +379,6 @@ impl Plan {
             self.machines = 3;
         }
         if self.id_percent > 0 {
-            self.old_boots = pick(d, &[0, 0, 0, 1, 3]);
             self.id_seconds = pick(d, &[0, 24]);
         }
         self

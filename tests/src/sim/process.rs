@@ -182,9 +182,6 @@ impl World {
             if self.plan.seed % 4 == 3 {
                 sim.crowd();
             }
-            if node == 0 && self.nodes[node].boot < self.plan.old_boots {
-                sim.act_as_earlier_release();
-            }
             if self.plan.apply_ns > 0 {
                 sim.use_apply_threads(self.plan.apply_queue_bytes);
             }

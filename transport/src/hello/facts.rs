@@ -1,4 +1,4 @@
-//! The end of a reply to a hello, which earlier releases neither send nor read.
+//! The end of a reply to a hello.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 

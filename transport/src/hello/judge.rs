@@ -7,7 +7,7 @@
 //! - Both ends apply the same rules: the listener to the hello, the dialer to the reply.
 //! - Each rejection states a remedy.
 
-use super::{Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role};
+use super::{Extension, Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role};
 
 /// The local node's identity.
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +92,27 @@ fn judge_version(hello: &Hello) -> Result<(), Refusal> {
     })
 }
 
+/// Rejects a peer whose hello does not show that it runs release 0.1.3 or later.
+///
+/// Release 0.1.3 has the protocol version of its predecessors, and differs only by naming its cluster's founders. A node
+/// that has yet to learn those is rejected too, so the listener must dial it: [`judge_reply`] always tells.
+///
+/// # Errors
+/// With [`HelloStatus::OlderVersion`].
+pub fn judge_release(hello: &Hello, extension: &Extension<'_>) -> Result<(), Refusal> {
+    let is_recent = hello.version_max > PROTOCOL_VERSION_MIN || !extension.founders.fingerprints().is_empty();
+    require_recent(is_recent, hello.node)
+}
+
+fn require_recent(is_recent: bool, node: u64) -> Result<(), Refusal> {
+    refuse_unless(is_recent, HelloStatus::OlderVersion, || {
+        format!(
+            "node {node} must run Synod 0.1.3 or later: upgrade through 0.1.3 node by node, or stop all nodes and \
+             upgrade them together"
+        )
+    })
+}
+
 fn judge_target(hello: &Hello, me: &Identity<'_>) -> Result<(), Refusal> {
     refuse_unless(hello.target_node == me.node, HelloStatus::WrongNode, || {
         format!("this is node {}, you expected node {}: correct the address of that node", me.node, hello.target_node)
@@ -169,6 +190,7 @@ pub fn judge_reply(
     refuse_unless(answer.node == target_node, HelloStatus::WrongNode, || {
         format!("node {} answers at the address of node {target_node}: correct that address", answer.node)
     })?;
+    require_recent(answer.facts.is_some(), answer.node)?;
     let claims =
         Claims { node: answer.node, incarnation: answer.incarnation, boot: answer.boot, replaces: answer.replacement };
     judge_known(&claims, known)?;

@@ -38,7 +38,7 @@ fn golden_bytes_of_a_hello() {
     for (at, value) in [
         (0, 1),      // role
         (2, 11),     // version_min
-        (4, 11),     // version_max
+        (4, 12),     // version_max
         (6, 3),      // flags: replacement 1, founder 2
         (8, 1),      // shard
         (12, 4),     // shard_count

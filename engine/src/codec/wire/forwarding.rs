@@ -1,5 +1,4 @@
-//! The messages that forward submitted entries to the leader. They are sent only to peers whose
-//! [condition](super::condition) advertises support, because earlier releases would close the connection.
+//! The messages that forward submitted entries to the leader.
 //!
 //! A frame's body is a length, then the group id, a [`ForwardMessage`] and optionally the group's uid in the [varint]
 //! encoding, then optionally entries or responses, encoded as a batch.
@@ -23,7 +22,8 @@ use crate::state::varint;
 /// Wire frame kind: a [`ForwardMessage`].
 pub(crate) const FORWARDING: u8 = 52;
 
-/// A group's id and uid. Only messages with entries or responses have the uid, and not those to or from release 0.1.0.
+/// A group's id and uid. Only messages with entries or responses have the uid; from release 0.1.3, not before
+/// the receiver's first heartbeat.
 pub(crate) type GroupName = (GroupId, Option<u128>);
 
 /// New variants go last.
@@ -41,16 +41,15 @@ pub(crate) enum ForwardMessage {
     Outcome { attempt: u64, verdict: Verdict },
     /// To all replicas: send the state machine's responses for this session, instead of the previously watched one.
     Watch { session: SessionId },
-    /// A batch of a watched session, or with a request id, is applied. Its responses follow, unless too large or lost.
+    /// A batch of a watched session is applied. Its responses follow, unless too large or lost.
     Applied { kind_fields: KindFields, position: CommitPosition },
-    /// To the leader: a log call, with an append's entries. This message and the following ones are not in release 0.1.0.
+    /// To the leader: a log call, with an append's entries.
     Call { number: u64, call: LogCall },
     /// The response to a log call, with a read's entries.
     Return { number: u64, outcome: LogOutcome },
     /// The next bytes of a message of `total` bytes follow, as one entry.
     Fragment { total: u32 },
-    /// To the leader of an epoch: propose those of the requests that are new. Their entries follow. This message and
-    /// the following ones are not in release 252f41d.
+    /// To the leader of an epoch: propose those of the requests that are new. Their entries follow.
     ProposeRequests { attempt: u64, epoch: u64, requests: Vec<ForwardedRequest> },
     /// The verdicts on some requests of an attempt, by client. No request here has taken effect by this attempt.
     RequestVerdicts { attempt: u64, verdicts: Vec<(u64, Verdict)> },
@@ -88,7 +87,7 @@ pub(crate) struct Attempt {
     pub(crate) number: u64,
     /// Only the leader of this epoch may propose the batch.
     pub(crate) epoch: u64,
-    /// A session's batch in the client's form, a lone request, or [`KindFields::PLAIN`] to open a session.
+    /// A session's batch in the client's form, or [`KindFields::PLAIN`] to open a session.
     pub(crate) kind_fields: KindFields,
 }
 
@@ -97,11 +96,6 @@ impl Attempt {
     #[inline]
     pub(crate) fn opens_session(self) -> bool {
         self.kind_fields.session() == SessionId::NONE
-    }
-
-    /// The request id, if the attempt has one instead of a session.
-    pub(crate) fn request(self) -> Option<RequestKey> {
-        RequestKey::of(self.kind_fields.client, self.kind_fields.sequence)
     }
 }
 
@@ -140,7 +134,7 @@ pub(crate) enum Verdict {
     IdReused,
     /// A later request of the client has taken effect.
     IdOutdated,
-    /// This attempt has no effect, but another one may. Not in release 252f41d.
+    /// This attempt has no effect, but another one may.
     Busy(Obstacle),
 }
 
@@ -153,11 +147,11 @@ pub(crate) enum Obstacle {
     /// After `before_propose`, the entries do not fit into a batch.
     TooLarge,
     GroupDropped,
-    /// A replica runs a release without request ids.
+    /// Only from a leader of release 0.1.3: a replica runs a release without request ids.
     OldReplica(NodeId),
-    /// The group has not used request ids yet, and a replica's release is unknown.
+    /// Likewise: the group has not used request ids yet, and the leader has never seen a replica.
     UnseenReplica(NodeId),
-    /// The log has an exclusive writer. This obstacle and the next are final at any epoch, and not in release 0.1.0.
+    /// The log has an exclusive writer. This obstacle and the next are final at any epoch.
     Fenced,
     Sealed,
 }
@@ -238,8 +232,7 @@ impl ForwardMessage {
             Self::Propose(attempt) if attempt.opens_session() => tail.is_empty(),
             Self::Propose(attempt) => {
                 let KindFields { client, sequence } = attempt.kind_fields;
-                let is_in_session = is_session(client) && sequence > 0;
-                (is_in_session || attempt.request().is_some()) && tail.is_proposable()
+                is_session(client) && sequence > 0 && tail.is_proposable()
             }
             Self::Call { call, .. } => call.is_valid_with(tail),
             Self::ProposeRequests { ref requests, .. } => {

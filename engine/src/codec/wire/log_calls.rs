@@ -7,7 +7,6 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use super::condition::Release;
 use super::queries::{ConsistencyTwin, QueryFailure};
 use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
@@ -89,60 +88,31 @@ impl BackupCall {
     }
 }
 
-/// Names an entry in a request for the reason of its refusal.
+/// Names an entry in a request for the reason of its refusal: the low [`DIGEST_BITS`] of the entry's XXH3.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum EntryName {
-    /// The low [`DIGEST_BITS`] of the entry's XXH3.
-    Digest(u64),
-    /// The entry's CRC32C, for release `252f41d`. All entries that end in their own CRC32C have the same one.
-    Crc(u32),
-}
+pub(crate) struct EntryName(u64);
 
 impl EntryName {
-    pub(crate) fn digest(entry: &[u8]) -> Self {
-        Self::Digest(xxhash_rust::xxh3::xxh3_64(entry) & DIGEST_MASK)
-    }
-
-    pub(crate) fn crc(entry: &[u8]) -> Self {
-        Self::Crc(crc32c::crc32c(entry))
+    pub(crate) fn of(entry: &[u8]) -> Self {
+        Self(xxhash_rust::xxh3::xxh3_64(entry) & DIGEST_MASK)
     }
 }
 
 // A request for a reason has a tag and an `EntryName` in `BackupCall::State::since`. No log reaches such an index.
-const CRC_TAG: u64 = 1 << 31;
 const DIGEST_TAG: u64 = 0b110;
 const DIGEST_BITS: u32 = 61;
 const DIGEST_MASK: u64 = (1 << DIGEST_BITS) - 1;
 
 impl Operation {
-    /// Requests why `before_propose` has rejected an entry. The response is [`LogOutcome::Data`]. A release that does not
-    /// know this kind of name responds with its state instead; a new variant would make it close the connection.
-    pub(crate) fn refusal_reason(entry: EntryName) -> Self {
-        let since = match entry {
-            EntryName::Digest(digest) => DIGEST_TAG << DIGEST_BITS | digest,
-            EntryName::Crc(crc) => CRC_TAG << u32::BITS | u64::from(crc),
-        };
-        Self::Backup(BackupCall::State { since })
+    /// Requests why `before_propose` has rejected an entry. The response is [`LogOutcome::Data`].
+    pub(crate) fn refusal_reason(EntryName(digest): EntryName) -> Self {
+        Self::Backup(BackupCall::State { since: DIGEST_TAG << DIGEST_BITS | digest })
     }
 
     /// The inverse of [`Self::refusal_reason`].
     pub(crate) fn refused_entry(self) -> Option<EntryName> {
         let Self::Backup(BackupCall::State { since }) = self else { return None };
-        if since >> DIGEST_BITS == DIGEST_TAG {
-            Some(EntryName::Digest(since & DIGEST_MASK))
-        } else if since >> u32::BITS == CRC_TAG {
-            Some(EntryName::Crc(since as u32))
-        } else {
-            None
-        }
-    }
-
-    /// The first release that takes the operation. An earlier one would close the connection.
-    pub(crate) fn release(self) -> Release {
-        match self {
-            Self::GroupCommand | Self::Query(_) => Release::SharedRequests,
-            _ => Release::Writers,
-        }
+        (since >> DIGEST_BITS == DIGEST_TAG).then_some(EntryName(since & DIGEST_MASK))
     }
 
     pub(crate) fn only_reads(self) -> bool {
@@ -277,12 +247,9 @@ mod tests {
     #[test]
     fn requests_for_reasons_keep_their_numbers() {
         let state = |since| Operation::Backup(BackupCall::State { since });
-        for (name, since) in
-            [(EntryName::digest(b""), 0xcd06_8005_38d3_94c2), (EntryName::crc(b"123456789"), 0x8000_0000_e306_9283)]
-        {
-            assert_eq!(Operation::refusal_reason(name), state(since));
-            assert_eq!(state(since).refused_entry(), Some(name));
-        }
+        let request = state(0xcd06_8005_38d3_94c2);
+        assert_eq!(Operation::refusal_reason(EntryName::of(b"")), request);
+        assert_eq!(request.refused_entry(), Some(EntryName::of(b"")));
         assert_eq!([0, 7, u64::MAX].map(|since| state(since).refused_entry()), [None; 3]);
     }
 }

@@ -1,4 +1,4 @@
-//! Placement messages between peers. A node of the first release closes the connection on receiving one.
+//! Placement messages between peers.
 
 use serde::{Deserialize, Serialize};
 use synod_wal::record::RecordHeader;
@@ -13,23 +13,17 @@ use crate::state::varint;
 
 /// Wire frame kind: a [`PlacementMessage`].
 pub(crate) const PLACEMENT: u8 = 51;
-/// The uid of the *greeting*: a record that advertises support for placement frames.
+/// The uid of the *greeting*: a record that asks for the receiver's [`Profile`].
 pub(crate) const GREETING: u128 = 0;
 
-/// Appends a greeting. The first release ignores it as a record of an unknown group.
 pub(crate) fn append_greeting(out: &mut Vec<u8>, lacks_initial_members: bool) {
+    // Without this, release 0.1.3 would keep placed groups on their catalogs' shards.
     let keeps_roster = 1;
     let numbers = [keeps_roster, lacks_initial_members.into(), 0, 0, 0, 0, 0];
     append_record(out, &plain_header(kind::RESIGN, GREETING, numbers), &[]);
 }
 
-/// Whether a greeting's sender keeps a [roster](crate::api::roster). Earlier releases send 0, and ignore the number.
-pub(crate) fn announces_roster(greeting: &RecordHeader) -> bool {
-    let [keeps_roster, ..] = greeting.numbers;
-    keeps_roster > 0
-}
-
-/// Whether a greeting's sender asks for [`PlacementMessage::InitialMembers`]. Earlier releases never do.
+/// Whether a greeting's sender asks for [`PlacementMessage::InitialMembers`].
 pub(crate) fn lacks_initial_members(greeting: &RecordHeader) -> bool {
     let [_, lacks_members, ..] = greeting.numbers;
     lacks_members > 0

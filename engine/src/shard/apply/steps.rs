@@ -149,7 +149,7 @@ impl Shard {
                 if let (Some(created), Body::Batch(batch)) = (group.apply.catalog.get(slot), &value.body) {
                     catalog.record_creation(created.id, slot, batch.header().crc);
                 }
-                catalog.schedule_last_placed(idx, groups, peers);
+                catalog.schedule_last_placed(idx, groups);
                 cx.due.mark(Part::Catalog);
             }
             // A beginning leaves the state machine behind the log's start, so it requests the checkpoint.

@@ -9,7 +9,6 @@
 use synod_core::{Configuration, ReplicaId};
 
 use super::Catalog;
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::data_dir::peers::Genesis;
 use crate::shard::context::Context;
@@ -20,16 +19,15 @@ use crate::state::peer_idx::PeerIdx;
 
 impl Catalog {
     /// Whether this shard has a group whose initial members it does not know.
-    pub(super) fn lacks_initial_members(&self, cx: &Context, groups: &Groups, peers: &Peers) -> bool {
+    pub(super) fn lacks_initial_members(&self, cx: &Context, groups: &Groups) -> bool {
         let mut homes = groups.iter().filter(|group| group.kind != GroupKind::Vacant).map(|group| group.ids.home);
         self.dynamic.learns_initial_members
-            && peers.own_release() >= Release::INITIAL_MEMBERS
             && homes.any(|home| self.dynamic.initial_members_of(home % cx.shard_map.first_shards).is_none())
     }
 
     /// Sends a peer all known initial members, if it has asked for them on this connection.
     pub(crate) fn send_initial_members(&self, peer: PeerIdx, cx: &Context, peers: &mut Peers) {
-        if !peers[peer].greeting.lacks_initial_members || peers.own_release() < Release::INITIAL_MEMBERS {
+        if !peers[peer].greeting.lacks_initial_members {
             return;
         }
         for first_shard in 0..cx.shard_map.first_shards {

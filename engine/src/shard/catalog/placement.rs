@@ -20,9 +20,7 @@ use synod_wal::record::RecordHeader;
 
 use super::Catalog;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::codec::wire::placement::{
-    PlacementMessage, Profile, announces_roster, append_greeting, lacks_initial_members,
-};
+use crate::codec::wire::placement::{PlacementMessage, Profile, append_greeting, lacks_initial_members};
 use crate::shard::context::Context;
 use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
@@ -95,19 +93,14 @@ impl Catalog {
     pub(crate) fn greet(&self, peer: PeerIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         peers[peer].greeting.profile = None;
         peers[peer].greeting.profile_requested_ns = cx.now_ns;
-        peers[peer].greeting.has_roster = None;
         peers.identity_mut(peer).incarnations.clear();
         peers[peer].greeting.lacks_initial_members = false;
-        let lacks_initial_members = self.lacks_initial_members(cx, groups, peers);
+        let lacks_initial_members = self.lacks_initial_members(cx, groups);
         peers[peer].push_control(|out| append_greeting(out, lacks_initial_members));
         let moved = groups.iter().filter(|group| group.incarnation > 0);
         let incarnations: Vec<_> = moved.map(|group| (group.ids.uid, group.incarnation)).collect();
         for chunk in incarnations.chunks(INCARNATIONS_PER_FRAME) {
             peers.send_placement(peer, &PlacementMessage::Stays(chunk.to_vec()));
-        }
-        // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
-        if self.placing.in_use {
-            peers.send_placement(peer, &PlacementMessage::Stays(Vec::new()));
         }
         peers[peer].need.by_peer = true;
         peers[peer].need.last_ns = cx.now_ns;
@@ -117,30 +110,27 @@ impl Catalog {
     }
 
     /// Schedules all groups placed on specific nodes for reconciliation: at startup, and when peers are added.
-    pub(crate) fn schedule_all_placed(&mut self, groups: &Groups, peers: &mut Peers) {
+    pub(crate) fn schedule_all_placed(&mut self, groups: &Groups) {
         self.placing.changed.extend(groups.listings.ids());
         for idx in groups.indexes() {
             if groups[idx].kind == GroupKind::Catalog {
-                self.schedule_placed(idx, groups, peers);
+                self.schedule_placed(idx, groups);
             }
         }
     }
 
     /// Schedules reconciliation of all of a catalog's groups that are placed on specific nodes.
-    pub(crate) fn schedule_placed(&mut self, catalog_idx: GroupIdx, groups: &Groups, peers: &mut Peers) {
+    pub(crate) fn schedule_placed(&mut self, catalog_idx: GroupIdx, groups: &Groups) {
         let Some(placements) = groups[catalog_idx].apply.catalog.placements() else { return };
         self.placing.changed.extend(placements.groups.keys());
-        self.schedule_last_placed(catalog_idx, groups, peers);
+        self.schedule_last_placed(catalog_idx, groups);
     }
 
     /// Schedules reconciliation of a catalog's last changed group.
-    pub(crate) fn schedule_last_placed(&mut self, catalog_idx: GroupIdx, groups: &Groups, peers: &mut Peers) {
+    pub(crate) fn schedule_last_placed(&mut self, catalog_idx: GroupIdx, groups: &Groups) {
         let Some(placements) = groups[catalog_idx].apply.catalog.placements() else { return };
         self.placing.changed.insert(placements.last);
-        if !self.placing.in_use {
-            self.placing.in_use = true;
-            peers.broadcast_placement(&PlacementMessage::Stays(Vec::new()));
-        }
+        self.placing.in_use = true;
     }
 }
 
@@ -159,7 +149,6 @@ fn profile(cx: &Context) -> Profile {
 
 /// Responds to a peer's first placement message with this node's placement profile.
 pub(crate) fn on_greeting(peer: PeerIdx, greeting: &RecordHeader, cx: &Context, peers: &mut Peers) {
-    peers[peer].greeting.has_roster = Some(announces_roster(greeting));
     peers[peer].greeting.lacks_initial_members = lacks_initial_members(greeting);
     peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)));
 }

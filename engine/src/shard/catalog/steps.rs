@@ -18,7 +18,6 @@ use crate::api::outcome::{GroupId, Outcome, Overload, Rejection, TransferError};
 use crate::api::reads::ReadError;
 use crate::data_dir::peers::Genesis;
 use crate::shard::Shard;
-use crate::shard::catalog::migration::assignments::needs_homes;
 use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::events::Event;
 use crate::shard::group::{Group, GroupIds, GroupKind};
@@ -94,8 +93,8 @@ impl Shard {
     }
 
     fn reconcile_catalog(&mut self, number: u64, catalog_idx: GroupIdx) {
-        let Self { cx, groups, peers, .. } = self;
-        self.catalog.schedule_placed(catalog_idx, groups, peers);
+        let Self { cx, groups, .. } = self;
+        self.catalog.schedule_placed(catalog_idx, groups);
         let Catalog { dynamic, migrations, .. } = &mut self.catalog;
         let ApplyState { slot: applied, catalog, .. } = &groups[catalog_idx].apply;
         let keys = CreationKey::all_in(number);
@@ -387,17 +386,12 @@ impl Shard {
         match change {
             GroupChange::Create(..) if is_static => return Err(GroupError::Configured(id)),
             GroupChange::Drop(..) if is_static && assignment.is_none() => return Err(GroupError::Configured(id)),
-            // A placed static group stays on its default shard, and earlier releases keep all placed groups there.
-            GroupChange::Migrate(..)
-                if assignment.is_some() && (is_static || self.peers.without_roster().next().is_some()) =>
-            {
+            // A placed static group stays on its default shard.
+            GroupChange::Migrate(..) if assignment.is_some() && is_static => {
                 return Err(GroupError::Busy);
             }
             GroupChange::Migrate(_, shard) if shard >= self.cx.shards => {
                 return Err(GroupError::NoSuchShard { shard, shards: self.cx.shards });
-            }
-            GroupChange::Migrate(_, shard) if shard != self.cx.shard_map.shard(id) && needs_homes(&self.peers) => {
-                return Err(GroupError::Busy);
             }
             GroupChange::Create(..) | GroupChange::Drop(..) | GroupChange::Migrate(..) => {}
         }

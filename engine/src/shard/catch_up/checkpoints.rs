@@ -200,14 +200,13 @@ impl CatchUp {
             self.repair_checkpoints(cx, groups);
         }
         self.scrub_checkpoints(cx);
-        self.take_due_checkpoints(cx, groups, peers, storage, applier);
+        self.take_due_checkpoints(cx, groups, storage, applier);
     }
 
     pub(super) fn take_due_checkpoints(
         &mut self,
         cx: &mut Context,
         groups: &mut Groups,
-        peers: &Peers,
         storage: &mut Storage,
         applier: &mut Applier,
     ) {
@@ -228,7 +227,7 @@ impl CatchUp {
                 // The older checkpoint's space may be the only way to a shorter log.
                 self.drop_old_checkpoints(&mut groups[idx], 1, cx);
             }
-            self.take_checkpoint(idx, cx, groups, peers, storage, applier);
+            self.take_checkpoint(idx, cx, groups, storage, applier);
         }
     }
 
@@ -281,12 +280,11 @@ impl CatchUp {
         idx: GroupIdx,
         cx: &mut Context,
         groups: &mut Groups,
-        peers: &Peers,
         storage: &mut Storage,
         applier: &mut Applier,
     ) {
         let large = self.may_be_large(&groups[idx]);
-        let is_ahead = may_checkpoint_ahead(&groups[idx], peers);
+        let is_ahead = may_checkpoint_ahead(&groups[idx]);
         let group = &mut groups[idx];
         let has_machine = group.has_machine();
         let checkpoints = &mut group.checkpoints;

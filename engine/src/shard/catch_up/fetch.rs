@@ -236,8 +236,7 @@ impl CatchUp {
             let peer = fetch.peer;
             let bytes = u64::from(policy.pull_bytes).min(fetch.offer.bytes.saturating_sub(offset));
             let in_flight = offset - fetch.offsets.stored;
-            let round_trip_ns =
-                if peers[peer].fitness.supports_wide_windows() { peers[peer].link.round_trip_ns() } else { 0 };
+            let round_trip_ns = peers[peer].link.round_trip_ns();
             let pulls = fetch.throughput.window(round_trip_ns, now_ns) as u64 / u64::from(policy.pull_bytes);
             let window_bytes = pulls.clamp(*PULLS.start(), *PULLS.end()) * u64::from(policy.pull_bytes);
             let has_more = fetch.stage != FetchStage::Opening && bytes > 0;

@@ -9,7 +9,6 @@ use super::CatchUp;
 use super::checkpoints::{SERVED_NS, retain_for_peer};
 use super::serve::offer_newest;
 use crate::checkpoint::StoreOp;
-use crate::codec::wire::condition::Release;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -77,11 +76,6 @@ pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: 
 
 /// Whether to checkpoint a state machine that is ahead of its log, as after a crash. Waiting for the log could
 /// deadlock: the group may have no quorum without the peer that needs the checkpoint.
-pub(super) fn may_checkpoint_ahead(group: &Group, peers: &Peers) -> bool {
-    group.checkpoints.on_demand
-        && group.delivery.machine_next > group.apply.next_index
-        && peers
-            .replica_peers(group)
-            .into_iter()
-            .all(|peer| peers.has_reached(peer, Release::Forwarding) != Some(false))
+pub(super) fn may_checkpoint_ahead(group: &Group) -> bool {
+    group.checkpoints.on_demand && group.delivery.machine_next > group.apply.next_index
 }

@@ -300,7 +300,7 @@ impl Shard {
             Err(reason) => checkpoint_failed(&mut groups[idx], &reason, cx),
         }
         let Self { cx, groups, peers, storage, applier, catch_up, .. } = self;
-        catch_up.take_due_checkpoints(cx, groups, peers, storage, applier);
+        catch_up.take_due_checkpoints(cx, groups, storage, applier);
     }
 
     /// Installs a peer's apply state in place of slots that the peer has trimmed and this replica lacks.
@@ -397,7 +397,7 @@ impl Shard {
         self.catch_up.cancel_queued_checkpoint(idx, &mut self.groups);
         let group = &mut self.groups[idx];
         debug_assert!(group.replica.can_install(state.slot), "the state is ahead of the commit index");
-        // Checkpoints, and states from older releases, lack the retention policy.
+        // Checkpoints lack the retention policy.
         state.keep = state.keep.or(group.apply.keep);
         let slot = state.slot;
         let configuration = state.configuration.clone().unwrap_or_default();

@@ -56,10 +56,6 @@ impl Shard {
         self.groups.many = 0;
     }
 
-    pub(crate) fn act_as_earlier_release(&mut self) {
-        self.peers.act_as(crate::codec::wire::condition::Release::Writers);
-    }
-
     /// Lowers the limits on elections and outboxes.
     pub(crate) fn tighten(&mut self) {
         self.leadership.limit_elections(1);

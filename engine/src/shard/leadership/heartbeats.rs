@@ -37,6 +37,5 @@ impl Leadership {
             peer.fitness.on_disk_full(cx.now_ns);
         }
         self.on_condition(peer_idx, heartbeat.condition, cx, peers);
-        peers.record_release(peer_idx, heartbeat.condition.unwrap_or_default());
     }
 }

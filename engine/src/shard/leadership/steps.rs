@@ -16,7 +16,6 @@ use super::transfer::{CAMPAIGN_RETRY_NS, LeaderTransfer, TAKE_OVER_NS, TransferS
 use crate::api::membership::{MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{GroupId, NodeId, Overload, Rejection, TransferError};
 use crate::api::placement::{Move, NodeLayout};
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::codec::wire::{self, ACCEPTS_DATAGRAMS, Heartbeat};
 use crate::marks::{Mark, mark};
@@ -295,10 +294,6 @@ impl Shard {
         if !self.peers.is_current_incarnation(&self.groups[idx], peer) {
             return;
         }
-        // An earlier release would ignore the log's fence, seal and truncation.
-        if self.groups[idx].apply.has_control() && self.peers.runs(peer, Release::Writers) != Some(true) {
-            return;
-        }
         self.propose_change(idx, Some(peer));
         let node = self.peers[peer].node;
         let replica = self.peers.replica_of(&self.groups[idx], peer);
@@ -513,7 +508,7 @@ impl Shard {
     fn heartbeat_for(&self, peer: PeerIdx, sent_ns: u64) -> Heartbeat {
         let Self { cx, groups, peers, storage, writes, leadership, .. } = self;
         let full = storage.writer().out_of_space().is_some();
-        let condition = Some(leadership.condition_for(peer, cx, groups, peers, storage, writes));
+        let condition = leadership.condition_for(peer, cx, groups, peers, storage, writes);
         Heartbeat { sent_ns, condition, full, support: 0 }
     }
 
@@ -620,9 +615,6 @@ impl Shard {
             // lease promises. So the lease must end before the request to campaign is sent.
             self.leadership.give_up_lease(group, &self.peers);
             debug_assert!(!self.leadership.holds_lease(group, &self.cx, &self.peers));
-            // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
-            let awaits_restart =
-                self.leadership.is_leaving() && self.leadership.preferences[idx].preferred == self.cx.node;
             let taken_over_ns =
                 now_ns + self.cx.timeouts.scaled(TAKE_OVER_NS) + self.leadership.election_sync_ns(group, &self.peers);
             let transfer = self.leadership.transfers.groups.get_mut(&idx)?;
@@ -631,7 +623,7 @@ impl Shard {
                 // The request to campaign cannot be withdrawn: proposals that resumed now would get unknown outcomes.
                 transfer.deadline_ns = transfer.deadline_ns.max(taken_over_ns);
             }
-            let pins_leadership = transfer.reply.is_some() || awaits_restart;
+            let pins_leadership = transfer.reply.is_some();
             self.step_replica(idx, &[], |replica, out| replica.transfer_leadership(member, pins_leadership, out));
         }
         None

@@ -21,7 +21,7 @@ use synod_core::{Ballot, Message, Slot};
 
 use super::Leadership;
 use crate::api::outcome::{NodeId, TransferError};
-use crate::codec::wire::condition::{Condition, DiskSpeed, Release};
+use crate::codec::wire::condition::{Condition, DiskSpeed};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::clients::Clients;
@@ -238,15 +238,7 @@ impl Leadership {
             consents_to_shutdown,
             refusals,
             unreachable: peers.unreachable(cx),
-            forwarding: true,
-            forwards_uids: true,
-            wide_windows: true,
-            compression: true,
-            log_calls: true,
-            shared_requests: peers.own_release() >= Release::SharedRequests,
-            cluster_release: peers.cluster_release(),
             wal_full: storage.is_at_limit(),
-            apply_delays: true,
         }
     }
 

@@ -125,12 +125,6 @@ impl Peers {
         self.all.iter().filter(move |peer| self.is_counterpart(group, peer))
     }
 
-    /// Connected nodes with a different shard count, and that count. May contain duplicates.
-    pub(crate) fn other_shard_counts(&self) -> impl Iterator<Item = (NodeId, usize)> {
-        let connected = self.all.iter().filter(|peer| peer.connection.is_some());
-        connected.filter_map(|peer| Some((peer.node, peer.shard?.shards))).filter(|(_, shards)| *shards != self.shards)
-    }
-
     /// Adds a peer for each of a node's shards that shares groups with this one, reusing retired peers' indexes.
     pub(super) fn add_counterparts(
         &mut self,

@@ -139,12 +139,6 @@ impl Peers {
         // This node is one of the quorum, which the farthest of the nearest `quorum - 1` peers completes.
         times_ns.into_iter().take(quorum.saturating_sub(1)).next_back().unwrap_or(0)
     }
-
-    /// Whether all connected peers have outboxes for measured windows. In an election, a node of release 0.1.0 could
-    /// not report that many unchosen values.
-    pub(crate) fn support_wide_windows(&self) -> bool {
-        self.iter().all(|peer| peer.connection.is_none() || peer.fitness.supports_wide_windows())
-    }
 }
 
 #[cfg(test)]

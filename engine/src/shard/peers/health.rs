@@ -1,6 +1,6 @@
 //! A peer's fitness to lead, as reported in its heartbeats.
 
-use crate::codec::wire::condition::{Condition, DiskSpeed, NodeFilter, Release};
+use crate::codec::wire::condition::{Condition, DiskSpeed, NodeFilter};
 
 /// Each relapse of a peer's slow disk delays the return of its groups by this much more, so that a flapping disk does
 /// not move leadership back and forth.
@@ -12,7 +12,7 @@ const FORGET_NS: u64 = 3_600_000_000_000;
 /// A peer's latest health report, and its history.
 #[derive(Debug, Default)]
 pub(crate) struct Fitness {
-    /// `None` before the first heartbeat of a connection, and from releases that send no report.
+    /// `None` before the first heartbeat of a connection.
     condition: Option<Condition>,
     /// When the newest heartbeat of this connection was sent, on the peer's clock; 0 before the first.
     heartbeat_sent_ns: u64,
@@ -44,11 +44,6 @@ impl Fitness {
         }
         self.heartbeat_sent_ns = sent_ns;
         true
-    }
-
-    /// Whether a heartbeat has arrived since the peer connected.
-    pub(super) fn has_heartbeat(&self) -> bool {
-        self.heartbeat_sent_ns > 0
     }
 
     pub(crate) fn healthy_since_ns(&self) -> u64 {
@@ -101,39 +96,15 @@ impl Fitness {
         self.condition.unwrap_or_default().unreachable
     }
 
-    pub(crate) fn supports_forwarding(&self) -> bool {
-        self.condition.is_some_and(|condition| condition.forwarding)
-    }
-
-    pub(crate) fn reports_apply_delays(&self) -> bool {
-        self.condition.is_some_and(|condition| condition.apply_delays)
-    }
-
-    pub(crate) fn supports_wide_windows(&self) -> bool {
-        self.condition.is_some_and(|condition| condition.wide_windows)
-    }
-
-    pub(super) fn running_release(&self) -> Release {
-        self.condition.unwrap_or_default().release()
-    }
-
     pub(crate) fn is_wal_full(&self) -> bool {
         self.condition.is_some_and(|condition| condition.wal_full)
-    }
-
-    pub(crate) fn supports_log_calls(&self) -> bool {
-        self.condition.is_some_and(|condition| condition.log_calls)
-    }
-
-    pub(crate) fn forwards_uids(&self) -> bool {
-        self.condition.is_some_and(|condition| condition.forwards_uids)
     }
 
     pub(crate) fn is_leaving(&self) -> bool {
         self.condition.is_some_and(|condition| condition.leaving)
     }
 
-    /// Whether the peer has yet to consent to this shard's shutdown. False for earlier versions, which never do.
+    /// Whether the peer has yet to consent to this shard's shutdown. False before its first heartbeat.
     pub(crate) fn is_consent_pending(&self) -> bool {
         self.condition.is_some_and(|condition| !condition.consents_to_shutdown)
     }

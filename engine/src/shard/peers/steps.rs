@@ -89,7 +89,7 @@ impl Shard {
         }
         if has_changed {
             self.on_nodes_changed();
-            self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
+            self.catalog.schedule_all_placed(&self.groups);
             self.cx.due.mark(Part::Catalog);
         }
         for peer in self.peers.indexes() {

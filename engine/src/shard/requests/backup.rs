@@ -2,11 +2,9 @@
 
 use synod_core::Slot;
 
-use super::log_calls::outdated_replica;
 use crate::api::backup::{Beginning, CheckpointFile, Claim, GroupState, LastRequest};
 use crate::api::batch::Entries;
 use crate::api::groups::catalog_number;
-use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::api::log::LogError;
 use crate::api::outcome::{GroupId, Overload};
 use crate::api::reads::Consistency;
@@ -120,9 +118,6 @@ impl Shard {
         match apply.backup().result(command, apply.next_index, apply.control()) {
             Some(Ok(_)) => AdminReply::Done,
             Some(Err(_)) => AdminReply::Exists { is_foreign: true },
-            None if outdated_replica(&self.groups[idx], &self.peers).is_some() => {
-                retry("some node must be started, upgraded, or forgotten (`synod member forget`)")
-            }
             None => {
                 self.queue_claim(idx, command);
                 retry("the claim is not committed yet")
@@ -162,7 +157,6 @@ impl Shard {
 
     /// Decides how to serve a call. `Err` is the outcome of a call that needs no work, which may be a success.
     fn work_for(&mut self, idx: GroupIdx, call: BackupCall, data: Vec<u8>) -> Result<Work, LogOutcome> {
-        let shares_slots = self.shares_slots(Some(idx));
         let Self { cx, groups, peers, catch_up, .. } = self;
         let group = &mut groups[idx];
         let uid = group.ids.uid;
@@ -200,19 +194,10 @@ impl Shard {
             BackupCall::Remember => {
                 let requests =
                     varint::decode::<Vec<LastRequest>>(&data).filter(|list| (1..=REMEMBERED_MAX).contains(&list.len()));
-                let requests = requests.ok_or_else(|| conflict("the list of requests is invalid"))?;
-                let is_new = |request: &&LastRequest| {
-                    group.apply.lone_requests().next_back().is_none_or(|last| last.first_index < request.index)
-                };
-                if !shares_slots
-                    && group.apply.lone_request_count() + requests.iter().filter(is_new).count() > REQUEST_CLIENTS_MAX
-                {
-                    return Err(conflict(
-                        "the backup has more request ids than release 0.1.2 takes: upgrade and start all nodes",
-                    ));
-                }
-                let work = if shares_slots { remember_together(&requests) } else { remember_singly(&requests) };
-                work.ok_or_else(|| conflict("the list of requests is invalid"))
+                requests
+                    .as_deref()
+                    .and_then(remember_together)
+                    .ok_or_else(|| conflict("the list of requests is invalid"))
             }
             BackupCall::StartUpload { .. } | BackupCall::Upload { .. } if !group.awaits_upload() => {
                 Err(LogOutcome::Done(0))
@@ -297,15 +282,6 @@ fn remember_together(requests: &[LastRequest]) -> Option<Work> {
         return None;
     }
     Some(Work::ProposeWith(command, entry))
-}
-
-/// Likewise, in the commands of release 252f41d and earlier: two for each request.
-fn remember_singly(requests: &[LastRequest]) -> Option<Work> {
-    let halves = |&LastRequest { index, client, fingerprint }| {
-        [BackupCommand::RequestClient { index, client }, BackupCommand::RequestFingerprint { index, fingerprint }]
-    };
-    let commands = Vec::from_iter(requests.iter().flat_map(halves));
-    commands.iter().all(|command| command.is_valid()).then_some(Work::Propose(commands))
 }
 
 /// Why the group's state machine cannot start from the backup's beginning.

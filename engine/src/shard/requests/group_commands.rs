@@ -13,7 +13,6 @@ use crate::shard::context::due::Part;
 use crate::shard::reads::read_index::{IndexReadReply, possible_leaders};
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Relayed, Served, ServedGroup, Waiter};
 use crate::state::group_idx::GroupIdx;
-use crate::state::peer_idx::PeerIdx;
 use crate::state::varint;
 
 /// The leader responds at the command's deadline at the latest. This is the time for that response's way back.
@@ -67,9 +66,7 @@ impl Shard {
         // A replica without a vote may not know the leader, and tries each voter in turn.
         let mut candidates = possible_leaders(&self.groups[catalog], &self.peers);
         candidates.retain(|peer| self.peers[*peer].is_up());
-        let is_old = |peer: &PeerIdx| self.peers.runs(*peer, Operation::GroupCommand.release()) == Some(false);
-        let is_old_leader = |peer: &PeerIdx| is_old(peer) && leader == Some(self.peers[*peer].node);
-        if wait_ms == 0 || candidates.iter().any(is_old_leader) {
+        if wait_ms == 0 {
             return Err(not_leader);
         }
         let entries = Entries::one(&varint::encode(command.command())).map_err(|_| Rejection::TooLarge)?;

@@ -9,7 +9,6 @@ use crate::api::limits::READ_BYTES_MAX;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::{GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, Stamp};
 use crate::protocol::texts::RESTORING;
@@ -18,7 +17,6 @@ use crate::shard::clients::ClientLiveness;
 use crate::shard::clients::replies::ReadRequest;
 use crate::shard::context::request_address::RequestAddress;
 use crate::shard::group::Group;
-use crate::shard::peers::Peers;
 use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
@@ -77,7 +75,7 @@ impl Shard {
         if let Some(outcome) = decided_outcome(&group.apply, operation, count) {
             return self.respond_to(caller, outcome);
         }
-        if let Some(outcome) = obstacle(group, operation, &self.peers) {
+        if let Some(outcome) = obstacle(group, operation) {
             return self.respond_to(caller, outcome);
         }
         let id = group.ids.id;
@@ -246,49 +244,23 @@ fn decided_outcome(state: &ApplyState, operation: Operation, count: usize) -> Op
 }
 
 /// Why the leader does not propose a call now.
-fn obstacle(group: &Group, operation: Operation, peers: &Peers) -> Option<LogOutcome> {
+fn obstacle(group: &Group, operation: Operation) -> Option<LogOutcome> {
     match operation {
-        Operation::Backup(BackupCall::Command(_) | BackupCall::Remember) => outdated_replica(group, peers),
         Operation::Backup(_) | Operation::Read { .. } => None,
         Operation::Append(Stamp::Exclusive { writer_epoch: RESTORER, .. }) => match group.apply.backup().phase() {
             Phase::Filling => None,
             _ => Some(LogOutcome::retry("the group waits for its checkpoint")),
         },
         _ if group.apply.backup().is_restoring() => Some(LogOutcome::Retry { reason: RESTORING.into(), after_ms: 100 }),
-        Operation::Command(LogCommand::Truncate { before, .. }) => match group.pinned_below(before) {
-            Some(reason) => Some(LogOutcome::Rejected(LogError::Pinned(reason))),
-            None => outdated_replica(group, peers),
-        },
-        Operation::Command(_) | Operation::Append(Stamp::Conditional { .. }) => outdated_replica(group, peers),
+        Operation::Command(LogCommand::Truncate { before, .. }) => {
+            group.pinned_below(before).map(|reason| LogOutcome::Rejected(LogError::Pinned(reason)))
+        }
         // A leader that does not know the writer epoch is deposed.
         Operation::Append(Stamp::Exclusive { writer_epoch, .. }) => {
             (writer_epoch > group.apply.control().writer_epoch()).then_some(LogOutcome::NotLeader(None))
         }
         _ => None,
     }
-}
-
-/// A replica of an earlier release would skip the batch. Only the group's first such batch is checked: later,
-/// such a replica gets no vote, and must not block a takeover.
-pub(super) fn outdated_replica(group: &Group, peers: &Peers) -> Option<LogOutcome> {
-    if group.apply.has_control() {
-        return None;
-    }
-    let replicas = peers.replica_peers(group);
-    let node_with = |support| {
-        replicas
-            .iter()
-            .find(|peer| peers.has_reached(**peer, Release::Writers) == support)
-            .map(|peer| peers[*peer].node)
-    };
-    if let Some(node) = node_with(Some(false)) {
-        return Some(LogOutcome::Rejected(LogError::NeedsUpgrade(node)));
-    }
-    let node = node_with(None)?;
-    Some(LogOutcome::retry(format_args!(
-        "a group's first log command must know the release of node {node}: start that node or its replacement, or \
-         `synod member forget` it"
-    )))
 }
 
 fn outcome_of(group: &Group, operation: Operation, outcome: Outcome) -> LogOutcome {

@@ -71,13 +71,13 @@ impl Shard {
         let peers = &mut self.peers;
         let connection = peers[peer].connection.ok_or(LogOutcome::NotLeader(None))?;
         let message = ForwardMessage::Call { number: forwarding.relay.next_number(), call };
-        match peers.runs(peer, call.operation.release()) {
-            None => return Err(LogOutcome::NotLeader(None)),
-            Some(false) => return Err(LogOutcome::Rejected(LogError::NeedsUpgrade(peers[peer].node))),
-            Some(true) if forwarding.relay.is_full() => return Err(Overload::Shard.rejection().into()),
-            Some(true) if entries.is_empty() => send_forwarding(peer, id, &message, peers),
-            Some(true) if forwarding.fragments.push(connection, (id, None), &message, entries) => {}
-            Some(true) => return Err(Overload::Memory.rejection().into()),
+        if forwarding.relay.is_full() {
+            return Err(Overload::Shard.rejection().into());
+        }
+        if entries.is_empty() {
+            send_forwarding(peer, id, &message, peers);
+        } else if !forwarding.fragments.push(connection, (id, None), &message, entries) {
+            return Err(Overload::Memory.rejection().into());
         }
         Ok(PeerConnection { peer, connection })
     }

@@ -6,7 +6,6 @@
 //! An update is sent at once. Replicas that miss it get it when they catch up, or with the next periodic exchange.
 
 use super::sole_copies;
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::context::{Context, Notice};
 use crate::shard::group::Group;
@@ -29,7 +28,7 @@ impl CursorExchange {
         }
         self.due_ns = groups.next_sweep_ns(EXCHANGE_INTERVAL_NS, cx);
         for group in groups.iter_mut() {
-            // These cursors are from an earlier release, or were dropped only on other nodes.
+            // These cursors were stored by an earlier release, or were dropped only on other nodes.
             let is_unshared = |name: &str| group.retention.pins.shared.get(name).index.is_none();
             let unshared = group.own_cursors().filter(|(name, _)| is_unshared(name));
             for (name, index) in Vec::from_iter(unshared.map(|(name, index)| (name.to_owned(), index))) {
@@ -126,5 +125,5 @@ fn send(group: &Group, peer: PeerIdx, updates: &[NamedVersion], peers: &mut Peer
 }
 
 pub(super) fn shares_with(group: &Group, peer: PeerIdx, peers: &Peers) -> bool {
-    peers.both_run(peer, Release::SHARED_CURSORS) && !peers.replica_of(group, peer).is_witness()
+    peers[peer].connection.is_some() && !peers.replica_of(group, peer).is_witness()
 }

@@ -138,7 +138,7 @@ impl Storage {
             essential,
             durable,
             watermarks: peers.watermarks().into_iter().take(LIST_MAX).collect(),
-            releases: peers.releases().take(LIST_MAX).collect(),
+            releases: Vec::new(),
             trims: trimmed.iter().map(|group| (group.ids.uid, group.retention.trim_index)).take(LIST_MAX).collect(),
             ..self.superblock.latest
         }

@@ -41,8 +41,6 @@ use super::Writes;
 use super::admission::has_queue_memory;
 use crate::api::batch::Entries;
 use crate::api::outcome::{GroupId, Overload, Rejection};
-use crate::api::submit::SubmitError;
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{CommitPosition, FORWARDING, ForwardMessage, Verdict};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, GroupIds};
@@ -369,11 +367,7 @@ fn is_moving(local: &Group, cx: &Context, groups: &Groups) -> bool {
 /// Asks the connected replicas to report the responses for a submitter's session.
 fn request_watches(group: GroupId, submitter: &mut SessionSubmitter, groups: &Groups, peers: &mut Peers) {
     let Some(session) = submitter.session else { return };
-    let connection = |peer: PeerIdx| {
-        let state = &peers[peer];
-        let connection = state.connection?;
-        state.fitness.supports_forwarding().then_some(PeerConnection { peer, connection })
-    };
+    let connection = |peer: PeerIdx| Some(PeerConnection { peer, connection: peers[peer].connection? });
     let connected: Vec<PeerConnection> =
         replica_peers(group, groups, peers).into_iter().filter_map(connection).collect();
     for replica in connected.iter().filter(|replica| !submitter.watching.contains(&replica.connection)) {
@@ -383,31 +377,19 @@ fn request_watches(group: GroupId, submitter: &mut SessionSubmitter, groups: &Gr
 }
 
 /// The route to the group's leader, if known.
-fn route(
-    group: GroupId,
-    locator: &mut Locator,
-    cx: &Context,
-    groups: &Groups,
-    peers: &mut Peers,
-) -> Option<Result<Route, SubmitError>> {
+fn route(group: GroupId, locator: &mut Locator, cx: &Context, groups: &Groups, peers: &mut Peers) -> Option<Route> {
     if let Some(epoch) = groups.leader_epoch(group) {
-        return Some(Ok(Route { peer: None, epoch }));
+        return Some(Route { peer: None, epoch });
     }
     let (leader, epoch) = locator.leader(group, cx.now_ns, groups, peers)?;
-    if peers.runs(leader.peer, Release::Forwarding)? {
-        Some(Ok(Route { peer: Some(leader), epoch }))
-    } else {
-        Some(Err(SubmitError::NeedsUpgrade(peers[leader.peer].node)))
-    }
+    Some(Route { peer: Some(leader), epoch })
 }
 
-/// Sends a forwarding message without payload, if the peer supports forwarding.
+/// Sends a forwarding message without payload.
 pub(crate) fn send_forwarding(peer: PeerIdx, group: GroupId, message: &ForwardMessage, peers: &mut Peers) {
-    if peers[peer].fitness.supports_forwarding() {
-        let mut body = Vec::new();
-        message.append((group, None), &Entries::new(), &mut body);
-        peers.push_wire_frame(peer, FORWARDING, &body);
-    }
+    let mut body = Vec::new();
+    message.append((group, None), &Entries::new(), &mut body);
+    peers.push_wire_frame(peer, FORWARDING, &body);
 }
 
 /// Queues a message with entries or responses as bulk data. Drops the message if the outbox is full.
@@ -419,8 +401,7 @@ fn send_forwarding_with(
     tail: &Entries,
     peers: &mut Peers,
 ) {
-    let group = (id, peers[peer].fitness.forwards_uids().then_some(uid));
     let mut frame = Vec::with_capacity(tail.body_bytes() + 128);
-    append_frame_with(&mut frame, FORWARDING, 0, |out| message.append(group, tail, out));
+    append_frame_with(&mut frame, FORWARDING, 0, |out| message.append((id, Some(uid)), tail, out));
     let _ = peers[peer].outbox.push_bulk([Chunk::Owned(frame)]);
 }

@@ -12,25 +12,22 @@ use crate::shard::group::Group;
 const REASONS_MAX: usize = 4096;
 const REASON_CHARS_MAX: usize = 256;
 
-/// A shard's last refusals. The released errors have no room for a reason, so callers ask for it afterwards.
+/// A shard's last refusals. The errors have no room for a reason, so callers ask for it afterwards.
 #[derive(Default)]
 pub(crate) struct Reasons(VecDeque<Refusal>);
 
 struct Refusal {
     /// The group's uid.
     uid: u128,
-    digest: EntryName,
-    crc: EntryName,
+    entry: EntryName,
     reason: String,
 }
 
 impl Reasons {
-    /// The reason of an entry's last refusal. `None` also if the name fits several entries.
+    /// The reason of an entry's last refusal.
     pub(crate) fn find(&self, uid: u128, entry: EntryName) -> Option<&str> {
-        let is_named = |refusal: &&Refusal| refusal.uid == uid && (refusal.digest == entry || refusal.crc == entry);
-        let mut named = self.0.iter().rev().filter(is_named);
-        let last = named.next()?;
-        named.all(|earlier| earlier.digest == last.digest).then_some(&last.reason)
+        let last = self.0.iter().rfind(|refusal| refusal.uid == uid && refusal.entry == entry)?;
+        Some(&last.reason)
     }
 
     fn add(&mut self, uid: u128, entry: &[u8], reason: &str) {
@@ -38,7 +35,7 @@ impl Reasons {
             self.0.pop_front();
         }
         let reason = reason.chars().take(REASON_CHARS_MAX).collect();
-        self.0.push_back(Refusal { uid, digest: EntryName::digest(entry), crc: EntryName::crc(entry), reason });
+        self.0.push_back(Refusal { uid, entry: EntryName::of(entry), reason });
     }
 }
 
@@ -122,17 +119,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crc_that_fits_several_entries_finds_no_reason() {
+    fn an_entry_gets_its_own_last_reason() {
         let [ann, bob] = [b"ann", b"bob"].map(|text| [&text[..], &crc32c::crc32c(text).to_le_bytes()].concat());
-        assert_eq!(EntryName::crc(&ann), EntryName::crc(&bob));
         let mut reasons = Reasons::default();
         reasons.add(1, &ann, "earlier");
         reasons.add(1, &ann, "ann has left");
-        assert_eq!(reasons.find(1, EntryName::crc(&ann)), Some("ann has left"));
-        assert_eq!(reasons.find(1, EntryName::digest(&bob)), None);
+        assert_eq!(reasons.find(1, EntryName::of(&bob)), None);
         reasons.add(1, &bob, "bob has left");
-        assert_eq!(reasons.find(1, EntryName::crc(&ann)), None);
-        assert_eq!(reasons.find(1, EntryName::digest(&ann)), Some("ann has left"));
-        assert_eq!(reasons.find(2, EntryName::digest(&ann)), None);
+        assert_eq!(reasons.find(1, EntryName::of(&ann)), Some("ann has left"));
+        assert_eq!(reasons.find(2, EntryName::of(&ann)), None);
     }
 }

@@ -48,7 +48,6 @@ impl Shard {
         self.catalog.migrations.check_due_ns = self.cx.now_ns + CHECK_NS;
         self.catalog.dynamic.retry_unfinished();
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
-        self.recall_migrated_groups();
         self.publish_room();
         for peer in self.peers.indexes() {
             if self.peers[peer].identity().replica_ids.override_count() > 0 {
@@ -64,7 +63,7 @@ impl Shard {
         for number in self.cx.shard_map.catalogs(self.cx.shard) {
             let catalog = &self.groups[self.groups.catalog(number).expect("the catalog is on this shard")];
             self.cx.shard_table.publish_claim(number, catalog.apply.backup().claim());
-            let assigned = assignments::evaluate(catalog, &self.cx, &self.peers, &self.catch_up);
+            let assigned = assignments::evaluate(catalog, &self.cx, &self.catch_up);
             self.cx.shard_table.publish_keys(number, &assigned.keys);
             keyed.extend(assigned.keys.keys());
             messages.extend(assigned.starts);
@@ -83,22 +82,6 @@ impl Shard {
         }
         for (to, message) in messages {
             self.send_migration(to, message);
-        }
-    }
-
-    /// Proposes the [recalls](assignments::recalls) of the catalogs that this node leads.
-    fn recall_migrated_groups(&mut self) {
-        for number in self.cx.shard_map.catalogs(self.cx.shard) {
-            let idx = self.groups.catalog(number).expect("the catalog is on this shard");
-            if self.groups[idx].replica.epoch().is_none() || !self.writes[idx].is_empty() {
-                continue;
-            }
-            for command in assignments::recalls(&self.groups[idx], &self.cx, &self.peers) {
-                if self.propose_catalog_command(idx, command, drop).is_err() {
-                    // The next check retries.
-                    break;
-                }
-            }
         }
     }
 
@@ -386,7 +369,7 @@ impl Shard {
     /// Proposes a group's return to its stranded replica, if this node leads the catalog.
     pub(crate) fn on_stranded_replica(&mut self, replica: StrandedReplica) {
         if let Some((idx, _)) = self.groups.catalog_of(replica.id)
-            && let Some(command) = self.catalog.migrations.returns.command_for(replica, &self.groups[idx], &self.peers)
+            && let Some(command) = self.catalog.migrations.returns.command_for(replica, &self.groups[idx])
         {
             // The replica repeats its request.
             let _ = self.propose_catalog_command(idx, command, drop);

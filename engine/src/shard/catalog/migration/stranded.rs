@@ -12,7 +12,6 @@ use synod_core::Slot;
 use crate::api::outcome::GroupId;
 use crate::codec::wire::placement::StrandedReplica;
 use crate::shard::group::Group;
-use crate::shard::peers::Peers;
 use crate::state::catalog::{CatalogCommand, ShardAssignment, TargetShard};
 
 /// The last return that was requested for each group.
@@ -27,14 +26,13 @@ impl Returns {
         &mut self,
         StrandedReplica { id, created_slot, shard, shards }: StrandedReplica,
         catalog: &Group,
-        peers: &Peers,
     ) -> Option<CatalogCommand> {
         let catalog = &catalog.apply.catalog;
         let made = Slot(created_slot);
         let ShardAssignment { on: current, .. } = catalog.placed().find(|of| (of.id, of.made) == (id, made))?;
         let is_placed = catalog.assignment(id).is_some();
         // Such a group belongs at its home, whatever its assignment.
-        let needs_home = is_placed && made == Slot::ZERO || peers.lacks_sharding_keys() != Some(false);
+        let needs_home = is_placed && made == Slot::ZERO;
         let on = TargetShard::new(shard.into(), shards.into(), is_placed);
         let has_returned = self.targets.get(&id) == Some(&current);
         if needs_home || has_returned || on == current {

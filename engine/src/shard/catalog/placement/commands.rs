@@ -13,7 +13,6 @@ use crate::api::limits::DIRECTORY_BYTES_MAX;
 use crate::api::outcome::{GroupId, NodeId, Outcome, ProposeError, Rejection};
 use crate::api::placement::choice::Counts;
 use crate::api::placement::{NodeLayout, PlacementCommand, PlacementError, PlacementOutcome};
-use crate::api::shard_map::ShardMap;
 use crate::shard::catalog::Catalog;
 use crate::shard::clients::replies::Callback;
 use crate::shard::context::Context;
@@ -147,7 +146,6 @@ impl Catalog {
         id: GroupId,
         is_new: bool,
         cx: &Context,
-        peers: &Peers,
     ) -> Result<(), String> {
         let is_static = id <= cx.shard_map.groups;
         let is_dynamic = catalog.find(id).is_some();
@@ -167,15 +165,6 @@ impl Catalog {
         };
         if let Some(error) = error {
             return Err(error.to_string());
-        }
-        let is_apart = |shards: usize| !ShardMap { shards: shards as u64, ..cx.shard_map }.is_with_catalog(id);
-        let mut shard_counts = peers.without_roster().filter_map(|peer| Some((peer.node, peer.shard?.shards)));
-        if let Some((node, shards)) = shard_counts.find(|(_, shards)| is_apart(*shards)) {
-            let first = cx.shard_map.first_shards;
-            return Err(format!(
-                "node {node} runs an older release, which can place group {id} of the config only while `shards` \
-                 divides {first}, and it has {shards}: upgrade it"
-            ));
         }
         let reserve_bytes = if catalog.assignment(id).is_some() { MOVES_BYTES_MAX } else { 0 };
         if usage.bytes >= DIRECTORY_BYTES_MAX + reserve_bytes {
@@ -210,8 +199,8 @@ impl Catalog {
     }
 }
 
-/// Before a catalog's first placement, every node must have reported that it supports placement.
-pub(super) fn check_releases(
+/// Fails if a node needs all groups. Before a catalog's first placement, every node must have said whether it does.
+pub(super) fn check_profiles(
     idx: GroupIdx,
     catalog: &CatalogState,
     request: &PlacementCommand,
@@ -219,9 +208,7 @@ pub(super) fn check_releases(
     groups: &Groups,
     peers: &Peers,
 ) -> Result<(), String> {
-    let needs_all = |node| {
-        format!("node {node} needs all groups (`groups_everywhere`, or an earlier `synod kv`): none can be placed")
-    };
+    let needs_all = |node| format!("node {node} needs all groups (`groups_everywhere`): none can be placed");
     if profile(cx).groups_everywhere {
         return Err(needs_all(cx.node));
     }
@@ -235,12 +222,9 @@ pub(super) fn check_releases(
         let node = peer.node;
         match &peer.greeting.profile {
             Some(profile) if profile.groups_everywhere => return Err(needs_all(node)),
-            None if catalog.placements().is_none() && peer.is_up() => {
-                return Err(format!("node {node} runs an older release: upgrade all nodes before you place groups"));
-            }
-            None if catalog.placements().is_none() && !drains_dead_node => {
+            None if catalog.placements().is_none() && (peer.is_up() || !drains_dead_node) => {
                 return Err(format!(
-                    "node {node} cannot be reached, and may run an older release: start it, or if it is gone for \
+                    "node {node} cannot be reached, and may need all groups: start it, or if it is gone for \
                      good, say so with `synod balance --drain {node}`"
                 ));
             }

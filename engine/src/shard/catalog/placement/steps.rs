@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use synod_core::{Configuration, Slot, Voter};
 
 use super::INCARNATIONS_MAX;
-use super::commands::{GREETING_NS, INTERNAL_TIMEOUT_NS, PendingPlacement, check_releases, version_conflict};
+use super::commands::{GREETING_NS, INTERNAL_TIMEOUT_NS, PendingPlacement, check_profiles, version_conflict};
 use super::connections::{CHECK_NS, LINGER_NS, mark_needed};
 use super::layout::{NODE_IDS_MAX, group_layout, node_layouts};
 use super::replicas::Clearance;
@@ -20,7 +20,6 @@ use crate::api::placement::{
 };
 use crate::api::reads::ReadError;
 use crate::codec::wire::Malformed;
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::protocol::log_requests::check_reader_name;
 use crate::protocol::texts::ALREADY_MOVING;
@@ -56,10 +55,9 @@ impl Shard {
             return self.catalog.mail.forward(id, shard, MigrationBody::ToCatalog(Box::new(message)), &self.cx);
         };
         let knows_voters = !self.groups[idx].replica.members().is_empty();
-        let is_stranded = matches!(message, PlacementMessage::Stranded(_));
         for peer in self.peers.replica_peers(&self.groups[idx]) {
             let may_vote = !knows_voters || self.peers.member_id_of(&self.groups[idx], peer).learner_peer().is_none();
-            if may_vote && (!is_stranded || self.peers.both_run(peer, Release::STRANDED_REPLICAS)) {
+            if may_vote {
                 self.peers.send_placement(peer, &message);
             }
         }
@@ -365,7 +363,7 @@ impl Shard {
     ) -> Result<Command, String> {
         let id = request.key();
         let catalog = &self.groups[idx].apply.catalog;
-        check_releases(idx, catalog, request, &self.cx, &self.groups, &self.peers)?;
+        check_profiles(idx, catalog, request, &self.cx, &self.groups, &self.peers)?;
         let is_unknown = |node| nodes.iter().all(|layout| layout.node != node);
         let replicas = match request {
             PlacementCommand::Drain { node, .. } | PlacementCommand::DrainBeside { node, .. } if is_unknown(*node) => {
@@ -380,7 +378,7 @@ impl Shard {
         };
         let usage = &self.catalog.placing.commands.usage[&idx];
         let is_new = matches!(request, PlacementCommand::Create { .. });
-        self.catalog.check_group(catalog, usage, id, is_new, &self.cx, &self.peers)?;
+        self.catalog.check_group(catalog, usage, id, is_new, &self.cx)?;
         let mut nodes = nodes.to_vec();
         let first = first_choice(self.cx.shard_map.catalog(id), replicas.copies(), nodes.len());
         nodes.rotate_left(first);

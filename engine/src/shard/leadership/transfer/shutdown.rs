@@ -81,16 +81,10 @@ impl Leadership {
     }
 
     /// Handles the health report in a peer's heartbeat.
-    pub(crate) fn on_condition(
-        &mut self,
-        peer: PeerIdx,
-        condition: Option<Condition>,
-        cx: &Context,
-        peers: &mut Peers,
-    ) {
+    pub(crate) fn on_condition(&mut self, peer: PeerIdx, condition: Condition, cx: &Context, peers: &mut Peers) {
         let fitness = &mut peers[peer].fitness;
         let was_leaving = fitness.is_leaving();
-        fitness.update(condition, cx.now_ns);
+        fitness.update(Some(condition), cx.now_ns);
         if fitness.is_leaving() && !was_leaving {
             self.transfers.peers_leave_until_ns = cx.now_ns + ANNOUNCED_NS;
         }

@@ -121,8 +121,7 @@ impl ApplyDelays {
 
     /// Whether a peer's state machine is known to be much faster than one that has stalled for `stalled_ns`.
     pub(super) fn outpaces(&self, group: &Group, peer: &Peer, stalled_ns: u64) -> bool {
-        let is_faster = self.reported_ns(group.ids.uid, peer.node) < stalled_ns / FACTOR;
-        peer.fitness.reports_apply_delays() && is_faster
+        self.reported_ns(group.ids.uid, peer.node) < stalled_ns / FACTOR
     }
 
     /// Whether a node's state machine is so much slower than this node's that it might soon return the leadership.
@@ -174,9 +173,7 @@ impl Leadership {
             }
         }
         for (peer, list) in lists {
-            if peers[peer].fitness.reports_apply_delays() {
-                peers.push_wire_frame(peer, APPLY_DELAYS, &read_index::encode(&ListHeader::default(), &list));
-            }
+            peers.push_wire_frame(peer, APPLY_DELAYS, &read_index::encode(&ListHeader::default(), &list));
         }
     }
 

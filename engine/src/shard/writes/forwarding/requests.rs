@@ -11,8 +11,7 @@ pub(super) mod submitter;
 pub(crate) mod upkeep;
 
 use crate::api::batch::Entries;
-use crate::codec::wire::forwarding::{Attempt, ForwardMessage, ForwardedRequest};
-use crate::state::requests::RequestKey;
+use crate::codec::wire::forwarding::ForwardedRequest;
 
 /// One transmission of requests to the leader.
 pub(crate) struct RequestAttempt {
@@ -26,24 +25,6 @@ pub(crate) struct RequestAttempt {
 }
 
 impl RequestAttempt {
-    /// The attempt of a node of release 252f41d or earlier, which has one request.
-    pub(super) fn of_lone(attempt: Attempt, key: RequestKey, entries: Entries) -> Self {
-        let request =
-            ForwardedRequest { key: key.with_digest(&entries), entries: entries.len() as u32, is_clients_own: false };
-        Self { number: attempt.number, epoch: attempt.epoch, requests: vec![request], entries }
-    }
-
-    /// The message and its entries. A leader that cannot share slots takes one request, in its release's form.
-    pub(super) fn into_message(self, shares_slots: bool) -> (ForwardMessage, Entries) {
-        let Self { number, epoch, requests, entries } = self;
-        if shares_slots {
-            return (ForwardMessage::ProposeRequests { attempt: number, epoch, requests }, entries);
-        }
-        assert_eq!(requests.len(), 1, "an earlier release takes one request at a time");
-        let kind_fields = requests[0].key.with_crc(&entries).kind_fields();
-        (ForwardMessage::Propose(Attempt { number, epoch, kind_fields }), entries)
-    }
-
     /// Each request with its own entries.
     fn into_requests(self) -> impl Iterator<Item = (ForwardedRequest, Entries)> {
         let is_alone = self.requests.len() == 1;

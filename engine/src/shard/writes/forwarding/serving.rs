@@ -9,7 +9,6 @@ use crate::api::batch::Entries;
 use crate::api::limits::{ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::log::LogError;
 use crate::api::outcome::{Committed, GroupId, Outcome, ProposeError, Rejection};
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{
     Attempt, CommitPosition, ForwardMessage, Obstacle, Verdict, append_answers, pack_answers, packed_bytes,
 };
@@ -105,19 +104,17 @@ impl Writes {
             Err(ProposeError::Duplicate) => Verdict::Committed(None),
             Err(ProposeError::SessionExpired) => Verdict::SessionExpired,
             Err(ProposeError::Superseded | ProposeError::OutOfSession | ProposeError::Unknown) => Verdict::Retry,
-            Err(ProposeError::Rejected(rejection)) => {
-                match obstacle_of(rejection, group, origin, refused, groups, peers) {
-                    Some(obstacle) => self.rejection_verdict(group, attempt, obstacle, groups),
-                    None => Verdict::NotLeader,
-                }
-            }
+            Err(ProposeError::Rejected(rejection)) => match obstacle_of(rejection, group, refused, groups) {
+                Some(obstacle) => self.rejection_verdict(group, attempt, obstacle, groups),
+                None => Verdict::NotLeader,
+            },
         };
         let is_expired = verdict == Verdict::Retry && has_expired(group, attempt, groups);
         let verdict = if is_expired { Verdict::SessionExpired } else { verdict };
         self.send_verdict(origin, group, attempt.number, verdict, peers);
     }
 
-    /// Sends a batch's responses to the peer that watches its session: in parts, if that peer takes them.
+    /// Sends a batch's responses to the peer that watches its session, in parts.
     fn send_responses(
         &mut self,
         to: &ForwardedAttempt,
@@ -130,7 +127,7 @@ impl Writes {
         let kind_fields = to.attempt.kind_fields;
         let position = CommitPosition::of(committed);
         let fit_messages = responses.chunks(1).all(|response| packed_bytes(response) <= LARGE_ENTRY_BYTES_MAX);
-        if responses.is_empty() || !fit_messages || !peers.both_run(peer, Release::SharedRequests) {
+        if responses.is_empty() || !fit_messages {
             let message = ForwardMessage::Applied { kind_fields, position };
             return send_forwarding_with(peer, to.group, to.uid, &message, &pack_answers(responses), peers);
         }
@@ -245,31 +242,19 @@ impl Writes {
 
 /// What a rejection tells a submitter; `None` if it should look for the leader. `refused` has the positions of the
 /// entries that `before_propose` has rejected.
-pub(super) fn obstacle_of(
-    rejection: Rejection,
-    group: GroupId,
-    origin: SubmitterOrigin,
-    refused: &[u32],
-    groups: &Groups,
-    peers: &Peers,
-) -> Option<Obstacle> {
+pub(super) fn obstacle_of(rejection: Rejection, group: GroupId, refused: &[u32], groups: &Groups) -> Option<Obstacle> {
     match rejection {
         Rejection::Overloaded { what, retry_after_ms } => Some(Obstacle::Overloaded(what as u8, retry_after_ms)),
-        Rejection::Refused => {
-            closed_log_obstacle(group, origin, groups, peers).or_else(|| Some(Obstacle::Refused(refused.into())))
-        }
+        Rejection::Refused => closed_log_obstacle(group, groups).or_else(|| Some(Obstacle::Refused(refused.into()))),
         Rejection::TooLarge => Some(Obstacle::TooLarge),
         Rejection::GroupDropped => Some(Obstacle::GroupDropped),
         Rejection::NotLeader { .. } | Rejection::UnknownGroup | Rejection::HandleClosed | Rejection::Stopping => None,
     }
 }
 
-/// The obstacle if the log is sealed or has an exclusive writer, in a form that the submitter's release knows.
-fn closed_log_obstacle(group: GroupId, origin: SubmitterOrigin, groups: &Groups, peers: &Peers) -> Option<Obstacle> {
+/// The obstacle if the log is sealed or has an exclusive writer.
+fn closed_log_obstacle(group: GroupId, groups: &Groups) -> Option<Obstacle> {
     let refusal = groups[groups.find(group)?].apply.control().refusal(0)?;
-    if origin.peer(peers).is_some_and(|peer| !peers[peer].fitness.supports_log_calls()) {
-        return Some(Obstacle::Refused(vec![0]));
-    }
     match refusal {
         LogError::Sealed => Some(Obstacle::Sealed),
         _ => Some(Obstacle::Fenced),

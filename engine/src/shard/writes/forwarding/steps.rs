@@ -15,9 +15,8 @@ use super::{
 use crate::api::batch::Entries;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::outcome::{Epoch, GroupId, Rejection};
-use crate::api::submit::SubmitError;
 use crate::codec::wire::Malformed;
-use crate::codec::wire::forwarding::{AppliedRequest, Attempt, ForwardMessage, Verdict, unpack_answers};
+use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Verdict, unpack_answers};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::context::request_address::RequestAddress;
@@ -30,7 +29,6 @@ use crate::shard::writes::sessions::SessionRequest;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::KindFields;
 use crate::state::peer_idx::PeerIdx;
-use crate::state::requests::RequestKey;
 
 impl Shard {
     /// Forwards the batches that are due to their leaders. Called once per event loop turn.
@@ -126,8 +124,7 @@ impl Shard {
             request_watches(group, session, &self.groups, &mut self.peers);
         }
         let route = match route(group, &mut self.writes.forwarding.locator, &self.cx, &self.groups, &mut self.peers) {
-            Some(Ok(route)) => route,
-            Some(Err(error)) => return submitter.fail_unsent(error, |_| true),
+            Some(route) => route,
             None if self.cx.stopping => return submitter.give_up(Rejection::Stopping.into()),
             None => {
                 let is_stranded = local.is_some_and(|local| local.is_stranded(&self.cx, &self.peers));
@@ -140,11 +137,6 @@ impl Shard {
             } else {
                 submitter.on_no_leader()
             };
-        }
-        let outdated =
-            route.peer.map(|leader| &self.peers[leader.peer]).filter(|peer| !peer.fitness.supports_log_calls());
-        if let Some(leader) = outdated {
-            submitter.fail_unsent(SubmitError::NeedsUpgrade(leader.node), |submission| submission.entries.is_large());
         }
         let uid = submitter.uid;
         match &mut submitter.machine {
@@ -197,12 +189,11 @@ impl Shard {
         message: &ForwardMessage,
         entries: &Entries,
     ) {
-        if self.peers[peer].fitness.supports_log_calls() && self.writes.large.split_limits.splits(entries) {
+        if self.writes.large.split_limits.splits(entries) {
             self.writes.forwarding.fragments.push(connection, (group, Some(uid)), message, entries);
-        } else if !entries.is_large() {
+        } else {
             send_forwarding_with(peer, group, uid, message, entries, &mut self.peers);
         }
-        // Otherwise an earlier leader has got the entry. This one cannot, so the attempt counts as lost.
     }
 
     /// Proposes a batch of this shard's session in a group that it leads. The batch is neither rewritten nor split.
@@ -257,20 +248,14 @@ impl Shard {
                 if let Some(idx) = idx {
                     self.reads.add_hint_subscriber(idx, peer, &self.cx);
                 }
-                let origin = SubmitterOrigin::Peer(connection);
-                match attempt.request() {
-                    Some(key) => {
-                        self.on_requests(origin, group, uid, RequestAttempt::of_lone(attempt, key, tail), Some(key))
-                    }
-                    None => self.on_attempt(origin, group, uid, attempt, tail),
-                }
+                self.on_attempt(SubmitterOrigin::Peer(connection), group, uid, attempt, tail);
             }
             ForwardMessage::ProposeRequests { attempt: number, epoch, requests } => {
                 if let Some(idx) = idx {
                     self.reads.add_hint_subscriber(idx, peer, &self.cx);
                 }
                 let attempt = RequestAttempt { number, epoch, requests, entries: tail };
-                self.on_requests(SubmitterOrigin::Peer(connection), group, uid, attempt, None);
+                self.on_requests(SubmitterOrigin::Peer(connection), group, uid, attempt);
             }
             ForwardMessage::RequestVerdicts { attempt, verdicts } => {
                 if verdicts.iter().any(|(_, verdict)| *verdict == Verdict::NotLeader) {
@@ -302,13 +287,8 @@ impl Shard {
                 }
             }
             ForwardMessage::Applied { kind_fields, position } => {
-                if let Some(key) = RequestKey::of(kind_fields.client, kind_fields.sequence) {
-                    let request = AppliedRequest { key, position, responses: tail.len() as u32 };
-                    self.on_requests_applied(group, uid, &[request], &tail);
-                } else {
-                    let responses = unpack_answers(&tail);
-                    self.writes.forwarding.on_responses(group, uid, kind_fields, position, responses, now_ns);
-                }
+                let responses = unpack_answers(&tail);
+                self.writes.forwarding.on_responses(group, uid, kind_fields, position, responses, now_ns);
             }
             ForwardMessage::Responses { session, sequence, position, offset } => {
                 let mut responses = unpack_answers(&tail);

@@ -153,9 +153,8 @@ impl Submitter {
 
     /// Handles the leader's verdict on a whole attempt.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) {
-        match &mut self.machine {
-            Machine::Session(session) => session.on_verdict(attempt, verdict, now_ns),
-            Machine::Requests(requests) => requests.on_verdict_of_attempt(attempt, verdict, now_ns),
+        if let Some(session) = self.session() {
+            session.on_verdict(attempt, verdict, now_ns);
         }
     }
 
@@ -167,19 +166,11 @@ impl Submitter {
         }
     }
 
-    /// Rejects the submissions that `matches` selects, unless they may take effect.
-    pub(super) fn fail_unsent(&mut self, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
-        match &mut self.machine {
-            Machine::Session(session) => session.fail_unsent(error, matches),
-            Machine::Requests(requests) => requests.fail_unsent(error, matches),
-        }
-    }
-
     /// Rejects the submissions that cannot take effect without another attempt. No submission may follow.
     pub(super) fn give_up(&mut self, error: SubmitError) {
         match &mut self.machine {
             Machine::Session(session) => session.give_up(error),
-            Machine::Requests(requests) => requests.fail_unsent(error, |_| true),
+            Machine::Requests(requests) => requests.fail_unsent(error),
         }
     }
 

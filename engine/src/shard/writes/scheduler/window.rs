@@ -62,9 +62,7 @@ impl Window {
 
         let fits_fixed = group.replica.unchosen_bytes() < WINDOW_BYTES
             && (batch.large.is_none() || in_flight.len() < PARTS_IN_FLIGHT_MAX);
-        fits_fixed
-            || shard_bytes < self.committed.window(round_trip_ns, now_ns).min(WIDE_WINDOW_BYTES as usize)
-                && peers.support_wide_windows()
+        fits_fixed || shard_bytes < self.committed.window(round_trip_ns, now_ns).min(WIDE_WINDOW_BYTES as usize)
     }
 
     /// When the shard must wake for a batch. A batch that is already due waits for another event, such as the WAL's.

@@ -89,7 +89,7 @@ impl Shard {
                 &self.cx,
             ),
             inherited_frame: (frames.open() > 0).then(|| frames.newest()),
-            compresses: self.cx.config.compression && self.peers.support_compression(),
+            compresses: self.cx.config.compression,
         }
     }
 

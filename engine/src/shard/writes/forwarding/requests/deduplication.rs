@@ -11,12 +11,10 @@ use std::collections::HashSet;
 use crate::api::batch::Entries;
 use crate::api::limits::{MIB, REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::outcome::Overload;
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{ForwardedRequest, Obstacle};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 use crate::state::requests::table::MEMORY_PER_REQUEST;
@@ -109,30 +107,15 @@ impl Deduplication {
     }
 }
 
-/// Checks that the group can take a request that is alone in its slot. A replica of an earlier release would skip it.
+/// Checks that the group can take a request that is alone in its slot.
 pub(super) fn admit_lone(
     idx: GroupIdx,
     key: RequestKey,
     cx: &Context,
     groups: &Groups,
-    peers: &Peers,
     storage: &mut Storage,
 ) -> Result<(), Obstacle> {
     let apply = &groups[idx].apply;
-    let replicas = peers.replica_peers(&groups[idx]);
-    let highest_node_with = |support| {
-        let matching = replicas.iter().filter(|peer| peers.has_reached(**peer, Release::Forwarding) == support);
-        matching.map(|peer| peers[*peer].node).max()
-    };
-    if let Some(node) = highest_node_with(Some(false)) {
-        return Err(Obstacle::OldReplica(node));
-    }
-    if apply.lone_requests.is_none()
-        && !apply.has_shared_requests()
-        && let Some(node) = highest_node_with(None)
-    {
-        return Err(Obstacle::UnseenReplica(node));
-    }
     if apply.lone_requests.as_ref().is_some_and(|requests| requests.last_of(key.client()).is_some()) {
         return Ok(());
     }

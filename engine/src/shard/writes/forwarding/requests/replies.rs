@@ -1,13 +1,13 @@
 //! Reports the outcomes of requests to their submitters.
 
 use super::super::serving::{cached_responses, obstacle_of};
-use super::super::{RequestVerdicts, SubmitterOrigin, send_forwarding, send_forwarding_with};
+use super::super::{RequestVerdicts, SubmitterOrigin, send_forwarding};
 use crate::api::answers::RequestResponses;
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, Outcome, ProposeError};
 use crate::codec::wire::forwarding::{
-    AppliedRequest, CommitPosition, ForwardMessage, Verdict, append_answers, pack_answers, packed_bytes,
+    AppliedRequest, CommitPosition, ForwardMessage, Verdict, append_answers, packed_bytes,
 };
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -24,12 +24,9 @@ use crate::state::requests::block::BatchedRequest;
 pub(crate) struct Sender {
     pub(in crate::shard::writes) origin: SubmitterOrigin,
     pub(in crate::shard::writes) group: GroupId,
-    /// `None` from release 0.1.0, until the leader has looked at the attempt.
     pub(in crate::shard::writes) uid: Option<u128>,
     pub(in crate::shard::writes) attempt: u64,
     pub(in crate::shard::writes) epoch: u64,
-    /// For an attempt in the form of release 252f41d and earlier: the key by which the sender knows its one request.
-    pub(in crate::shard::writes) lone_key: Option<RequestKey>,
 }
 
 /// How a replica comes to reply to some requests.
@@ -96,7 +93,7 @@ impl Writes {
         }
         let origin = SubmitterOrigin::Here;
         let uid = Some(group.ids.uid);
-        let sender = Sender { origin, group: group.ids.id, uid, attempt: 0, epoch: 0, lone_key: None };
+        let sender = Sender { origin, group: group.ids.id, uid, attempt: 0, epoch: 0 };
         Some(Box::new(RequestReply { sender, occasion: Occasion::Watched, requests: watched }))
     }
 
@@ -118,7 +115,7 @@ impl Writes {
             let proposal = match outcome {
                 Ok(proposal) => proposal,
                 Err(error) => {
-                    let verdict = verdict_on(error, sender, groups, peers);
+                    let verdict = verdict_on(error, sender, groups);
                     let verdicts = requests.iter().map(|request| (request.key.client(), verdict.clone())).collect();
                     return self.send_request_verdicts(sender, verdicts, peers);
                 }
@@ -143,7 +140,7 @@ impl Writes {
         });
         match sender.origin {
             SubmitterOrigin::Here => self.complete_requests(sender, applied.collect(), cx.now_ns),
-            SubmitterOrigin::Peer(connection) => self.send_applied(sender, connection, applied, peers),
+            SubmitterOrigin::Peer(connection) => self.queue_applied(sender, connection, applied),
         }
     }
 
@@ -161,26 +158,6 @@ impl Writes {
             }
         });
         self.forwarding.completed = completed;
-    }
-
-    fn send_applied(
-        &mut self,
-        sender: Sender,
-        connection: u64,
-        applied: impl Iterator<Item = Applied>,
-        peers: &mut Peers,
-    ) {
-        let Some(lone_key) = sender.lone_key else { return self.queue_applied(sender, connection, applied) };
-        let kind_fields = lone_key.kind_fields();
-        for Applied { committed, responses, .. } in applied {
-            if let Some(peer) = sender.origin.peer(peers)
-                && let Some(uid) = sender.uid
-            {
-                let message = ForwardMessage::Applied { kind_fields, position: CommitPosition::of(committed) };
-                let responses = pack_answers(&responses.unwrap_or_default());
-                send_forwarding_with(peer, sender.group, uid, &message, &responses, peers);
-            }
-        }
     }
 
     /// Queues as many messages as the responses need, so that no request's size concerns another.
@@ -209,12 +186,7 @@ impl Writes {
     }
 
     /// Sends verdicts, each with the client whose request it is on.
-    pub(super) fn send_request_verdicts(
-        &mut self,
-        sender: Sender,
-        mut verdicts: Vec<(u64, Verdict)>,
-        peers: &mut Peers,
-    ) {
+    pub(super) fn send_request_verdicts(&mut self, sender: Sender, verdicts: Vec<(u64, Verdict)>, peers: &mut Peers) {
         let Sender { origin, group, attempt, .. } = sender;
         if verdicts.is_empty() {
             return;
@@ -225,22 +197,15 @@ impl Writes {
                 self.forwarding.request_verdicts.push(RequestVerdicts { group, attempt, verdicts })
             }
             None => {}
-            Some(peer) if sender.lone_key.is_some() => {
-                let verdict = match verdicts.remove(0) {
-                    (_, Verdict::Busy(_)) => Verdict::Retry,
-                    (_, verdict) => verdict,
-                };
-                send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, peers);
-            }
             Some(peer) => send_forwarding(peer, group, &ForwardMessage::RequestVerdicts { attempt, verdicts }, peers),
         }
     }
 }
 
 /// The verdict on new requests whose proposal has failed. While they were undecided, no other attempt was admitted.
-pub(super) fn verdict_on(error: ProposeError, sender: Sender, groups: &Groups, peers: &Peers) -> Verdict {
+pub(super) fn verdict_on(error: ProposeError, sender: Sender, groups: &Groups) -> Verdict {
     let ProposeError::Rejected(rejection) = error else { return Verdict::Retry };
-    match obstacle_of(rejection, sender.group, sender.origin, &[0], groups, peers) {
+    match obstacle_of(rejection, sender.group, &[0], groups) {
         Some(obstacle) if groups.leader_epoch(sender.group) == Some(sender.epoch) => Verdict::Rejected(obstacle),
         Some(obstacle) => Verdict::Busy(obstacle),
         None => Verdict::NotLeader,

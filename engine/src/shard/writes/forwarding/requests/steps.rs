@@ -15,8 +15,9 @@ use crate::api::batch::Entries;
 use crate::api::limits::BATCH_BYTES_MAX;
 use crate::api::outcome::{Committed, Epoch, GroupId, Overload, Rejection};
 use crate::codec::wire::Malformed;
-use crate::codec::wire::condition::Release;
-use crate::codec::wire::forwarding::{AppliedRequest, ForwardedRequest, Obstacle, Verdict, unpack_answers};
+use crate::codec::wire::forwarding::{
+    AppliedRequest, ForwardMessage, ForwardedRequest, Obstacle, Verdict, unpack_answers,
+};
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::group::Group;
@@ -33,8 +34,8 @@ use crate::state::requests::{RequestKey, RequestStatus};
 enum Decision {
     /// Proposes these entries together with other requests.
     Share(Entries),
-    /// Proposes these entries in a slot of their own, under this key.
-    Alone(RequestKey, Entries),
+    /// Proposes a large entry in slots of its own.
+    Alone(Entries),
     /// Reports the position at which an earlier attempt has taken effect.
     Repeated(Committed),
     /// Proposes nothing, and sends this verdict.
@@ -69,7 +70,6 @@ struct Deciding {
     idx: GroupIdx,
     sender: Sender,
     submitted_ns: u64,
-    shares_slots: bool,
     /// Why the leader admits no new request now.
     rejection: Option<Rejection>,
 }
@@ -106,41 +106,31 @@ impl Shard {
         route: Route,
         submitter: &mut RequestSubmitter,
     ) {
-        let leader_shares = route.peer.is_none_or(|leader| self.peers.both_run(leader.peer, Release::SharedRequests));
-        let sending = Sending {
-            route,
-            shares_slots: leader_shares && self.shares_slots(self.groups.find(group)),
-            timeout_ns: self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS),
-        };
+        let sending = Sending { route, timeout_ns: self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS) };
         while self.has_room_for_attempt(route)
             && let Some(attempt) = submitter.next_attempt(sending, self.writes.forwarding.number + 1, self.cx.now_ns)
         {
             self.writes.forwarding.number += 1;
             match route.peer {
                 Some(to) => {
-                    let (message, entries) = attempt.into_message(leader_shares);
+                    let RequestAttempt { number, epoch, requests, entries } = attempt;
+                    let message = ForwardMessage::ProposeRequests { attempt: number, epoch, requests };
                     self.send_attempt(to, group, uid, &message, &entries);
                 }
-                None => self.on_requests(SubmitterOrigin::Here, group, Some(uid), attempt, None),
+                None => self.on_requests(SubmitterOrigin::Here, group, Some(uid), attempt),
             }
         }
     }
 
-    /// Whether requests to a group can share a slot. A replica of an earlier release could not read it.
-    pub(crate) fn shares_slots(&self, idx: Option<GroupIdx>) -> bool {
-        idx.is_some_and(|idx| self.groups[idx].apply.has_shared_requests()) || self.peers.support_shared_requests()
-    }
-
-    /// Takes an attempt on the leader. `lone_key` is set if it has come in the form of an earlier release.
+    /// Takes an attempt on the leader.
     pub(in crate::shard::writes) fn on_requests(
         &mut self,
         origin: SubmitterOrigin,
         group: GroupId,
         uid: Option<u128>,
         attempt: RequestAttempt,
-        lone_key: Option<RequestKey>,
     ) {
-        let sender = Sender { origin, group, uid, attempt: attempt.number, epoch: attempt.epoch, lone_key };
+        let sender = Sender { origin, group, uid, attempt: attempt.number, epoch: attempt.epoch };
         let calls = if origin == SubmitterOrigin::Here { 1 } else { attempt.requests.len() as u32 };
         self.writes.scheduler.on_proposals(calls);
         match self.writes.large.budget.admit(&attempt.entries) {
@@ -190,12 +180,13 @@ impl Shard {
                     self.writes.forwarding.deduplication.on_proposed(idx, request.key);
                     new.push(request.key, &entries);
                 }
-                Decision::Alone(stored, entries) => {
+                Decision::Alone(entries) => {
                     self.writes.forwarding.deduplication.on_proposed(idx, request.key);
                     let committed = Committed { slot: 0, first_index: 0, count: entries.len() as u32 };
                     let positions = vec![RequestPosition { key: request.key, committed }];
                     let run = deciding.run(Occasion::Proposed(idx), positions, entries.len());
-                    let proposed = self.propose_rewritten(idx, entries, Some(stored.kind_fields()), run, permit.take());
+                    let proposed =
+                        self.propose_rewritten(idx, entries, Some(request.key.kind_fields()), run, permit.take());
                     self.report_rejection(proposed);
                 }
                 Decision::Repeated(committed) => repeated.push(RequestPosition { key: request.key, committed }),
@@ -234,13 +225,12 @@ impl Shard {
             idx,
             sender: Sender { uid: Some(group.ids.uid), ..sender },
             submitted_ns,
-            shares_slots: self.shares_slots(Some(idx)),
             rejection: group.check_writer(None, 1).and_then(|()| self.admit(idx, 0, submitted_ns)).err(),
         })
     }
 
     fn decide(&mut self, deciding: &Deciding, request: ForwardedRequest, entries: Entries) -> Decision {
-        let Self { cx, groups, peers, storage, writes, .. } = self;
+        let Self { cx, groups, storage, writes, .. } = self;
         let idx = deciding.idx;
         let key = request.key;
         let is_first = match groups[idx].request_status(key, &entries) {
@@ -263,13 +253,12 @@ impl Shard {
             }
             None => Ok(None),
         };
-        let stored = if deciding.shares_slots { key } else { key.with_crc(&entries) };
         let entries = match rewritten {
             Ok(rewritten) => rewritten.unwrap_or(entries),
-            Err(rejection) => return Decision::Decline(verdict_on(rejection.into(), deciding.sender, groups, peers)),
+            Err(rejection) => return Decision::Decline(verdict_on(rejection.into(), deciding.sender, groups)),
         };
-        let admitted = if !deciding.shares_slots || writes.large.split_limits.splits(&entries) {
-            admit_lone(idx, key, cx, groups, peers, storage).map(|()| Decision::Alone(stored, entries))
+        let admitted = if writes.large.split_limits.splits(&entries) {
+            admit_lone(idx, key, cx, groups, storage).map(|()| Decision::Alone(entries))
         } else if is_first {
             writes
                 .forwarding

@@ -24,8 +24,6 @@ use crate::codec::wire::forwarding::{CommitPosition, ForwardedRequest, Verdict};
 use crate::marks::{Mark, mark};
 use crate::state::requests::RequestKey;
 
-/// So many calls may always be in flight: a window of slots, if each call takes its own.
-const CALLS_MIN: usize = 64;
 /// A search for due calls visits all of them, so it runs at most this often.
 const SEARCH_INTERVAL_NS: u64 = 1_000_000;
 
@@ -96,14 +94,12 @@ impl Call {
 /// The calls that are sent, and have no verdict yet.
 #[derive(Default)]
 struct InFlight {
-    calls: usize,
     bytes: usize,
 }
 
 impl InFlight {
     fn remove(&mut self, call: &Call) {
         if call.attempt().is_some() {
-            self.calls -= 1;
             self.bytes -= call.submission.bytes();
         }
     }
@@ -111,14 +107,13 @@ impl InFlight {
     fn set_stage(&mut self, call: &mut Call, stage: Stage) {
         self.remove(call);
         if matches!(stage, Stage::Sent { .. }) {
-            self.calls += 1;
             self.bytes += call.submission.bytes();
         }
         call.stage = stage;
     }
 
-    fn has_room(&self, shares_slots: bool) -> bool {
-        self.calls < CALLS_MIN || shares_slots && self.bytes < WINDOW_BYTES as usize
+    fn has_room(&self) -> bool {
+        self.bytes < WINDOW_BYTES as usize
     }
 }
 
@@ -142,8 +137,6 @@ impl Progress {
 #[derive(Clone, Copy)]
 pub(crate) struct Sending {
     pub(crate) route: Route,
-    /// Whether all nodes can put several requests into a slot.
-    pub(crate) shares_slots: bool,
     /// A request without a reply is resent after this time.
     pub(crate) timeout_ns: u64,
 }
@@ -271,7 +264,7 @@ impl RequestSubmitter {
         }
         let mut attempt =
             RequestAttempt { number, epoch: sending.route.epoch, requests: Vec::new(), entries: Entries::new() };
-        while self.in_flight.has_room(sending.shares_slots)
+        while self.in_flight.has_room()
             && let Some(&client) = self.queued.front()
         {
             let Some(call) = self.calls.get_mut(&client).filter(|call| call.stage == Stage::Queued) else {
@@ -279,8 +272,7 @@ impl RequestSubmitter {
                 continue;
             };
             let Submission { entries, queued_ns, deadline_ns, .. } = &call.submission;
-            let fits = sending.shares_slots
-                && attempt.entries.body_bytes() + entries.body_bytes() <= MERGED_BYTES_MAX
+            let fits = attempt.entries.body_bytes() + entries.body_bytes() <= MERGED_BYTES_MAX
                 && attempt.entries.len() + entries.len() <= BATCH_ENTRIES_MAX;
             if !fits && !attempt.requests.is_empty() {
                 break;
@@ -308,13 +300,6 @@ impl RequestSubmitter {
         }
         self.trusted_epoch.on_attempt(sending.route.epoch);
         Some(attempt)
-    }
-
-    /// Handles a verdict on all requests of an attempt.
-    pub(crate) fn on_verdict_of_attempt(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) {
-        for client in self.clients_where(|call| call.attempt() == Some(attempt)) {
-            self.on_verdict(attempt, client, verdict, now_ns);
-        }
     }
 
     /// Handles a verdict on one request. Ignores those on all but its latest attempt.
@@ -462,11 +447,10 @@ impl RequestSubmitter {
         });
     }
 
-    pub(crate) fn fail_unsent(&mut self, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
-        for client in self.clients_where(|call| call.later.iter().chain([&call.submission]).any(&matches)) {
-            self.fail_later(client, error, &matches);
-            let call = &self.calls[&client];
-            if call.is_without_effect() && matches(&call.submission) {
+    pub(crate) fn fail_unsent(&mut self, error: SubmitError) {
+        for client in self.clients_where(|_| true) {
+            self.fail_later(client, error, |_| true);
+            if self.calls[&client].is_without_effect() {
                 self.fail(client, error);
             }
         }
@@ -493,54 +477,57 @@ mod tests {
     type Outcome = Result<Executed, SubmitError>;
 
     const ROUND_NS: u64 = 20_000_000;
+    const WINDOW_CALLS: usize = 64;
+    /// With its overhead, a call takes a little more than its share of the window.
+    static ENTRY: [u8; WINDOW_BYTES as usize / WINDOW_CALLS] = [7; _];
     const AT: Committed = Committed { slot: 1, first_index: 1, count: 1 };
 
-    struct Calls(RequestSubmitter, Sender<Outcome>, Receiver<Outcome>);
+    struct Calls(RequestSubmitter, Sender<Outcome>, Receiver<Outcome>, &'static [u8]);
 
     impl Calls {
-        fn new() -> Self {
+        fn new(entry: &'static [u8]) -> Self {
             let (sender, outcomes) = channel();
-            Self(RequestSubmitter::default(), sender, outcomes)
+            Self(RequestSubmitter::default(), sender, outcomes, entry)
         }
 
         fn push(&mut self, client: u64, sequence: u32, now_ns: u64) {
             let sender = self.1.clone();
             let reply = SubmitReply::One(Box::new(move |outcome| drop(sender.send(outcome))));
-            let submission = Submission::new(Entries::one(b"x").unwrap(), now_ns + 20 * ROUND_NS, reply);
+            let submission = Submission::new(Entries::one(self.3).unwrap(), now_ns + 20 * ROUND_NS, reply);
             self.0.push(submission.with_id(Some(RequestId { client: client.into(), sequence })), now_ns);
         }
 
-        fn send(&mut self, epoch: u64, shares_slots: bool, number: u64, now_ns: u64) -> Option<RequestAttempt> {
-            let sending = Sending { route: Route { peer: None, epoch }, shares_slots, timeout_ns: RESPONSE_TIMEOUT_NS };
+        fn send(&mut self, epoch: u64, number: u64, now_ns: u64) -> Option<RequestAttempt> {
+            let sending = Sending { route: Route { peer: None, epoch }, timeout_ns: RESPONSE_TIMEOUT_NS };
             self.0.next_attempt(sending, number, now_ns)
         }
     }
 
     #[test]
     fn at_five_times_the_capacity_requests_commit_or_are_rejected() {
-        let (mut calls, mut numbers, mut sent) = (Calls::new(), 1.., Vec::<RequestAttempt>::new());
+        let (mut calls, mut numbers, mut sent) = (Calls::new(&ENTRY), 1.., Vec::<RequestAttempt>::new());
         for now_ns in (0..=100).map(|round| round * ROUND_NS) {
             calls.0.expire(now_ns);
             for request in sent.drain(..).flat_map(|attempt| attempt.requests) {
                 calls.0.on_applied_here(request.key, AT, [None].into(), now_ns);
             }
-            numbers.by_ref().take(5 * CALLS_MIN).for_each(|client| calls.push(client, 0, now_ns));
-            sent.extend(numbers.by_ref().map_while(|number| calls.send(1, false, number, now_ns)));
+            numbers.by_ref().take(5 * WINDOW_CALLS).for_each(|client| calls.push(client, 0, now_ns));
+            sent.extend(numbers.by_ref().map_while(|number| calls.send(1, number, now_ns)));
         }
         let (committed, failed): (Vec<_>, Vec<_>) = calls.2.try_iter().partition(Result::is_ok);
-        assert_eq!(committed.len(), 100 * CALLS_MIN);
+        assert_eq!(committed.len(), 100 * WINDOW_CALLS);
         assert!(failed.iter().all(|outcome| *outcome == Err(Overload::Wait.rejection().into())));
     }
 
     #[test]
     fn clients_share_an_attempt_and_each_has_one_call_in_it() {
-        let mut calls = Calls::new();
+        let mut calls = Calls::new(b"x");
         (0..1000).for_each(|client| calls.push(client, 1, 0));
         calls.push(0, 2, 0);
-        let first = calls.send(1, true, 1, 0).unwrap();
-        assert!(first.requests.len() == 1000 && calls.send(1, true, 2, 0).is_none());
+        let first = calls.send(1, 1, 0).unwrap();
+        assert!(first.requests.len() == 1000 && calls.send(1, 2, 0).is_none());
         calls.0.on_applied_here(first.requests[0].key, AT, [None].into(), 0);
-        assert_eq!(calls.send(1, true, 2, 0).unwrap().requests.len(), 1);
+        assert_eq!(calls.send(1, 2, 0).unwrap().requests.len(), 1);
     }
 
     #[test]
@@ -551,11 +538,11 @@ mod tests {
             ([2, 1], Verdict::Rejected(refused.clone()), false),
             ([1, 2], Verdict::Busy(refused), false),
         ] {
-            let mut calls = Calls::new();
+            let mut calls = Calls::new(b"x");
             calls.push(7, 1, 0);
-            calls.send(epochs[0], true, 1, 0).unwrap();
-            calls.send(epochs[1], true, 2, 0).unwrap();
-            calls.0.on_verdict_of_attempt(2, &verdict, 0);
+            calls.send(epochs[0], 1, 0).unwrap();
+            let client = calls.send(epochs[1], 2, 0).unwrap().requests[0].key.client();
+            calls.0.on_verdict(2, client, &verdict, 0);
             calls.0.expire(20 * ROUND_NS);
             let expected = if is_final { Rejection::Refused.into() } else { SubmitError::Unknown };
             assert_eq!(Vec::from_iter(calls.2.try_iter()), [Err(expected)]);

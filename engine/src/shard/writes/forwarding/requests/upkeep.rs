@@ -8,7 +8,6 @@ use std::ops::Range;
 
 use super::super::{replica_peers, send_forwarding_with};
 use crate::api::batch::Entries;
-use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -104,11 +103,7 @@ impl Fetch {
             );
         }
         let mut sources = replica_peers(group.ids.id, groups, peers);
-        sources.retain(|peer| {
-            peers[*peer].connection.is_some()
-                && peers.runs(*peer, Release::SharedRequests) == Some(true)
-                && !peers.replica_of(group, *peer).is_witness()
-        });
+        sources.retain(|peer| peers[*peer].connection.is_some() && !peers.replica_of(group, *peer).is_witness());
         if !sources.is_empty() {
             let peer = sources[self.unanswered % sources.len()];
             let message = ForwardMessage::WantPage { indexes };
