@@ -1,5 +1,7 @@
 //! The pages that describe formats state the versions that the code writes, and derived encodings stay as they are.
 
+mod recorded;
+
 use std::path::Path;
 
 use serde::Serialize;
@@ -30,6 +32,7 @@ use crate::state::control::LogCommand;
 use crate::state::kind::{BatchKind, KindFields};
 use crate::state::payload::BatchHeader;
 use crate::state::placements::Command;
+use crate::state::sessions::command::Command as SessionCommand;
 use crate::state::sessions::ids::{SequenceNumber, SessionId};
 use crate::state::varint;
 
@@ -69,7 +72,7 @@ fn pages_state_the_versions_that_are_written() {
             format!("| placement, in summaries, checkpoints and messages | {} |", placing::VERSION),
         ),
         ("COMPATIBILITY.md", "## Formats", format!("| pack of checkpoints | {pack} |")),
-        ("COMPATIBILITY.md", "## Formats", format!("| messages between nodes and with clients | {protocol} |")),
+        ("COMPATIBILITY.md", "## Formats", format!("| messages between nodes and with clients | {least} to {protocol} |")),
     ] {
         let text = std::fs::read_to_string(docs.join(page)).unwrap();
         // Up to the next heading of any level.
@@ -306,4 +309,18 @@ fn queries_have_the_bytes_of_their_first_version() {
         lines(&responses.map(LogOutcome::Queried)),
         "0c000105\n0c0100\n0c0101\n0c01020161\n0c01030161\n0c010405\n"
     );
+}
+
+#[test]
+fn the_commands_of_release_0_1_3_keep_their_headers() {
+    let on = catalog::TargetShard::new(1, 4, true);
+    for (kind, client, sequence) in [
+        (BatchKind::SharedRequests, 0xe500_0000_0000_0000, 0),
+        (BatchKind::Command(SessionCommand::ForgetRequestsBefore { index: 9 }), 0xffff_ffff_ffff_fffa, 9),
+        (BatchKind::Backup(BackupCommand::Requests { last_index: 9 }), 0xf700_0000_0000_0009, 0),
+        (BatchKind::Catalog(catalog::CatalogCommand::migrate(7, Slot(5), on)), 0xc000_0001_8004_0001, 5),
+    ] {
+        let fields = KindFields { client, sequence };
+        assert_eq!((kind.kind_fields(), BatchKind::of(fields)), (fields, kind));
+    }
 }

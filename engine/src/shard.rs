@@ -381,7 +381,7 @@ impl Shard {
         // Background work: checkpoints, compaction, and moving groups.
         let Self { cx, groups, peers, storage, applier, catch_up, writes, catalog, .. } = self;
         writes.forwarding.upkeep.tick(cx, groups, peers);
-        catch_up.take_checkpoints(cx, groups, peers, storage, applier);
+        catch_up.take_checkpoints(cx, groups, storage, applier);
         storage.step_compaction(catalog.is_migrating(), cx, groups);
         storage.step_scrub(cx, groups);
         storage.cursor_exchange.tick(cx, groups, peers);

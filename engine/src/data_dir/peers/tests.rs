@@ -283,7 +283,7 @@ impl Directory {
             wal_sequence_seen: 0,
             text: String::new(),
             registrations: Vec::new(),
-            facts: None,
+            facts: Some(Default::default()),
         };
         Ok((table, answer))
     }

@@ -172,7 +172,6 @@ impl CatchUp {
         &mut self,
         cx: &mut Context,
         groups: &mut Groups,
-        peers: &Peers,
         storage: &mut Storage,
         applier: &mut Applier,
     ) {

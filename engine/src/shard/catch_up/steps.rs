@@ -299,7 +299,7 @@ impl Shard {
             }
             Err(reason) => checkpoint_failed(&mut groups[idx], &reason, cx),
         }
-        let Self { cx, groups, peers, storage, applier, catch_up, .. } = self;
+        let Self { cx, groups, storage, applier, catch_up, .. } = self;
         catch_up.take_due_checkpoints(cx, groups, storage, applier);
     }
 

@@ -123,6 +123,16 @@ fn a_replacement_is_let_in_at_either_end() {
 }
 
 #[test]
+fn a_hello_of_version_11_must_name_its_founders() {
+    let (unnamed, older) = (Extension::default(), Hello { version_max: 11, ..peer() });
+    let named = Extension { founders: crate::hello::Founders::new([7], false), ..unnamed };
+    assert_eq!((judge_release(&peer(), &unnamed), judge_release(&older, &named)), (Ok(()), Ok(())));
+    let refusal = judge_release(&older, &unnamed).unwrap_err();
+    assert_eq!(refusal.status, HelloStatus::OlderVersion);
+    assert!(refusal.text.starts_with("node 2 must run Synod 0.1.3 or later"), "{refusal}");
+}
+
+#[test]
 fn an_answer_is_judged_like_a_hello() {
     let answer = HelloReply {
         status: HelloStatus::Ok,
@@ -141,7 +151,7 @@ fn an_answer_is_judged_like_a_hello() {
         wal_sequence_seen: 0,
         text: String::new(),
         registrations: Vec::new(),
-        facts: None,
+        facts: Some(Default::default()),
     };
     let status = |change: fn(&mut HelloReply), known: Option<&KnownPeer>| {
         let mut answer = answer.clone();
@@ -156,6 +166,7 @@ fn an_answer_is_judged_like_a_hello() {
     assert_eq!(status(|a| a.boot -= 1, Some(&known)), Err(HelloStatus::StaleBoot));
     assert_eq!(status(|a| a.incarnation = 0x23, Some(&known)), Err(HelloStatus::OtherIncarnation));
     assert_eq!(status(|a| a.incarnation = RETIRED, Some(&known)), Err(HelloStatus::Replaced));
+    assert_eq!(status(|answer| answer.facts = None, None), Err(HelloStatus::OlderVersion));
     let replaced = |a: &mut HelloReply| (a.incarnation, a.boot, a.replacement) = (0x23, 1, true);
     assert_eq!(status(replaced, Some(&known)), Ok(()));
 }
