@@ -72,7 +72,11 @@ fn pages_state_the_versions_that_are_written() {
             format!("| placement, in summaries, checkpoints and messages | {} |", placing::VERSION),
         ),
         ("COMPATIBILITY.md", "## Formats", format!("| pack of checkpoints | {pack} |")),
-        ("COMPATIBILITY.md", "## Formats", format!("| messages between nodes and with clients | {least} to {protocol} |")),
+        (
+            "COMPATIBILITY.md",
+            "## Formats",
+            format!("| messages between nodes and with clients | {least} to {protocol} |"),
+        ),
     ] {
         let text = std::fs::read_to_string(docs.join(page)).unwrap();
         // Up to the next heading of any level.

@@ -161,8 +161,8 @@ impl TestCluster {
     /// Like [`Self::serve_as`], with another command that runs a node.
     pub(crate) fn serve_with(&mut self, program: &Path, command: &[&str], node: NodeId) {
         let start = || Running::start_as(program, &[command, &["--config", arg(&self.config_file(node))]].concat());
-        // So every test of a cluster covers both drivers together. Earlier releases need io_uring.
-        let is_confined = node.is_multiple_of(2) && program == Path::new(SYNOD);
+        // So every test of a cluster covers both drivers together.
+        let is_confined = node.is_multiple_of(2);
         let mut running = if is_confined { crate::seccomp::without_uring(start) } else { start() };
         running.wait_stdout("is ready");
         assert!(self.nodes.insert(node, running).is_none(), "node {node} runs already");

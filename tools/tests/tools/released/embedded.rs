@@ -3,7 +3,7 @@
 //! The fixture is one node with a [`Shelf`]. It has committed requests 1 and 2, taken a checkpoint, and committed request 3.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use synod::machine::{CheckpointFiles, ReceivedFiles};
@@ -11,7 +11,7 @@ use synod::{
     Checkpoint, CommittedBatch, Config, Consistency, MachineError, Node, Options, RequestId, StateMachine, SubmitError,
 };
 
-use super::{releases, this_release};
+use super::{last_release, this_release};
 use crate::async_client::{block_on, client_of};
 use crate::cluster::TestCluster;
 use crate::process::{PATIENCE, arg, output};
@@ -87,16 +87,9 @@ fn request_ids_and_the_files_of_a_checkpoint_are_all_there() {
 #[test]
 #[ignore = "needs the earlier releases"]
 fn requests_take_effect_once_across_an_upgrade_and_a_rollback() {
-    let releases = releases();
-    check_requests(&releases.third);
-    check_requests(&releases.fourth);
-    check_requests(&releases.previous);
-}
-
-fn check_requests(released: &Path) {
+    let released = &*last_release();
     let mut cluster = TestCluster::unpack_as(released, "log-bb8ef8d.tar.xz");
     let (mut expected, client) = (cluster.tail(1, 4, &[]), client_of(&cluster));
-    // A request id in a fully upgraded cluster would rule out the rollback.
     let new = this_release();
     let steps = [(new, 1), (new, 2), (released, 1), (released, 2), (new, 1), (new, 2), (new, 3), (new, 1)];
     cluster.wait_whole();

@@ -3,17 +3,14 @@
 //! Group 2 is trimmed, the logs are compacted, group 3 has a large entry, group 9 has moved and has a named reader, group 10
 //! is empty, and group 11 was dropped. Since 3e7a3fe, batches are compressed, group 1 is sealed, group 2 is truncated and
 //! fenced, and the directory `archive` claims all groups. With 252f41d, the nodes have superblocks and two shards, and
-//! group 9 has migrated away from its catalog, so its nodes have a roster.
+//! group 9 has migrated away from its catalog, so its nodes have a roster. With b6ea905, the reader's cursor is shared,
+//! and group 3 ends with 300 requests that share slots.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use synod::RequestId;
-use synod::client::{AsyncClient, Connector};
-
-use super::rollback::check_none_set_aside;
-use super::{releases, serve_all, this_release};
-use crate::async_client::block_on;
+use super::set_aside::check_none_set_aside;
+use super::{last_release, serve_all, this_release};
 use crate::cluster::TestCluster;
 use crate::process::{arg, output, wait_for};
 use crate::shards::set_shards;
@@ -34,12 +31,17 @@ fn check_logs(cluster: &TestCluster) {
     for (group, nodes, from, expected) in [
         (1, [1, 2, 3], "1", lines(1..=10, 0)),
         (2, [1, 2, 4], "39001", lines(39_001..=40_000, 999)),
-        (3, [1, 3, 4], "1", large),
         (9, [2, 3, 4], "1", lines(1..=1000, 0)),
     ] {
         for node in nodes {
             assert!(cluster.tail(node, group, &["--from", from]) == expected, "group {group} on node {node}");
         }
+    }
+    let requests = String::from_iter((0..300).map(|number| format!("once {number}")));
+    let has_requests = output(&["meta", "show", arg(&cluster.node_dir(1))]).contains("synod.requests version 2");
+    let expected = [&large, if has_requests { requests.as_bytes() } else { b"" }].concat();
+    for node in [1, 3, 4] {
+        assert!(cluster.tail(node, 3, &[]) == expected, "group 3 on node {node}");
     }
 }
 
@@ -76,6 +78,16 @@ fn superblocks_and_groups_on_a_roster_are_all_there() {
     check_writers_and_archive(&cluster);
 }
 
+#[test]
+fn shared_cursors_and_requests_that_share_slots_are_all_there() {
+    let cluster = start("b6ea905", this_release());
+    assert!(cluster.tail(1, 3, &[]).ends_with(b"once 299"));
+    check_logs(&cluster);
+    check_none_set_aside(&cluster);
+    assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
+    check_writers_and_archive(&cluster);
+}
+
 fn check_writers_and_archive(cluster: &TestCluster) {
     cluster.append_all(1, b"late\n").check_failure(&["sealed"]);
     cluster.append_all(2, b"late\n").check_failure(&["writer"]);
@@ -92,30 +104,9 @@ fn check_writers_and_archive(cluster: &TestCluster) {
 
 #[test]
 #[ignore = "needs the earlier releases"]
-fn nodes_of_3b0b169_are_upgraded_one_by_one_and_rolled_back_again() {
-    upgrade_and_roll_back("3b0b169", &releases().second);
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
-    upgrade_and_roll_back("4b983c3", &releases().third);
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn nodes_of_3e7a3fe_are_upgraded_one_by_one_and_rolled_back_again() {
-    check_writers_and_archive(&upgrade_and_roll_back("3e7a3fe", &releases().fourth));
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn nodes_of_252f41d_are_upgraded_one_by_one_and_rolled_back_again() {
-    check_writers_and_archive(&upgrade_and_roll_back("252f41d", &releases().previous));
-}
-
-fn upgrade_and_roll_back(commit: &str, released: &Path) -> TestCluster {
-    let mut cluster = start(commit, released);
+fn nodes_of_the_last_release_are_upgraded_one_by_one_and_rolled_back_again() {
+    let released = &*last_release();
+    let mut cluster = start("b6ea905", released);
     let mut expected = Vec::new();
     for (program, group) in [(this_release(), 20), (released, 21)] {
         for node in cluster.nodes() {
@@ -139,31 +130,13 @@ fn upgrade_and_roll_back(commit: &str, released: &Path) -> TestCluster {
     check_none_set_aside(&cluster);
     cluster.check_tails_at(&[2, 3, 4], 20, b"new\n");
     assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
-    cluster
+    check_writers_and_archive(&cluster);
 }
 
 #[test]
 #[ignore = "needs the earlier releases"]
-fn nodes_of_252f41d_take_concurrent_calls_with_ids() {
-    let cluster = start("252f41d", &releases().previous);
-    let client = AsyncClient::new(Connector::read(&cluster.cluster_file()).unwrap()).unwrap();
-    let mut indexes = std::thread::scope(|scope| {
-        let client = &client;
-        let caller = |key| {
-            let submit = move |sequence| block_on(client.submit_once(10, RequestId { client: key, sequence }, b"x"));
-            scope.spawn(move || Vec::from_iter((0..20).map(|sequence| submit(sequence).unwrap().committed.first_index)))
-        };
-        let callers = Vec::from_iter((0..16).map(caller));
-        Vec::from_iter(callers.into_iter().flat_map(|caller| caller.join().unwrap()))
-    });
-    indexes.sort_unstable();
-    assert!(indexes.into_iter().eq(1..=320));
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn a_group_that_252f41d_has_migrated_works_while_shard_counts_differ() {
-    let mut cluster = start("252f41d", &releases().previous);
+fn a_migrated_group_works_during_an_upgrade_while_shard_counts_differ() {
+    let mut cluster = start("b6ea905", &last_release());
     let mut expected = lines(1..=1000, 0);
     for node in cluster.nodes() {
         cluster.stop(node);

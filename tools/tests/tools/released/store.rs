@@ -9,8 +9,8 @@ use synod::NodeId;
 use synod::client::protocol::GroupInfoV1;
 use synod_sim::free_addresses;
 
-use super::rollback::check_none_set_aside;
-use super::{releases, sha256, stop_all, this_release};
+use super::set_aside::check_none_set_aside;
+use super::{last_release, sha256, stop_all, this_release};
 use crate::cluster::TestCluster;
 use crate::process::{PATIENCE, arg, run_as, wait_for};
 
@@ -31,8 +31,10 @@ const THIRD: Fixture =
     Fixture { archive: "store-4b983c3.tar.xz", keys: 386, digest: "aa085c0a093cd067f91a49f6e82c5c28", token: 420 };
 const FOURTH: Fixture =
     Fixture { archive: "store-3e7a3fe.tar.xz", keys: 384, digest: "69e51971e5edf4e784a4bc44e50eec3e", token: 420 };
-const PREVIOUS: Fixture =
+const FIFTH: Fixture =
     Fixture { archive: "store-252f41d.tar.xz", keys: 384, digest: "1c54a80dd27785ed975468d52b7d770c", token: 420 };
+const LAST: Fixture =
+    Fixture { archive: "store-b6ea905.tar.xz", keys: 384, digest: "308828ada2ade77f440a8ea23b318710", token: 419 };
 
 struct Store {
     fixture: Fixture,
@@ -136,7 +138,7 @@ impl Store {
         }
     }
 
-    /// Uses each feature of 3b0b169 once, through a node.
+    /// Uses each feature once, through a node.
     fn write(&self, node: NodeId, round: u64) {
         let (connection, number) = (&mut self.connect(node), &round.to_string());
         let script = "redis.call('rpush', KEYS[1], ARGV[1]) return redis.call('llen', KEYS[1])";
@@ -161,7 +163,7 @@ impl Store {
         }
     }
 
-    /// Writes a large entry in each group. A released leader takes it only by the store's direct route.
+    /// Writes a large entry in each group.
     fn write_large(&self, node: NodeId) {
         let (connection, value) = (&mut self.connect(node), "x".repeat(3 << 19));
         for key in ["new-large{a}", "new-large{b}", "new-large{c}"] {
@@ -203,39 +205,23 @@ fn open(fixture: Fixture) -> Store {
 fn keys_locks_and_backups_are_all_there() {
     open(SECOND);
     open(FOURTH);
-    open(PREVIOUS);
-    let store = open(THIRD);
-    let backup = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store-4b983c3.backup");
-    store.transfer(this_release(), "restore", &backup);
-    store.check_stored();
+    open(FIFTH);
+    for (fixture, backup) in [(THIRD, "store-4b983c3.backup"), (LAST, "store-b6ea905.backup")] {
+        let store = open(fixture);
+        store.transfer(
+            this_release(),
+            "restore",
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(backup),
+        );
+        store.check_stored();
+    }
 }
 
 #[test]
 #[ignore = "needs the earlier releases"]
-fn nodes_of_3b0b169_are_upgraded_one_by_one_and_rolled_back_again() {
-    upgrade_and_roll_back(SECOND, &releases().second);
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
-    upgrade_and_roll_back(THIRD, &releases().third);
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn nodes_of_3e7a3fe_are_upgraded_one_by_one_and_rolled_back_again() {
-    upgrade_and_roll_back(FOURTH, &releases().fourth);
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn nodes_of_252f41d_are_upgraded_one_by_one_and_rolled_back_again() {
-    upgrade_and_roll_back(PREVIOUS, &releases().previous);
-}
-
-fn upgrade_and_roll_back(fixture: Fixture, released: &Path) {
-    let mut store = Store::start(fixture, released);
+fn nodes_of_the_last_release_are_upgraded_one_by_one_and_rolled_back_again() {
+    let released = &*last_release();
+    let mut store = Store::start(LAST, released);
     let mut round = 0;
     for program in [this_release(), released] {
         for node in 1..=3 {
@@ -258,30 +244,9 @@ fn upgrade_and_roll_back(fixture: Fixture, released: &Path) {
 
 #[test]
 #[ignore = "needs the earlier releases"]
-fn release_3b0b169_restores_the_checkpoints_of_this_one() {
-    roll_back_to_checkpoints(&mut Store::start(SECOND, this_release()), &releases().second);
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn release_4b983c3_restores_the_checkpoints_and_backups_of_this_one() {
-    roll_back_to_backup(THIRD, &releases().third);
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn release_3e7a3fe_restores_the_checkpoints_and_backups_of_this_one() {
-    roll_back_to_backup(FOURTH, &releases().fourth);
-}
-
-#[test]
-#[ignore = "needs the earlier releases"]
-fn release_252f41d_restores_the_checkpoints_and_backups_of_this_one() {
-    roll_back_to_backup(PREVIOUS, &releases().previous);
-}
-
-fn roll_back_to_backup(fixture: Fixture, released: &Path) {
-    let mut store = Store::start(fixture, this_release());
+fn the_last_release_restores_the_checkpoints_and_backups_of_this_one() {
+    let released = &*last_release();
+    let mut store = Store::start(LAST, this_release());
     let backup = store.cluster.cluster_file().with_file_name("backup");
     store.connect(1);
     store.transfer(this_release(), "backup", &backup);
@@ -293,7 +258,7 @@ fn roll_back_to_backup(fixture: Fixture, released: &Path) {
 fn roll_back_to_checkpoints(store: &mut Store, released: &Path) {
     (1..=3).for_each(|node| store.write(node, node));
     let (connection, mut client) = (&mut store.connect(1), store.cluster.client());
-    // The checkpoints get a longer cached reply than those releases keep.
+    // The checkpoints get a long cached reply.
     insist::<()>(connection, &["rpush", "new-queue", &"x".repeat(5000)]);
     insist::<Value>(connection, &["blpop", "new-queue", "1"]);
     let written = [1, 2, 3].map(|group| store.cluster.leader(group).1);
