@@ -43,7 +43,6 @@ enum Error {
 }
 
 /// Runs a subcommand. `command_line` is the quoted command line, for the report.
-#[must_use]
 pub fn run(command: Command, command_line: &str) -> ExitCode {
     let result = match command {
         Command::Sweep(args) => sweep::run(args, command_line),

@@ -466,7 +466,7 @@ impl HelloReply {
     /// With more than [`REPLICA_RULES_MAX`] rules.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let text = cut(&self.text, REPLY_TEXT_BYTES_MAX);
+        let text = &self.text[..self.text.floor_char_boundary(REPLY_TEXT_BYTES_MAX)];
         let mut bytes = vec![0; REPLY_BYTES];
         let layout = ReplyLayout::mut_from_bytes(&mut bytes).expect("the layout has this size");
         layout.status.set(self.status as u16);
@@ -572,15 +572,6 @@ fn flags_of(replacement: bool, founder: bool) -> u16 {
         flags |= FLAG_FOUNDER;
     }
     flags
-}
-
-/// The longest prefix of `text` with at most `bytes_max` bytes and only whole characters.
-fn cut(text: &str, bytes_max: usize) -> &str {
-    let mut end = text.len().min(bytes_max);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ fn decode(bytes: Vec<u8>) -> Option<String> {
         [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => u16::from_be_bytes,
         _ => return String::from_utf8(bytes).ok(),
     };
-    char::decode_utf16(bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]))).collect::<Result<_, _>>().ok()
+    char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit)).collect::<Result<_, _>>().ok()
 }
 
 fn check_ranges(report: &Report) -> Result<(), Unreadable> {

@@ -393,7 +393,7 @@ mod tests {
         fn restore(&mut self, _: u64, input: &mut dyn Read) -> Result<(), MachineError> {
             let mut bytes = Vec::new();
             input.read_to_end(&mut bytes)?;
-            let indexes = bytes.chunks_exact(8).map(|n| u64::from_le_bytes(n.try_into().unwrap()));
+            let indexes = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
             *self.seen.lock().unwrap() = indexes.map(|index| (index, Vec::new())).collect();
             Ok(())
         }

@@ -712,7 +712,7 @@ mod tests {
         }
         let mut bytes = Vec::new();
         state.at_entry_boundary().encode(&mut bytes);
-        let mut numbers = bytes.chunks_exact(8).map(|c| u64::from_le_bytes(c.try_into().unwrap()));
+        let mut numbers = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let mut again = ApplyState::decode(&mut numbers).unwrap();
         // A replica that continues from there reads the parts again.
         for number in 0..3 {
@@ -737,7 +737,7 @@ mod tests {
         assert_eq!(state.void_batches, 1);
         let mut bytes = Vec::new();
         state.encode(&mut bytes);
-        let mut numbers = bytes.chunks_exact(8).map(|c| u64::from_le_bytes(c.try_into().unwrap()));
+        let mut numbers = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         assert_eq!(ApplyState::decode(&mut numbers), Some(state));
         assert_eq!(numbers.next(), None);
     }

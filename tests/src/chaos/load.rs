@@ -36,8 +36,8 @@ const ENTRY_BYTES: usize = 24;
 pub(super) fn entry(payload: u64, sequence: Option<Sequence>) -> [u8; ENTRY_BYTES] {
     let Sequence { client, sequence } = sequence.unwrap_or(Sequence { client: 0, sequence: 0 });
     let mut bytes = [0; ENTRY_BYTES];
-    for (place, number) in bytes.chunks_exact_mut(8).zip([payload, client, sequence]) {
-        place.copy_from_slice(&number.to_le_bytes());
+    for (place, number) in bytes.as_chunks_mut().0.iter_mut().zip([payload, client, sequence]) {
+        *place = number.to_le_bytes();
     }
     bytes
 }
@@ -45,7 +45,7 @@ pub(super) fn entry(payload: u64, sequence: Option<Sequence>) -> [u8; ENTRY_BYTE
 /// Decodes an entry; `None` if it has the wrong length.
 pub(super) fn decode_entry(entry: &[u8]) -> Option<(u64, Option<Sequence>)> {
     let bytes: &[u8; ENTRY_BYTES] = entry.try_into().ok()?;
-    let mut numbers = bytes.chunks_exact(8).map(|n| u64::from_le_bytes(n.try_into().expect("eight bytes")));
+    let mut numbers = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     let (payload, client, sequence) = (numbers.next()?, numbers.next()?, numbers.next()?);
     Some((payload, (client != 0).then_some(Sequence { client, sequence })))
 }

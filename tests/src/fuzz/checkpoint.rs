@@ -68,7 +68,7 @@ fn fix_checkpoint(bytes: &mut [u8]) {
 
 /// Corrects the checksum of every block that starts with the magic of a pack member.
 fn fix_pack(bytes: &mut [u8]) {
-    for header in bytes.chunks_exact_mut(64).filter(|header| header.starts_with(b"SYNODPCK")) {
+    for header in bytes.as_chunks_mut::<64>().0.iter_mut().filter(|header| header.starts_with(b"SYNODPCK")) {
         put_u32(header, 12, 0);
         let crc = crc32c(header);
         put_u32(header, 12, crc);

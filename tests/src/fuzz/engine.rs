@@ -289,7 +289,7 @@ fn messages(body: &[u8]) -> bool {
 
 fn acks(body: &[u8]) -> bool {
     if let Some(again) = settles(body, recode_heartbeat) {
-        // The second number is the condition, whose unknown bits are ignored: other releases set them.
+        // The second number is the condition, whose unknown bits are ignored.
         assert_eq!((&again[..8], &again[16..]), (&body[..8], &body[16..]));
         return true;
     }

@@ -186,8 +186,8 @@ fn a_full_follower_keeps_room_to_drop_a_group_and_to_start() {
     drop_group_9(&mut world);
     world.agree(&[0, 1, 2]);
     assert_eq!(world.info(2).first_index, 1);
-    for at in 0..3 {
-        let bytes = world.nodes[at].disk.bytes();
+    for (at, node) in world.nodes.iter().enumerate() {
+        let bytes = node.disk.bytes();
         assert!(bytes <= 16 * SEGMENT_BYTES, "node {} has {bytes} bytes for 10 entries", at + 1);
     }
 }

@@ -57,9 +57,8 @@ fn a_node_without_the_lane_is_spoken_to_by_tcp() {
 fn through_relays(host: Option<Ipv4Addr>, change: impl Fn(&mut Config)) -> (Cluster, Vec<Relay>) {
     let mut cluster = Cluster::prepare(3, change);
     let mut relays = Vec::new();
-    for from in 0..3 {
-        for to in 0..3 {
-            let member = &mut cluster.configs[from].members[to].address;
+    for (from, config) in cluster.configs.iter_mut().enumerate() {
+        for (to, member) in config.members.iter_mut().map(|member| &mut member.address).enumerate() {
             // Of two nodes the one with the higher number dials.
             if to < from {
                 let at = host.map_or_else(|| free_addresses(1)[0], |host| SocketAddr::from((host, 0)));

@@ -106,7 +106,7 @@ fn compress(plain: Vec<u8>) -> Vec<u8> {
     const SAMPLE_BYTES: usize = 16 << 10;
     const STRIDE: usize = 16;
     // A piece begins with the lengths of its entries, which always shrink.
-    let samples = || plain.chunks_exact(SAMPLE_BYTES).skip(BULK_BYTES / SAMPLE_BYTES / 2).step_by(STRIDE);
+    let samples = || plain.as_chunks::<SAMPLE_BYTES>().0.iter().skip(BULK_BYTES / SAMPLE_BYTES / 2).step_by(STRIDE);
     let compressed_bytes = || samples().map(|sample| lz4_flex::block::compress(sample).len()).sum::<usize>();
     if plain.len() >= BULK_BYTES && compressed_bytes() > samples().len() * SAMPLE_BYTES / 4 * 3 {
         return plain;

@@ -121,7 +121,7 @@ impl Database {
         if !prepared.readonly() {
             return Err(QueryError::Writes);
         }
-        let columns = prepared.column_names().into_iter().map(str::to_owned).collect::<Vec<_>>();
+        let columns = prepared.column_names().map(str::to_owned).collect::<Vec<_>>();
         let mut found = prepared.query(rusqlite::params_from_iter(&statement.parameters))?;
         let mut rows = Vec::new();
         let timed_out = |error: rusqlite::Error| match error.sqlite_error_code() {

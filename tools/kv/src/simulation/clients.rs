@@ -105,7 +105,7 @@ impl World {
 
     pub(super) async fn count(&self) {
         let request_ids = RequestIds::new(100);
-        for count in 1.. {
+        for count in 1..=i64::MAX {
             self.check("counter", self.execute(&request_ids, 2, "incr n").await == Some(count));
             sleep(self.below(30)).await;
         }
@@ -191,7 +191,7 @@ impl World {
     /// Acquires a lock repeatedly, and never releases it.
     pub(super) async fn lock(&self, client: u32) {
         let request_ids = RequestIds::new(client.into());
-        for turn in 0.. {
+        for turn in 0..=u64::MAX {
             let until_ms = NOW_MS.get() + usable_ms(LEASE_MS);
             let token =
                 self.execute(&request_ids, 3, &format!("lock.take l {client}-{turn} {LEASE_MS} nowait")).await.unwrap();

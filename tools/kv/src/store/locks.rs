@@ -159,7 +159,7 @@ mod tests {
             }
             for (_, name, claim) in ending.extract_if(.., |(arrives_ms, ..)| *arrives_ms <= now_ms) {
                 index += 1;
-                let renewed = Some(claim.renewed).filter(|_| flaw != Flaw::RenewalIsMissed);
+                let renewed = (flaw != Flaw::RenewalIsMissed).then_some(claim.renewed);
                 locks.leave(&name, &claim.owner, renewed, index);
             }
             for (number, client) in clients.iter_mut().enumerate() {

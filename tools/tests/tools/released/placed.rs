@@ -39,7 +39,7 @@ fn check_logs(cluster: &TestCluster) {
     }
     let requests = String::from_iter((0..300).map(|number| format!("once {number}")));
     let has_requests = output(&["meta", "show", arg(&cluster.node_dir(1))]).contains("synod.requests version 2");
-    let expected = [&large, if has_requests { requests.as_bytes() } else { b"" }].concat();
+    let expected = [&large[..], if has_requests { requests.as_bytes() } else { b"" }].concat();
     for node in [1, 3, 4] {
         assert!(cluster.tail(node, 3, &[]) == expected, "group 3 on node {node}");
     }
