@@ -3,8 +3,6 @@
 //! Each test shows the correct behaviour in the schedule that would expose the bug. Packets and syncs are delivered
 //! explicitly; nothing is random.
 
-#![expect(clippy::disallowed_methods, reason = "this harness has a WAL of its own")]
-
 mod membership;
 mod snapshots;
 

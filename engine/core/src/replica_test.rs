@@ -1,7 +1,5 @@
 //! Replicas under scripted and seeded random schedules of messages and syncs.
 
-#![expect(clippy::disallowed_methods, reason = "this harness has a WAL of its own")]
-
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec;
 use alloc::vec::Vec;

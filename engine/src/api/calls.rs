@@ -11,8 +11,8 @@ pub enum RpcError {
     /// The request was not sent: there is no connection. Contains the reason.
     #[error("the node cannot be reached: {0}")]
     Unreachable(String),
-    /// The request was not sent: the node's release does not support calls.
-    #[error("the node's release does not support calls")]
+    /// The request was not sent: the node runs a release before 0.1.3.
+    #[error("the node runs Synod 0.1.2 or earlier: upgrade it")]
     NeedsUpgrade,
     /// The request was not sent: it exceeds 512 MiB, or 64 MiB are already queued for the node.
     #[error("the request is too large, or the node's send queue is full")]

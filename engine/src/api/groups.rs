@@ -126,7 +126,8 @@ pub enum GroupError {
     /// The maximum number of static groups has been migrated to other shards.
     #[error("{GROUPS_PLACED_MAX} groups have been moved, which is the limit: only those can be moved again")]
     TooManyPlaced,
-    /// Only from a node of release 0.1.0: the shard has no memory left to remember dropped groups.
+    /// Never returned. It keeps the later variants at their positions on the wire.
+    #[doc(hidden)]
     #[error("too many groups were dropped since this node started: restart it, or ask another node")]
     UsedUp,
     /// Another command for this group is in progress.

@@ -84,8 +84,8 @@ pub const EARLIER_POSITIONS_MAX: usize = 256;
 /// Maximum encoded size of a group's sessions: six integers for a session with one position and three for each earlier
 /// position, at most nine bytes each, plus one byte per session for the position count.
 pub const SESSIONS_BYTES_MAX: usize = SESSIONS_MAX * (6 * 9 + 1) + EARLIER_POSITIONS_MAX * 3 * 9;
-/// Maximum clients whose last [request id](crate::RequestId) a group remembers for entries above 1 MiB, and while a node
-/// runs release 0.1.2 or earlier. For all others, [`request_id_mib`](crate::Config::request_id_mib) is the limit.
+/// Maximum clients whose last [request id](crate::RequestId) a group remembers for entries above 1 MiB.
+/// For all others, [`request_id_mib`](crate::Config::request_id_mib) is the limit.
 pub const REQUEST_CLIENTS_MAX: usize = 16 << 10;
 /// Maximum bytes of state machine results that a replica caches for retries, per group.
 pub const KEPT_ANSWERS_BYTES_MAX: usize = 4 << 20;

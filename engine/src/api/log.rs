@@ -70,8 +70,10 @@ pub enum LogError {
     /// The client's certificate lacks the role.
     #[error("{0}")]
     Denied(String),
-    /// A node of an earlier release has a replica, or serves the call.
-    #[error("node {0} runs a release without writers and log commands: upgrade it")]
+    /// The node runs a release before 0.1.3, or a leader of 0.1.3 has found such a replica.
+    #[error(
+        "node {0} runs Synod 0.1.2 or earlier: upgrade it to 0.1.3 first, or stop all nodes and upgrade them together"
+    )]
     NeedsUpgrade(NodeId),
     /// The call timed out, or this node or client has stopped. The text has the last obstacle.
     #[error("unavailable: {0}")]

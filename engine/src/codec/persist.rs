@@ -91,7 +91,6 @@ impl Summary {
 }
 
 /// Marks a summary as *interim*: it only limits what damage can hide, and no segment is reclaimed on its account.
-/// Earlier releases ignore the mark.
 pub(crate) fn interim_header(mut summary: RecordHeader) -> RecordHeader {
     let [.., interim] = &mut summary.numbers;
     *interim = 1;

@@ -789,20 +789,15 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_is_a_commit_that_says_nothing_of_what_voters_have_with_its_last_number_set() {
+    fn a_hint_keeps_its_bytes() {
         let hint = Hint { ballot: ballot(7), first: Slot(2), chosen: Slot(5) };
-        let (mut bytes, mut commit) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
         append_hint(&mut bytes, 77, hint);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let golden = "18000800000000004d000000000000000000000000000000000000000000000003000700000000000000000000000000\
                       02000000000000000500000000000000000000000000000001000000000000000000000000000000000000009341fe94";
         assert_eq!(hex, golden);
         assert!(matches!(decode(&bytes), Incoming::Hint(read) if read == hint));
-        // The first release does not look at that number.
-        let Hint { ballot, first, chosen } = hint;
-        append_message(&mut commit, 77, &Message::Commit { ballot, first, chosen, low: Slot::ZERO, stalled: false });
-        let (hint, commit) = (RecordHeader::decode(&bytes).unwrap(), RecordHeader::decode(&commit).unwrap());
-        assert_eq!((hint.kind, &hint.numbers[..6]), (commit.kind, &commit.numbers[..6]));
     }
 
     #[test]

@@ -35,7 +35,6 @@ pub(super) fn batch_entries_max() -> usize {
 pub(super) fn leader_timeout_ms() -> u64 {
     super::LEADER_TIMEOUT_MS_MIN
 }
-/// Earlier releases reject a file with `leader_timeout_ms`, so the default is not serialized.
 pub(super) fn is_default_leader_timeout_ms(ms: &u64) -> bool {
     *ms == leader_timeout_ms()
 }

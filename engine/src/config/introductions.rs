@@ -10,7 +10,7 @@
 //! - A node's entry in the config takes precedence over its registration.
 //! - A registration grants no vote: the groups' configurations determine the voters.
 //! - A node is *forgotten* (permanently removed) by a tombstone: a registration with the highest version, which takes
-//!   precedence even over the config. Older releases store and forward it like any other registration.
+//!   precedence even over the config.
 
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 
@@ -98,7 +98,7 @@ pub enum RegisterError {
 pub type RegisterOutcome = Result<NodeRegistration, RegisterError>;
 
 impl NodeRegistration {
-    /// Marks a node as permanently removed. Keeps its address and witness flag, so that older releases see no change.
+    /// Marks a node as permanently removed. Keeps its address and witness flag.
     pub(crate) fn tombstone(Member { node, address }: Member, witness: bool) -> Self {
         let is_valid = |at: &SocketAddr| at.port() > 0 && !at.ip().is_unspecified();
         let address = hosts::known(address).filter(is_valid).map_or(DISCARD_ADDRESS, canonical);

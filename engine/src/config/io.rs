@@ -52,7 +52,6 @@ impl IoDriver {
         }
     }
 
-    /// Earlier releases reject a file with the `io` key, so the default is not serialized.
     pub(super) fn is_auto(&self) -> bool {
         *self == Self::Auto
     }

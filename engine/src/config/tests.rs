@@ -90,7 +90,7 @@ fn check_page<T: Serialize + serde::de::DeserializeOwned>(page: &str, heading: &
         let mut without = full.clone();
         without.remove(key).is_some() && without.try_into::<T>().is_err()
     };
-    // Keys that earlier releases refuse are not written at their defaults: the page's value must then change nothing.
+    // Some keys are not written at their defaults: the page's value must then change nothing.
     let unwritten = |key: &str| {
         let value = told.iter().find(|(of, _)| of == key)?.1.strip_prefix('`')?.strip_suffix('`')?;
         let mut with = full.clone();

@@ -1,5 +1,4 @@
 //! The `cursors` file of a data directory: this node's copy of its groups' [shared cursors](crate::state::cursors).
-//! Earlier releases ignore the file.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,7 @@
 //! The `founders` file of a data directory: the [`Founders`] of a cluster that this node did not found.
 //!
 //! An initial member knows them from its first contacts. Any other node learns them from its peers, and keeps them, so
-//! that they outlive the initial members. Earlier releases ignore the file.
+//! that they outlive the initial members.
 
 use std::io;
 use std::path::{Path, PathBuf};

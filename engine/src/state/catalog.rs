@@ -79,8 +79,7 @@ pub(crate) struct TargetShard {
     shards: u16,
 }
 
-/// Flags a shard assignment that was made for a group placed on specific nodes. Earlier releases, which keep such groups
-/// on their default shards, take it for another shard count and ignore it.
+/// Flags a shard assignment that was made for a group placed on specific nodes.
 const FOR_PLACED: u16 = 1 << 15;
 
 impl TargetShard {
@@ -91,7 +90,7 @@ impl TargetShard {
     /// The sharding key of a group with this `home`. An assignment to its default shard restores its home.
     fn key(self, home: u64) -> u64 {
         let shards = self.shards() as u64;
-        // An earlier release's recall does not reduce the shard by the true count.
+        // Stored commands may name a shard beyond the count.
         match u64::from(self.shard).checked_rem(shards) {
             Some(shard) if shard != home % shards => shard,
             _ => home,

@@ -1,7 +1,7 @@
 //! A group's *shared cursors*: the latest position of each named reader, whichever replica it was stored on.
 //!
-//! Replicas exchange them outside the log, so they need no quorum and no WAL space, and earlier releases can still read
-//! the WAL. For each name the highest version wins, so all replicas agree once they have heard from each other.
+//! Replicas exchange them outside the log, so they need no quorum and no WAL space.
+//! For each name the highest version wins, so all replicas agree once they have heard from each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 

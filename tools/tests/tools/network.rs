@@ -99,7 +99,7 @@ fn a_node_with_an_old_file_goes_on_when_the_others_have_moved() {
 fn a_node_may_listen_elsewhere_than_it_is_dialled() {
     let listen = free_addresses(1)[0];
     let mut cluster = TestCluster::prepare(3, 1, 1, |config| {
-        config.listen = Some(listen).filter(|_| config.node == 3);
+        config.listen = (config.node == 3).then_some(listen);
     });
     let address = cluster.client().cluster().members[2].address;
     // This is how a container's port is published.

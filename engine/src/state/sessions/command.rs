@@ -25,7 +25,7 @@ pub(crate) enum Command {
     Close { session: SessionId },
     /// Ends all sessions that were not used after this slot.
     Expire { unused_since: Slot },
-    /// Sets the group's log retention. Nodes that do not know this command ignore it.
+    /// Sets the group's log retention.
     Keep(Retention),
     /// Expires the requests that were alone in a slot up to this one.
     ForgetRequests { through: Slot },

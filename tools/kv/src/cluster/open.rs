@@ -98,7 +98,7 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
 fn create_groups(handle: &Handle, groups: &[GroupId]) -> Result<(), String> {
     let creations: Vec<_> = groups.iter().map(|group| (group, handle.create_group(*group, STEP_TIMEOUT))).collect();
     for (group, creation) in creations {
-        if let Err(error @ (GroupError::TooMany | GroupError::UsedUp)) = creation.wait() {
+        if let Err(error @ GroupError::TooMany) = creation.wait() {
             return Err(format!("cannot create group {group}: {error}"));
         }
     }
