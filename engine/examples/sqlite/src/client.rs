@@ -121,7 +121,7 @@ impl Database {
         if !prepared.readonly() {
             return Err(QueryError::Writes);
         }
-        let columns = prepared.column_names().map(str::to_owned).collect::<Vec<_>>();
+        let columns = prepared.column_names().into_iter().map(str::to_owned).collect::<Vec<_>>();
         let mut found = prepared.query(rusqlite::params_from_iter(&statement.parameters))?;
         let mut rows = Vec::new();
         let timed_out = |error: rusqlite::Error| match error.sqlite_error_code() {
@@ -149,7 +149,7 @@ impl Database {
     /// Waits until the database satisfies `consistency`, then opens a read-only connection.
     fn reader(&self, consistency: Consistency) -> Result<Connection, QueryError> {
         self.handle.read_index(self.group, consistency, self.timeout).wait()?;
-        let mut connection = database::open_reader(&self.path)?;
+        let connection = database::open_reader(&self.path)?;
         // Limit the reader's lifetime, because SQLite cannot reset its WAL during a read.
         let deadline = Instant::now() + self.timeout;
         connection.progress_handler(TIMEOUT_CHECK_OPS, Some(move || Instant::now() >= deadline))?;

@@ -11,8 +11,7 @@ use crate::database;
 pub struct Content {
     /// The index of the last applied entry.
     pub applied: u64,
-    /// A 128-bit hash, in hex, of the schema and all rows in order, including the `synod_` tables but not the
-    /// messages of rejected entries. Not cryptographic.
+    /// A 128-bit hash, in hex, of the schema and all rows in order, including the `synod_` tables. Not cryptographic.
     pub hash: String,
     /// The total number of rows in all tables.
     pub rows: u64,
@@ -50,10 +49,6 @@ fn quoted(name: &str) -> String {
 
 /// Builds a query for all rows of `table`, in key order.
 fn select_all(view: &Connection, table: &str) -> rusqlite::Result<String> {
-    // A message is worded by the libraries of the node that applied the entry, so only its presence counts.
-    if table == "synod_outcomes" {
-        return Ok("SELECT rowid, at, changes, iif(error IS NULL, NULL, '') FROM synod_outcomes ORDER BY rowid".into());
-    }
     let without_rowid: bool =
         view.query_row("SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ?1", [table], |row| {
             row.get(0)

@@ -5,8 +5,7 @@
 //! | `synod_state` | the index of the last applied entry |
 //! | `synod_outcomes` | the outcomes of the last [`OUTCOMES_KEPT`] entries |
 //!
-//! Both are written in the same transaction as the entries themselves, so they are equal on all nodes at the same index,
-//! except for the wording of [`Outcome::error`].
+//! Both are written in the same transaction as the entries themselves, so they are equal on all nodes at the same index.
 
 use std::path::{Path, PathBuf};
 
@@ -60,8 +59,6 @@ pub struct Outcome {
     /// The number of rows changed, including by triggers and foreign key actions.
     pub changes: u64,
     /// The reason, if SQLite or a determinism rule rejected the entry. It then changed nothing.
-    ///
-    /// The text is for people: nodes with different versions of SQLite may word it differently.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }

@@ -45,10 +45,10 @@ impl SqliteMachine {
     /// If the database cannot be opened, or belongs to another program.
     pub fn open(dir: &Path) -> Result<Self, DatabaseError> {
         checkpoint::remove_temp_files(dir).map_err(|error| DatabaseError::Io { path: dir.to_owned(), error })?;
-        let mut connection = database::open_writer(dir)?;
+        let connection = database::open_writer(dir)?;
         let path = database::file_in(dir);
         let sqlite = |error| DatabaseError::Sqlite { path: path.clone(), error };
-        let guard = Guard::install(&mut connection).map_err(sqlite)?;
+        let guard = Guard::install(&connection).map_err(sqlite)?;
         let applied = database::applied(&connection).map_err(sqlite)?;
         Ok(Self { connection, guard, dir: dir.to_owned(), applied })
     }
@@ -132,11 +132,8 @@ impl SqliteMachine {
 
 fn execute(connection: &Connection, transaction: &Transaction) -> rusqlite::Result<()> {
     for statement in &transaction.statements {
-        let mut prepared = match connection.prepare(&statement.sql) {
-            Err(rusqlite::Error::Empty) => continue,
-            prepared => prepared?,
-        };
-        // A statement without an effect succeeds, whatever its parameters are.
+        let mut prepared = connection.prepare(&statement.sql)?;
+        // Skip empty text and no-ops: SQLite reports running the former as API misuse.
         if prepared.readonly() && prepared.column_count() == 0 {
             continue;
         }

@@ -275,51 +275,25 @@ fn what_is_refused_is_refused_in_its_hiding_places_too() {
     assert_eq!(fixture.number("SELECT count(*) FROM t"), 0);
 }
 
-/// Every version of SQLite must accept and reject the same entries here, or replicas would diverge.
+/// Stored logs may hold these entries. With a library that fails here, a replica that replays them would diverge.
 #[test]
-fn a_default_value_is_rejected_only_when_it_is_computed() {
-    let mut fixture = Fixture::with_table();
-    for (sql, is_accepted) in [
-        ("CREATE TABLE d (a, b NOT NULL DEFAULT CURRENT_TIMESTAMP, c DEFAULT (random()))", true),
-        ("CREATE TABLE unknown (a DEFAULT (nowhere()))", true),
-        ("INSERT OR REPLACE INTO d VALUES (1, 2, 3)", true),
-        ("UPDATE OR REPLACE d SET b = 4", true),
-        ("INSERT INTO d (a) SELECT 1 WHERE 0", true),
-        ("INSERT INTO d (a, b) VALUES (1, 2)", false),
-        ("UPDATE OR REPLACE d SET b = NULL", false),
-        ("CREATE TABLE checked (a CHECK (random()))", false),
+fn entries_have_the_outcomes_that_the_last_release_gave_them() {
+    let mut fixture = Fixture::new();
+    for (sql, error) in [
+        ("CREATE TABLE d (a UNIQUE, b DEFAULT CURRENT_TIMESTAMP)", None),
+        ("ALTER TABLE d ADD COLUMN oid", None),
+        ("INSERT INTO d VALUES (1, 2, 3), (1, 2, 3)", Some("UNIQUE constraint failed: d.a")),
+        ("DELETE FROM nowhere", Some("no such table: nowhere")),
     ] {
-        let outcome = fixture.sql(sql);
-        assert_eq!(outcome.error.is_none(), is_accepted, "{sql}: {outcome:?}");
+        assert_eq!(fixture.sql(sql).error.as_deref(), error, "{sql}");
     }
-}
-
-#[test]
-fn a_call_is_rejected_even_if_it_never_runs() {
-    let mut fixture = Fixture::new();
-    let connection = Connection::open_in_memory().unwrap();
-    let mut functions = connection.prepare("SELECT name, iif(narg < 0, 3, narg) FROM pragma_function_list").unwrap();
-    for function in functions.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap() {
-        let (name, arguments): (String, usize) = function.unwrap();
-        if !crate::rules::is_allowed_function(&name) {
-            let sql = format!("SELECT \"{}\"({}) WHERE 0", name.to_uppercase(), vec!["1"; arguments].join(", "));
-            assert!(fixture.sql(&sql).error.is_some_and(|error| error.contains("may differ")), "{sql}");
-        }
+    for (entry, error) in [
+        ("", "EOF while parsing a value at line 1 column 0"),
+        ("{}", "missing field `statements` at line 1 column 2"),
+        ("{\"statements\":1}", "invalid type: integer `1`, expected a sequence at line 1 column 15"),
+    ] {
+        assert_eq!(Transaction::decode(entry.as_bytes()).unwrap_err(), format!("the entry is no transaction: {error}"));
     }
-}
-
-#[test]
-fn the_wording_of_a_rejection_is_not_replicated_state() {
-    let mut fixture = Fixture::new();
-    fixture.sql("CREATE TABLE copy (at INTEGER PRIMARY KEY, changes INTEGER NOT NULL, error TEXT)");
-    // SQLite has a shortcut for copying between tables of the same shape.
-    assert!(fixture.sql("INSERT INTO copy SELECT * FROM synod_outcomes").error.is_some());
-    let content = fixture.content();
-    let other_version = Connection::open(database::file_in(fixture.dir.path())).unwrap();
-    other_version.execute_batch("UPDATE synod_outcomes SET error = 'other words' WHERE at = 2").unwrap();
-    assert_eq!(fixture.content(), content);
-    other_version.execute_batch("UPDATE synod_outcomes SET error = NULL WHERE at = 2").unwrap();
-    assert_ne!(fixture.content(), content);
 }
 
 #[test]

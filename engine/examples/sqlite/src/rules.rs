@@ -1,14 +1,13 @@
 //! Determinism rules: a replicated statement must have the same effect on every node.
 //!
 //! Three checks complement each other. An authorizer checks each statement as it is compiled. Nondeterministic
-//! functions are replaced by stubs that fail, because a column's default value is rejected only when it is computed.
+//! functions are replaced by stubs that fail, because SQLite compiles default values without calling the authorizer.
 //! And a statement's effects are checked before they are committed.
 //!
 //! Invariants: anything not known to be deterministic is rejected. A rejection depends only on the statement and the
-//! database. No statement can access the `synod_` tables. Replicas agree on whether an entry is rejected, but not on
-//! the message, so no statement may read one.
+//! database. No statement can access the `synod_` tables. Rejection messages are stored in `synod_outcomes`, so
+//! rewording one would make replicas of different builds diverge.
 
-use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -61,47 +60,6 @@ fn refusal_of_function(name: &str) -> String {
     )
 }
 
-/// The functions that replace the nondeterministic ones, and fail when they run.
-///
-/// A statement that calls one is rejected when it is compiled. A column's default value is accepted until it is
-/// computed, as in `CREATE TABLE t (a DEFAULT CURRENT_TIMESTAMP)`: logs hold such entries, and every replica must apply
-/// them alike. SQLite reports both cases to the authorizer with the same action. But for a call it passes the name that
-/// it stores with the function, and for a default value the text of the schema, so the name's address tells them apart.
-struct Stubs {
-    name_addresses: HashSet<usize>,
-}
-
-impl Stubs {
-    /// Replaces the functions, and the connection's authorizer.
-    fn install(connection: &mut Connection) -> rusqlite::Result<Self> {
-        let (sender, addresses) = std::sync::mpsc::channel();
-        let mut functions = functions_of(connection)?;
-        functions.retain(|(name, _)| !is_allowed_function(name));
-        connection.authorizer(Some(move |context: AuthContext<'_>| {
-            if let AuthAction::Function { function_name } = context.action {
-                let _ = sender.send(function_name.as_ptr().addr());
-            }
-            Authorization::Allow
-        }))?;
-        for (name, arguments) in functions {
-            let reason = refusal_of_function(&name);
-            let refuse = move |_: &mut rusqlite::functions::Context<'_>| -> rusqlite::Result<i64> {
-                Err(rusqlite::Error::UserFunctionError(reason.clone().into()))
-            };
-            connection.create_scalar_function(&*name, arguments, FunctionFlags::SQLITE_UTF8, refuse)?;
-            // A negative count means any. No function has a variant for exactly 16 arguments.
-            let nulls = vec!["NULL"; usize::try_from(arguments).unwrap_or(16)];
-            connection.prepare(&format!("SELECT \"{name}\"({})", nulls.join(", ")))?;
-        }
-        Ok(Self { name_addresses: addresses.try_iter().collect() })
-    }
-
-    /// Whether a name that the authorizer was given is that of a call of a stub.
-    fn is_called(&self, function_name: &str) -> bool {
-        self.name_addresses.contains(&function_name.as_ptr().addr())
-    }
-}
-
 /// Enforces the rules on a connection, during [`Guard::run`] only.
 pub(crate) struct Guard {
     shared: Arc<Shared>,
@@ -118,8 +76,10 @@ struct Shared {
 }
 
 impl Guard {
-    pub(crate) fn install(connection: &mut Connection) -> rusqlite::Result<Self> {
+    pub(crate) fn install(connection: &Connection) -> rusqlite::Result<Self> {
         let shared = Arc::new(Shared::default());
+        let state = Arc::clone(&shared);
+        connection.authorizer(Some(move |context: AuthContext<'_>| state.authorize(&context)))?;
         let state = Arc::clone(&shared);
         connection.update_hook(Some(move |_: Action, _: &str, _: &str, rowid| state.on_row_written(rowid)))?;
         // Set explicit limits, so that they do not depend on how each node's SQLite was built.
@@ -137,9 +97,15 @@ impl Guard {
         ] {
             connection.set_limit(limit, max)?;
         }
-        let stubs = Stubs::install(connection)?;
-        let state = Arc::clone(&shared);
-        connection.authorizer(Some(move |context: AuthContext<'_>| state.authorize(&context, &stubs)))?;
+        for (name, arguments) in functions_of(connection)? {
+            if !is_allowed_function(&name) {
+                let reason = refusal_of_function(&name);
+                let refuse = move |_: &rusqlite::functions::Context<'_>| -> rusqlite::Result<i64> {
+                    Err(rusqlite::Error::UserFunctionError(reason.clone().into()))
+                };
+                connection.create_scalar_function(&*name, arguments, FunctionFlags::SQLITE_UTF8, refuse)?;
+            }
+        }
         Ok(Self { shared })
     }
 
@@ -201,11 +167,11 @@ impl Shared {
         self.reason.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn authorize(&self, context: &AuthContext<'_>, stubs: &Stubs) -> Authorization {
+    fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
         if !self.armed.load(Ordering::Relaxed) {
             return Authorization::Allow;
         }
-        match self.violation(context, stubs) {
+        match self.violation(context) {
             None => Authorization::Allow,
             Some(reason) => {
                 self.reason().get_or_insert(reason);
@@ -215,7 +181,7 @@ impl Shared {
     }
 
     /// Returns the reason to reject an action, if any.
-    fn violation(&self, context: &AuthContext<'_>, stubs: &Stubs) -> Option<String> {
+    fn violation(&self, context: &AuthContext<'_>) -> Option<String> {
         use AuthAction as A;
         let reserved = |name: &str| {
             begins_with(name, RESERVED_PREFIX)
@@ -249,7 +215,9 @@ impl Shared {
                 None
             }
             A::Pragma { pragma_name, .. } => Some(format!("PRAGMA {pragma_name}: pragmas are each node's own")),
-            A::Function { function_name } => stubs.is_called(function_name).then(|| refusal_of_function(function_name)),
+            A::Function { function_name } => {
+                (!is_allowed_function(function_name)).then(|| refusal_of_function(function_name))
+            }
             A::Read { table_name, .. } if is_one_of(NODE_TABLES, table_name) => {
                 Some(format!("{table_name} tells of this node, not of the database"))
             }
@@ -307,7 +275,7 @@ pub(crate) fn is_refusal(error: &rusqlite::Error) -> bool {
     };
     // The low byte is the primary result code.
     matches!(
-        code.get() & 0xff,
+        code & 0xff,
         ffi::SQLITE_ERROR
             | ffi::SQLITE_CONSTRAINT
             | ffi::SQLITE_MISMATCH

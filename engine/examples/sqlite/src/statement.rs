@@ -5,7 +5,7 @@
 //! `{"real":"inf"}` and `{"real":"-inf"}`.
 
 use rusqlite::ToSql;
-use rusqlite::types::{Assign, ValueRef};
+use rusqlite::types::{ToSqlOutput, ValueRef};
 use serde::{Deserialize, Serialize};
 
 /// Statements that take effect atomically.
@@ -64,7 +64,7 @@ impl Transaction {
     /// Decodes a log entry.
     ///
     /// # Errors
-    /// If the entry is malformed. The message becomes the entry's outcome.
+    /// If the entry is malformed. The message becomes the entry's outcome, so it must be the same on all nodes.
     pub fn decode(entry: &[u8]) -> Result<Self, String> {
         serde_json::from_slice(entry).map_err(|error| format!("the entry is no transaction: {error}"))
     }
@@ -125,15 +125,14 @@ impl From<ValueRef<'_>> for Value {
 }
 
 impl ToSql for Value {
-    fn to_sql(&self, parameter: Assign) -> rusqlite::Result<()> {
-        let value = match self {
+    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
+        Ok(ToSqlOutput::Borrowed(match self {
             Self::Null => ValueRef::Null,
             Self::Integer(integer) => ValueRef::Integer(*integer),
             Self::Real(real) => ValueRef::Real(*real),
             Self::Text(text) => ValueRef::Text(text.as_bytes()),
             Self::Blob(bytes) => ValueRef::Blob(bytes),
-        };
-        value.to_sql(parameter)
+        }))
     }
 }
 
