@@ -185,7 +185,7 @@ pub use api::outcome::{Committed, Executed, ExecutedBatch, GroupId, NodeId};
 pub use api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 pub use api::submit::{RequestId, SubmitError};
 #[doc(inline)]
-pub use config::Config;
+pub use config::{Config, Member};
 pub use node::handle::{Handle, Pending, Subscription};
 pub use node::{Node, Options, StartError};
 pub use shard::context::events::Event;

@@ -9,9 +9,9 @@ use synod::monitoring::Datagrams;
 use synod_sim::{Cluster, PATIENCE};
 use synod_transport::datagram::{DATAGRAM_BYTES_MAX, Datagram};
 use synod_transport::frame::{Decoder, encode_frame};
-use synod_transport::hello::{Hello, Role};
+use synod_transport::hello::{Extension, Hello, Role};
 use synod_transport::lane::LaneOffer;
-use synod_transport::net::listen::dial;
+use synod_transport::net::listen::dial_from;
 
 const HEARTBEAT: u8 = 5;
 const HEARTBEAT_ACK: u8 = 6;
@@ -39,7 +39,9 @@ struct Connection {
 impl Connection {
     /// Connects, and waits for the offer of a lane.
     fn with_offer(address: SocketAddr, hello: &Hello) -> (Self, LaneOffer) {
-        let (_, stream) = dial(address, hello, PATIENCE).expect("node 2 is let in");
+        let extension = Extension { target: Some((0, 1)), ..Extension::default() };
+        let (_, socket) = dial_from(None, address, hello, extension, PATIENCE).expect("node 2 is let in");
+        let stream = socket.into_tcp().unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         // A connection that stays silent for long is closed.
         let mut lives = stream.try_clone().unwrap();

@@ -9,7 +9,7 @@ use synod::NodeId;
 
 use super::{BB8EF8D, serve_all, sha256, this_release};
 use crate::cluster::TestCluster;
-use crate::process::{Finished, Running, arg, run};
+use crate::process::{Finished, Running, arg, output, run};
 use crate::repair::bytes;
 
 const ADDED: &[u8] = b"from 3b0b169\n";
@@ -119,4 +119,15 @@ fn a_log_stays_aside_if_its_replacement_has_voted() {
     let refused = repair(&cluster, 1, &["--bring-back"]);
     refused.check_failure(&["has no log that can be brought back"]);
     assert!(String::from_utf8_lossy(&refused.stdout).contains("has voted since"));
+}
+
+/// Release bb8ef8d would ignore the policy and trim the log, but it refuses a WAL with a summary of uid 0.
+#[test]
+fn a_groups_own_retention_policy_locks_the_first_release_out() {
+    let mut cluster = TestCluster::unpack("log-bb8ef8d.tar.xz");
+    cluster.run("group keep --group 4 until_trimmed").success();
+    let (leader, _) = cluster.leader(4);
+    cluster.stop(leader);
+    let dump = output(&["wal", "dump", arg(&cluster.node_dir(leader))]);
+    assert!(dump.contains(&format!("{:032x}: base", 0)), "{dump}");
 }
