@@ -102,11 +102,11 @@ pub struct Config {
     /// The node that should lead all groups; without it, leaders are spread evenly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_leader: Option<NodeId>,
-    /// The retention policy of groups that have none of their own: `"window"` or `"until_trimmed"`. See [`Retention`]. It
+    /// The retention policy of groups that have none of their own: `"auto"`, `"until_trimmed"` or `"window"`. It
     /// may differ between nodes, and change at a restart. It does not apply to the log of an exclusive writer, which
     /// is kept until it is truncated.
     #[doc(alias = "retention")]
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Retention::is_auto")]
     pub keep: Retention,
     /// WAL retained per shard for readers and lagging replicas, in MiB. Each group retains its newest entries, up to an
     /// equal share. Checkpoints are taken early enough to keep the WAL near this size.
@@ -200,10 +200,10 @@ pub struct Config {
     /// Reject placement commands, for applications that need every group on every node.
     #[serde(default)]
     pub groups_everywhere: bool,
-    /// Confirm each `Linearizable` read on this node with a quorum instead of a lease, like
-    /// [`Consistency::Quorum`](crate::Consistency). For hosts whose clock may stop during a pause, such as virtual
-    /// machines that are migrated or restored.
-    #[serde(default)]
+    /// Confirm each `Linearizable` read on this node with a quorum, like [`Consistency::Quorum`](crate::Consistency).
+    /// With `false`, a leader's lease is enough. That saves a round trip, but reads can be stale if a host's clock stops,
+    /// as in a virtual machine that is paused or migrated.
+    #[serde(default = "defaults::quorum_reads")]
     pub quorum_reads: bool,
     /// Pin each shard to its own physical core, and keep the node's other threads off those cores. Ignored if there are
     /// more shards than CPUs. By default, shards are pinned only if there are several, exactly one per available CPU, and
@@ -283,7 +283,7 @@ impl Config {
             catch_up_mib_per_second: defaults::catch_up_mib_per_second(),
             learn_mib_per_second: defaults::learn_mib_per_second(),
             scrub_mib_per_second: defaults::scrub_mib_per_second(),
-            quorum_reads: false,
+            quorum_reads: defaults::quorum_reads(),
             pin: None,
             listen: None,
             allow_plaintext: false,

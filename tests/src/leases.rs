@@ -39,7 +39,8 @@ fn a_lease_read_asks_nobody() {
 }
 
 fn with_quorum_reads_a_lease_is_not_enough() {
-    let mut world = Shards::new(Setup::default()).configured(|config| config.quorum_reads = true).led();
+    let default = synod::Config::new(1, 1, "", Vec::new()).quorum_reads;
+    let mut world = Shards::new(Setup::default()).configured(|config| config.quorum_reads = default).led();
     world.run(2000);
     for at in [0, 2] {
         let read = world.read(at, Consistency::Linearizable, 1000);

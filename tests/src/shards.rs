@@ -154,6 +154,9 @@ impl Node {
     fn new(setup: &Setup, node: u64, members: Vec<Member>) -> Self {
         let mut config = Config::new(7, node, "", members);
         (config.cache_mib, config.preferred_leader) = (1, Some(1));
+        // Most schedules need logs that shrink by themselves, and many are about leases.
+        config.keep = synod::config::Retention::Window;
+        config.quorum_reads = false;
         Self {
             index: 0,
             moves: SimMoves::new(&config),

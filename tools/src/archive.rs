@@ -116,6 +116,9 @@ struct RestoreArgs {
     /// Create missing groups with this many replicas [default: on all nodes]
     #[arg(long, value_name = "COUNT")]
     copies: Option<std::num::NonZeroUsize>,
+    /// Give groups that had a window one again, even if that deletes the oldest restored entries
+    #[arg(long)]
+    window: bool,
     /// Restore one group under this id, beside the original
     #[arg(long = "as", value_name = "ID")]
     into: Option<GroupId>,
@@ -215,6 +218,7 @@ async fn follow(args: &RunArgs, cluster: &Connector) -> Result<(), ToolError> {
 async fn restore(args: &RestoreArgs) -> Result<(), ToolError> {
     let mut options = RestoreOptions::default();
     (options.groups, options.time, options.index) = (args.group.clone(), args.time, args.index);
+    options.window = args.window;
     (options.copies, options.into) = (args.copies.map(usize::from), args.into);
     if args.dry_run {
         let plan = Archive::open(&args.from)?.plan_restore(&options).await?;

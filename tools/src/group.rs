@@ -41,7 +41,7 @@ group, which gets a new uid.
                  proposals are rejected
   window         keep the newest entries, up to an equal share of `retain_mib`
 
-By default, each node uses `keep` from its own config, but a group with an exclusive writer has `until_trimmed`. \
+By default, each node uses `keep` from its own config. Without that key, a log has `until_trimmed`, unless a state machine frees it. A group with an exclusive writer has `until_trimmed`. \
 `synod status` shows the setting.
 
 `move` relieves a busy shard (thread) by migrating a group to another shard, on every node. A node with fewer shards \

@@ -13,7 +13,6 @@ A node config, node-1.toml:
   node = 1                                       # one of the members below
   dir = \"node-1\"                                 # relative to this file
   groups = 8                                     # numbered 1 to 8, fixed
-  keep = \"until_trimmed\"                         # or \"window\"
   [[members]]
   node = 1
   address = \"127.0.0.1:7001\"

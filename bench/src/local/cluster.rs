@@ -572,6 +572,7 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
             Leaders::Spread | Leaders::Unknown => None,
         };
         config.spin_us = conditions.spin_us.unwrap_or(config.spin_us);
+        config.keep = synod::config::Retention::Window;
         config.retain_mib = conditions.retain_mib.unwrap_or(config.retain_mib);
         config.wal_mib_max = config.retain_mib + WAL_HEADROOM_MIB;
         // Enough for the retained WAL plus headroom until the oldest segment is reclaimed, so that no segment is

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use synod::Consistency::Linearizable;
+use synod::Consistency::{Linearizable, Quorum};
 use synod::client::AsyncClient;
 use synod::clock::now_ns;
 use synod::log::Log;
@@ -36,6 +36,7 @@ enum Call {
     Propose,
     AsyncSubmit,
     Query,
+    QueryWithLease,
     QueryAtFollower,
     QueryBytes,
     ReadIndex,
@@ -48,13 +49,14 @@ enum Call {
 }
 
 /// Each call with the name of its figures.
-const CALLS: [(Call, &str); 14] = [
+const CALLS: [(Call, &str); 15] = [
     (Call::Submit, "submit"),
     (Call::SubmitAtFollower, "submit_at_follower"),
     (Call::SubmitOnce, "submit_once"),
     (Call::Propose, "propose"),
     (Call::AsyncSubmit, "async_submit"),
     (Call::Query, "query"),
+    (Call::QueryWithLease, "query_with_lease"),
     (Call::QueryAtFollower, "query_at_follower"),
     (Call::QueryBytes, "query_bytes"),
     (Call::ReadIndex, "read_index"),
@@ -149,10 +151,11 @@ impl Cluster {
             Call::Propose => _ = leader.propose(GROUP, &ENTRY).await?,
             // Boxed, because these large futures would make every task large.
             Call::AsyncSubmit => _ = Box::pin(client.submit(GROUP, &ENTRY)).await?,
-            Call::Query => _ = leader.query(GROUP, Linearizable, TIMEOUT, Pages::applied).await?,
-            Call::QueryAtFollower => _ = follower.query(GROUP, Linearizable, TIMEOUT, Pages::applied).await?,
-            Call::QueryBytes => _ = leader.query_bytes(GROUP, Linearizable, TIMEOUT, b"applied").await?,
-            Call::ReadIndex => _ = leader.read_index(GROUP, Linearizable, TIMEOUT).await?,
+            Call::Query => _ = leader.query(GROUP, Quorum, TIMEOUT, Pages::applied).await?,
+            Call::QueryWithLease => _ = leader.query(GROUP, Linearizable, TIMEOUT, Pages::applied).await?,
+            Call::QueryAtFollower => _ = follower.query(GROUP, Quorum, TIMEOUT, Pages::applied).await?,
+            Call::QueryBytes => _ = leader.query_bytes(GROUP, Quorum, TIMEOUT, b"applied").await?,
+            Call::ReadIndex => _ = leader.read_index(GROUP, Quorum, TIMEOUT).await?,
             Call::Subscribe => {
                 let mut entry = ENTRY;
                 entry[..8].copy_from_slice(&called_ns.to_le_bytes());
@@ -212,7 +215,11 @@ impl Cluster {
 
 /// Measures each call alone, and with many in flight.
 pub(super) fn measure(dir: &Path, time: Duration) -> Result<Figures> {
-    let nodes = Nodes::start(dir, WRITERS_GROUP, 1024, |config| config.retain_mib = 64)?;
+    let nodes = Nodes::start(dir, WRITERS_GROUP, 1024, |config| {
+        config.retain_mib = 64;
+        // For one row. The others ask for a quorum, as the default does.
+        config.quorum_reads = false;
+    })?;
     nodes.commit_one_each(GROUP..=WRITERS_GROUP)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let client = {

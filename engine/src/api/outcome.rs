@@ -137,8 +137,8 @@ impl std::fmt::Display for Overload {
             Self::Group => "the group's queue is full",
             Self::Memory => "the shard's memory for proposals is full",
             Self::Log => {
-                "the log has reached wal_mib_max: trim unneeded entries, bring back unreachable replicas, release \
-                 readers' pins, take checkpoints, close sessions, or raise the limit"
+                "the log has reached wal_mib_max: `synod status` names what holds its entries, and the command that \
+                 frees them. Trim unneeded entries (`synod trim`), close sessions, or raise the limit"
             }
             Self::Index => {
                 "the log's index has reached twice index_mib, or the remembered request ids have reached request_id_mib"

@@ -6,12 +6,10 @@ use crate::api::outcome::{Epoch, GroupId};
 /// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Consistency {
-    /// The read sees every write acknowledged before it began. While the leader holds a lease, no quorum round trip is
-    /// needed; this assumes that clock drift stays within `clock_drift_percent`. A paused virtual machine whose clock
-    /// resumes where it stopped breaks that assumption: its reads can be stale until it learns of the new leader. If
-    /// that can happen, set `quorum_reads`.
+    /// The read sees every write acknowledged before it began. A quorum confirms it, in one round trip for all reads that
+    /// wait. A node without [`quorum_reads`](crate::Config::quorum_reads) relies on the leader's lease instead.
     Linearizable,
-    /// Linearizable without relying on clocks: a quorum confirms every read (ReadIndex).
+    /// Like `Linearizable`, but never relies on a lease.
     Quorum,
     /// The read sees at least the entry with this index. Pass the index from an earlier write or read to get
     /// read-your-writes or monotonic reads.

@@ -38,6 +38,9 @@ pub(super) fn leader_timeout_ms() -> u64 {
 pub(super) fn is_default_leader_timeout_ms(ms: &u64) -> bool {
     *ms == leader_timeout_ms()
 }
+pub(super) fn quorum_reads() -> bool {
+    true
+}
 pub(super) fn request_id_seconds() -> u64 {
     60
 }

@@ -26,8 +26,8 @@ impl Node {
                         let _ = sender.send(Mail::Run(Box::new(|local| local.shard.on_host_paused())));
                     }
                     tracing::warn!(
-                        "the wall clock jumped ahead by {}: if this host was paused along with its clock, \
-                         linearizable reads on this node may have been stale (see `quorum_reads`)",
+                        "the wall clock jumped ahead by {}: if this host was paused along with its clock, reads \
+                         at nodes with `quorum_reads = false` may have been stale",
                         time_text(time)
                     );
                 }

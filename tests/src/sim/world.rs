@@ -189,7 +189,9 @@ impl World {
             config.leader_timeout_ms += at as u64 * plan.timeout_step_ms;
             config.witnesses = (0..plan.nodes).filter(|at| plan.is_witness(*at)).map(|at| at as u64 + 1).collect();
             config.retain_mib = plan.retain_mib;
-            config.keep = plan.promise().unwrap_or_default();
+            config.keep = plan.promise().unwrap_or(synod::config::Retention::Window);
+            // The clients choose between leases and quorums.
+            config.quorum_reads = false;
             config.cache_mib = plan.cache_mib;
             // No node, one, or all; the cluster id is random.
             config.compression = at < [0, 0, 1, plan.nodes][(cluster >> 64) as usize % 4];

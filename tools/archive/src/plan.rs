@@ -98,7 +98,7 @@ impl Plan {
                 plan.warnings.push(format!("group {} begins at index {}, after a gap", loss.group, gap.end));
             }
         }
-        plan.warnings.extend(window_warning(&plan.groups));
+        plan.warnings.extend(window_warning(&plan.groups, request));
         Ok(plan)
     }
 
@@ -177,15 +177,25 @@ pub(crate) fn half_restored_warning(id: GroupId) -> String {
     format!("this point lacks group {id}, which was half-restored: use the archive that it was being restored from")
 }
 
-fn window_warning(groups: &BTreeMap<GroupId, Group>) -> Option<String> {
-    let is_at_risk = |group: &Group| {
-        group.state.keep == Retention::Window
-            && !group.state.takes_checkpoints
-            && group.kept_index() < group.entries.end
+/// The policy that a restore gives a group; `None` to leave it to the cluster's config.
+///
+/// An archive does not show whether a window was chosen or was a node's default, so only the caller can ask for one.
+pub(crate) fn restored_policy(group: &Group, request: &RestoreOptions) -> Option<Retention> {
+    match group.state.keep {
+        Retention::Window if request.window => Some(Retention::Window),
+        Retention::Window if group.state.has_machine => None,
+        _ => Some(Retention::UntilTrimmed),
+    }
+}
+
+fn window_warning(groups: &BTreeMap<GroupId, Group>, request: &RestoreOptions) -> Option<String> {
+    let had_window = |group: &Group| group.state.keep == Retention::Window && !group.state.has_machine;
+    let text = if request.window {
+        "groups with a window keep only the newest restored entries that fit the cluster's retain_mib"
+    } else {
+        "groups that had a window now keep all entries until they are trimmed: `synod group keep` changes that"
     };
-    let text = "groups with a window keep only the newest restored entries that fit the cluster's retain_mib: to get \
-                all, raise it before the restore, or use `synod tail --archive`";
-    groups.values().any(is_at_risk).then(|| text.into())
+    groups.values().any(had_window).then(|| text.into())
 }
 
 fn doubt(point: Time, complete: Option<Time>) -> String {

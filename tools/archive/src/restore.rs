@@ -46,6 +46,9 @@ pub struct RestoreOptions {
     pub copies: Option<usize>,
     /// Restores one group under this id.
     pub into: Option<GroupId>,
+    /// Gives a group that had a window one again, although that may delete restored entries. By default, the group
+    /// keeps them until they are trimmed.
+    pub window: bool,
 }
 
 /// The progress of [`Archive::restore`].

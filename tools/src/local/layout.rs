@@ -99,7 +99,6 @@ fn create(dir: &Path, wanted: &ClusterFlags) -> Result<Cluster, ToolError> {
         let mut config = Config::new(id, node, format!("node-{node}"), members.clone());
         (config.groups, config.shards) = (groups, wanted.shards.unwrap_or(super::SHARDS));
         // A trial cluster should not silently delete appended entries.
-        config.keep = Retention::UntilTrimmed;
         config.tls = tls(Principal::Node(node));
         config.metrics = Some(MetricsConfig::new(for_metrics[node as usize - 1].address));
         config

@@ -199,13 +199,14 @@ fn settings() -> [Table; 4] {
 }
 
 /// The row's name, and the names of its latency and throughput in the figures of `synod-bench upkeep calls`.
-const CALLS: [(&str, &str, Option<&str>); 14] = [
+const CALLS: [(&str, &str, Option<&str>); 15] = [
     ("`submit`", "submit_p50_ms", Some("submit_per_second")),
     ("`submit` at a follower", "submit_at_follower_p50_ms", Some("submit_at_follower_per_second")),
     ("`submit_once`", "submit_once_p50_ms", Some("submit_once_per_second")),
     ("`propose`", "propose_p50_ms", Some("propose_per_second")),
     ("`AsyncClient::submit`, over TCP", "async_submit_p50_ms", Some("async_submit_per_second")),
     ("`query`", "query_p50_ms", Some("query_per_second")),
+    ("`query` with a lease", "query_with_lease_p50_ms", Some("query_with_lease_per_second")),
     ("`query` at a follower", "query_at_follower_p50_ms", Some("query_at_follower_per_second")),
     ("`query_bytes`", "query_bytes_p50_ms", Some("query_bytes_per_second")),
     ("`read_index`", "read_index_p50_ms", Some("read_index_per_second")),

@@ -51,7 +51,7 @@ impl Client {
     pub fn set_retention_of(&mut self, made: MadeGroupV1, keep: Retention) -> Result<(), ClientError> {
         let MadeGroupV1 { group, uid, .. } = made;
         self.begin_call(self.timeout).retry(|_| {
-            let request = AdminRequest::Keep { uid, keep };
+            let request = AdminRequest::Keep { uid, keep: keep.resolve(false) };
             let last =
                 match self.leader(group).and_then(|(leader, _)| self.admin(leader, group, request, RESPONSE_TIMEOUT)) {
                     Ok(AdminReply::Done) => return Ok(()),

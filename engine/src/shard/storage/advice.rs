@@ -115,6 +115,7 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
     let trim = format!("run `synod trim --node {node} --group {id} --before INDEX` with an index up to {end}");
     // A pin forbids the trim.
     let pin = group.pinned_below(end);
+    let reader = group.cursors().filter(|(_, index)| *index < end).min_by_key(|(_, index)| *index);
     let is_unarchived = blocker == TrimBlocker::Retention && group.unarchived_index().is_some_and(|index| index < end);
     let blocker = if is_unarchived { TrimBlocker::Archive } else { blocker };
     match blocker {
@@ -127,6 +128,10 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
         TrimBlocker::StateMachine => {
             "its state machine exists only in the log: make it take checkpoints or report a durable index".into()
         }
+        TrimBlocker::Reader | TrimBlocker::Retention if let Some((name, index)) = reader => format!(
+            "its reader {name:?} needs the entries from index {index} on: let it read them, or run `synod reader drop \
+             --group {id} {name:?}`. Then {trim}"
+        ),
         TrimBlocker::Reader | TrimBlocker::Retention if pin.is_some() => {
             format!("a reader has pinned it, or trimming is paused ({})", pin.unwrap_or_default())
         }
@@ -136,7 +141,8 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
         }
         TrimBlocker::Retention => format!("it keeps its entries until they are trimmed: {trim}"),
         TrimBlocker::Archive => {
-            "its entries are not archived yet: check `synod archive run`, run it with `--when-stalled gap`, end the archive with `synod archive release`"
+            "its entries are not in the cluster's archive yet: check `synod archive run`, run it with `--when-stalled \
+             gap`, end the archive with `synod archive release`"
                 .into()
         }
     }

@@ -76,7 +76,7 @@ pub(super) struct BlockingGroup {
 impl Group {
     /// The group's own retention policy, or else the default. An exclusive writer truncates its log itself.
     pub(crate) fn keep(&self, cx: &Context) -> Retention {
-        self.apply.retention(cx.config.keep)
+        self.apply.retention(cx.config.keep.resolve(self.has_machine()))
     }
 
     /// The entries before this index are trimmed or truncated, so no retention policy covers them.
@@ -479,7 +479,7 @@ impl Storage {
         let newer_slots = group.apply.slot.0 - up_to.slot.0;
         match retention_policy(group, cx) {
             None => false,
-            Some(Retention::UntilTrimmed) => true,
+            Some(Retention::UntilTrimmed | Retention::Auto) => true,
             Some(Retention::Window) => newer_bytes < window.bytes && newer_slots < window.slots,
         }
     }

@@ -195,7 +195,7 @@ impl Storage {
         let mut others = 0;
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
-                Some(Retention::UntilTrimmed) => kept += self.untrimmed_bytes(group),
+                Some(Retention::UntilTrimmed | Retention::Auto) => kept += self.untrimmed_bytes(group),
                 Some(Retention::Window) | None => others += 1,
             }
         }

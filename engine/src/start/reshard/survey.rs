@@ -201,7 +201,8 @@ impl<'a> Survey<'a> {
         let mut before = vec![0; self.old.shard_map.shards as usize];
         let mut after = vec![0; config.shards];
         for (uid, (from, bytes)) in &self.value_bytes {
-            let policy = self.recoverer.group(*uid).map(|group| group.apply.retention(config.keep));
+            // No state machine is open yet, so none is known to free its log.
+            let policy = self.recoverer.group(*uid).map(|group| group.apply.retention(config.keep.resolve(false)));
             let is_kept = policy == Some(Retention::UntilTrimmed) && !self.checkpointed.contains(uid);
             if let Some(to) = shards.get(uid)
                 && is_kept

@@ -91,11 +91,16 @@ impl<'a> Target<'a> {
         }
     }
 
+    fn policy_of(&self, id: GroupId) -> Option<Retention> {
+        crate::plan::restored_policy(&self.plan.groups[&id], self.options)
+    }
+
     /// Creates the missing groups, and sets the retention policies.
     async fn prepare(&self, ids: &[GroupId], states: &BTreeMap<GroupId, Option<GroupState>>) -> Result<()> {
-        let mut settings = Vec::from_iter(ids.iter().map(|id| {
-            (self.id_in_cluster(*id), states[id].as_ref().map(|state| state.keep), self.plan.groups[id].state.keep)
-        }));
+        let mut settings = Vec::from_iter(
+            ids.iter()
+                .map(|id| (self.id_in_cluster(*id), states[id].as_ref().map(|state| state.keep), self.policy_of(*id))),
+        );
         settings.sort_by_key(|(_, found, _)| found.is_some());
         let mut admin = self.cluster.client();
         let copies = self.options.copies;
@@ -107,8 +112,10 @@ impl<'a> Target<'a> {
                     (None, Some(copies)) => admin.create_group_on(id, 0, &Replicas::Copies(copies)).map(drop),
                 };
                 // If the group exists after all, the next attempt checks it.
-                let kept =
-                    created.and_then(|()| if found == Some(keep) { Ok(()) } else { admin.set_retention(id, keep) });
+                let kept = created.and_then(|()| match keep {
+                    Some(keep) if found != Some(keep) => admin.set_retention(id, keep),
+                    _ => Ok(()),
+                });
                 kept.map_err(|error| Error::from(error).in_group(id))?;
             }
             Ok(())
@@ -119,7 +126,7 @@ impl<'a> Target<'a> {
     /// Only a group that exists has a known room. So a refusal drops the groups that were just created.
     async fn check_room(&self, ids: &[GroupId], states: &BTreeMap<GroupId, Option<GroupState>>) -> Result<()> {
         let mut needed = BTreeMap::new();
-        for id in ids.iter().filter(|id| self.plan.groups[id].state.keep == Retention::UntilTrimmed) {
+        for id in ids.iter().filter(|id| self.policy_of(**id) == Some(Retention::UntilTrimmed)) {
             let size = self.sizes.get(id).copied().unwrap_or_default();
             // The nodes may compress too. A doubt must not prevent a recovery, but a copy must not endanger its
             // original.

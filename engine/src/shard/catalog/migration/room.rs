@@ -20,7 +20,7 @@ const RESERVATION_NS: u64 = 5_000_000_000;
 /// The bytes that a group would occupy in the target's WAL permanently.
 pub(super) fn needed_bytes(group: &Group, cx: &Context, storage: &Storage) -> u64 {
     match retention_policy(group, cx) {
-        Some(Retention::UntilTrimmed) => storage.untrimmed_bytes(group),
+        Some(Retention::UntilTrimmed | Retention::Auto) => storage.untrimmed_bytes(group),
         Some(Retention::Window) | None => 0,
     }
 }
