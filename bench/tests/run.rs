@@ -235,8 +235,9 @@ fn cleanup_drops_the_groups_of_a_killed_run() {
 
 #[test]
 fn entries_that_were_trimmed_unread_are_not_called_verified() {
-    let cluster =
-        Cluster::start(false, |config| (config.retain_mib, config.wal_mib_max, config.witnesses) = (8, 256, vec![3]));
+    let cluster = Cluster::start(false, |config| {
+        (config.keep, config.retain_mib, config.wal_mib_max, config.witnesses) = (Retention::Window, 8, 256, vec![3])
+    });
     // A slow host may need longer to overflow the window.
     for seconds in [1, 4, 16, 64] {
         let text = ends_with(

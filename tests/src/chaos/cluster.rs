@@ -46,7 +46,7 @@ pub(super) fn default_configs(dir: &Path) -> Vec<Config> {
         // No CPU pinning: on a two-core host all three nodes would pin their shards to the same CPUs.
         (config.shards, config.pin) = (2, Some(false));
         (config.segment_mib, config.spare_segments, config.cache_mib) = (8, 1, 16);
-        (config.retain_mib, config.wal_mib_max) = (4096, 8192);
+        (config.keep, config.retain_mib, config.wal_mib_max) = (synod::config::Retention::Window, 4096, 8192);
         config
     };
     (1..=NODES).map(config).collect()

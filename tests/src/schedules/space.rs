@@ -192,6 +192,26 @@ fn a_full_follower_keeps_room_to_drop_a_group_and_to_start() {
     }
 }
 
+fn by_default_only_a_trim_or_a_state_machine_frees_entries() {
+    for machines in [None, Some(crate::sim::machine::Kind::WithoutCheckpoints)] {
+        let setup = Setup { nodes: 1, segment_bytes: SEGMENT_BYTES, machines, ..Setup::default() };
+        let configure = |config: &mut Config| {
+            (config.keep, config.retain_mib, config.wal_mib_max) = (Retention::default(), 0, 2);
+        };
+        let mut world = Shards::new(setup).configured(configure).led();
+        if machines.is_none() {
+            assert!(fill(&mut world, 1, Overload::Log) > 100);
+            assert_eq!(world.info(0).first_index, 1);
+            continue;
+        }
+        for _ in 0..500 {
+            append_patiently(&mut world, 1).unwrap();
+            world.sync_machine(1, 0);
+        }
+        assert!(world.info(0).first_index > 1);
+    }
+}
+
 fn a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment() {
     let mut world = with_small_disks(&[2]);
     world.nodes[2].prepare_ms = 30;
@@ -386,6 +406,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     half_of_a_large_entry_keeps_no_segment_in_an_idle_group shows HalfEntriesStay,
     summaries_larger_than_a_segment_take_a_bounded_share shows SummariesFillTheLog,
     sessions_are_refused_before_they_fill_the_log,
+    by_default_only_a_trim_or_a_state_machine_frees_entries shows TheDefaultIsAWindow,
     a_log_that_cannot_shrink_is_not_copied_again_and_again,
     a_full_log_compacts_many_segments_between_two_maintenance_ticks shows CompactionWaitsForTicks,
     a_full_group_leaves_room_for_a_window,

@@ -79,7 +79,10 @@ async fn handles_and_clients_report_closed_logs_and_outages_alike() {
 
 #[tokio::test]
 async fn handles_and_clients_report_a_full_log_alike() {
-    let cluster = Cluster::start(1, |config| (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 40));
+    let cluster = Cluster::start(1, |config| {
+        (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max) =
+            (synod::config::Retention::Window, 4, 4, 40)
+    });
     let (node, file, entry) = (cluster.leader(1), cluster.configs[0].cluster(), vec![7; 256 << 10]);
     let (mut blocking, client) = (Client::new(file.clone()), AsyncClient::new(file).unwrap());
     let (session, timeout) = (blocking.open_session(1).unwrap(), Duration::from_secs(3));

@@ -10,7 +10,8 @@ use synod_sim::{Cluster, PATIENCE, wait_until};
 #[test]
 fn listeners_hear_of_peers_and_checkpoints() {
     let mut cluster = Cluster::start(3, |config| {
-        (config.segment_mib, config.retain_mib, config.wal_mib_max, config.cache_mib) = (4, 4, 40, 4);
+        (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max, config.cache_mib) =
+            (synod::config::Retention::Window, 4, 4, 40, 4);
         config.preferred_leader = Some(1);
     });
     let sums = Sums::default();

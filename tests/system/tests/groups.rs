@@ -310,7 +310,8 @@ fn a_node_that_was_away_follows() {
 #[test]
 fn a_dropped_group_keeps_no_log() {
     let cluster = Cluster::start(3, |c| {
-        (c.groups, c.segment_mib, c.retain_mib, c.wal_mib_max) = (1, 4, 4, 64);
+        (c.keep, c.groups, c.segment_mib, c.retain_mib, c.wal_mib_max) =
+            (synod::config::Retention::Window, 1, 4, 4, 64);
     });
     create(&cluster.handles(), 5).unwrap();
     let leader = cluster.leader(5);

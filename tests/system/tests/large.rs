@@ -111,7 +111,8 @@ impl Summing {
     /// Memory for only a few parts, so that entries are put together from the log.
     fn start() -> Self {
         let cluster = Cluster::start(3, |config| {
-            (config.segment_mib, config.retain_mib, config.wal_mib_max, config.cache_mib) = (4, 4, 64, 2);
+            (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max, config.cache_mib) =
+                (synod::config::Retention::Window, 4, 4, 64, 2);
         });
         let mut this = Self { cluster, sums: Sums::default(), expected: (0, 0) };
         (1..=3).for_each(|node| this.cluster.stop_node(node));

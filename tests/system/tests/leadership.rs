@@ -58,7 +58,7 @@ fn every_node_reads_what_was_acknowledged_before() {
 
 #[test]
 fn a_leader_holds_a_lease_once_it_is_read() {
-    let cluster = Cluster::start(3, |_| {});
+    let cluster = Cluster::start(3, |config| config.quorum_reads = false);
     cluster.commit(1, 1, 1, &Entries::one(b"entry").unwrap());
     let leader = cluster.leader(1);
     for _ in 0..200 {

@@ -22,6 +22,7 @@ const ENTRY_BYTES: usize = 64 << 10;
 fn small(config: &mut Config) {
     config.segment_mib = 4;
     config.retain_mib = 4;
+    config.keep = synod::config::Retention::Window;
     config.wal_mib_max = 40;
     config.cache_mib = 4;
     config.spare_segments = 2;

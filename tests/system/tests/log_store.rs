@@ -41,7 +41,9 @@ fn check(cluster: &Cluster, nodes: &[u64], count: u64) {
 /// back.
 #[test]
 fn logs_in_memory_outlive_their_nodes() {
-    let mut cluster = Cluster::prepare(3, |c| (c.segment_mib, c.retain_mib, c.cache_mib) = (4, 32, 1));
+    let mut cluster = Cluster::prepare(3, |c| {
+        (c.keep, c.segment_mib, c.retain_mib, c.cache_mib) = (synod::config::Retention::Window, 4, 32, 1)
+    });
     let stores: Vec<Arc<MemoryLogs>> = (0..3).map(|_| Arc::default()).collect();
     let mut fatal: Vec<_> = (1..=3).map(|node| start(&mut cluster, node, stores[node as usize - 1].clone())).collect();
     commit(&cluster, 1, 300);

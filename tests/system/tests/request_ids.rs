@@ -15,7 +15,8 @@ fn start(nodes: usize) -> Cluster {
     Cluster::start(nodes, |config| {
         config.preferred_leader = Some(1);
         (config.groups, config.shards, config.pin) = (3, 2, Some(false));
-        (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 256);
+        (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max) =
+            (synod::config::Retention::Window, 4, 4, 256);
         config.request_id_seconds = 3600;
     })
 }

@@ -303,7 +303,8 @@ fn the_number_of_groups_stays_what_the_cluster_began_with() {
 fn checkpoints_and_trimmed_logs_come_along() {
     let small = |c: &mut Config| {
         (c.groups, c.shards, c.pin) = (2, 2, Some(false));
-        (c.segment_mib, c.retain_mib, c.wal_mib_max, c.cache_mib) = (4, 4, 40, 4);
+        (c.keep, c.segment_mib, c.retain_mib, c.wal_mib_max, c.cache_mib) =
+            (synod::config::Retention::Window, 4, 4, 40, 4);
     };
     let mut cluster = Cluster::start(3, small);
     let sums = Sums::default();

@@ -101,6 +101,7 @@ tests! {
     one_shard_of_a_node_does_not_stand_for_another,
     summaries_larger_than_a_segment_take_a_bounded_share,
     sessions_are_refused_before_they_fill_the_log,
+    by_default_only_a_trim_or_a_state_machine_frees_entries,
     a_log_that_cannot_shrink_is_not_copied_again_and_again,
     a_full_log_compacts_many_segments_between_two_maintenance_ticks,
     a_full_group_leaves_room_for_a_window,

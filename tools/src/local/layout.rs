@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
-use synod::config::{Cluster, ClusterConfig, Member, MetricsConfig, Retention, TlsConfig, new_cluster_id};
+use synod::config::{Cluster, ClusterConfig, Member, MetricsConfig, TlsConfig, new_cluster_id};
 use synod::tls::{Access, Principal};
 use synod::{Config, Node, NodeId};
 

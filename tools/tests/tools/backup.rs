@@ -451,7 +451,7 @@ fn numbered(count: u32) -> Vec<u8> {
 /// One node with 4 MiB of window retention and a 40 MiB WAL limit.
 fn small_window(groups: u64) -> TestCluster {
     TestCluster::start_with(1, groups, 1, |config| {
-        (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 40)
+        (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max) = (Retention::Window, 4, 4, 40)
     })
 }
 
@@ -462,7 +462,9 @@ fn log_of(cluster: &TestCluster, group: GroupId) -> LogInfo {
 #[test]
 fn an_import_keeps_all_that_it_brings_or_fails_before_it_begins() {
     let (from, dir) = (TestCluster::start(1, 1, 1), temporary());
-    let to = TestCluster::start_with(1, 2, 1, |config| (config.segment_mib, config.retain_mib) = (4, 4));
+    let to = TestCluster::start_with(1, 2, 1, |config| {
+        (config.keep, config.segment_mib, config.retain_mib) = (Retention::Window, 4, 4)
+    });
     let (lines, file) = (numbered(14_000), dir.path().join("all.export"));
     from.append_all(1, &lines).success();
     export(&from, 1, &["--out", arg(&file)]).success();
@@ -481,7 +483,7 @@ fn an_import_keeps_all_that_it_brings_or_fails_before_it_begins() {
     to.check_tails(3, &lines);
 
     let small = TestCluster::start_with(1, 1, 1, |config| {
-        (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 20);
+        (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max) = (Retention::Window, 4, 4, 20);
     });
     import(&small, 1, &file).check_failure(&["needs 14 MiB", "log of node 1", "nothing was appended", "wal_mib_max"]);
     let untouched = log_of(&small, 1);
@@ -508,7 +510,9 @@ fn an_import_fails_if_its_group_is_made_a_window_and_loses_entries() {
 
 #[test]
 fn the_trimmed_log_of_a_state_machine_is_no_backup() {
-    let cluster = TestCluster::prepare(1, 1, 1, |config| (config.segment_mib, config.retain_mib) = (4, 4));
+    let cluster = TestCluster::prepare(1, 1, 1, |config| {
+        (config.keep, config.segment_mib, config.retain_mib) = (Retention::Window, 4, 4)
+    });
     let (address, dir) = (free_addresses(1)[0], temporary());
     let client = format!("--client=1={address}");
     let _node = Running::start(&["kv", "serve", &client, "--config", arg(&cluster.config_file(1))]);

@@ -61,7 +61,8 @@ fn starts_cost_a_log_nothing() {
 #[test]
 fn a_quiet_group_keeps_its_lines_beside_a_busy_one() {
     let mut cluster = TestCluster::start_with(1, 2, 1, |config| {
-        (config.retain_mib, config.wal_mib_max) = (2 * config.segment_mib, 16 * config.segment_mib);
+        (config.keep, config.retain_mib, config.wal_mib_max) =
+            (Retention::Window, 2 * config.segment_mib, 16 * config.segment_mib);
     });
     let few = input(1, 10);
     cluster.append_all(1, &few).success();
@@ -360,7 +361,9 @@ fn a_group_that_leaves_a_full_node_frees_its_disk() {
 
 #[test]
 fn summaries_may_be_larger_than_a_segment() {
-    let mut cluster = TestCluster::prepare(1, 16_000, 1, |config| (config.segment_mib, config.retain_mib) = (4, 4));
+    let mut cluster = TestCluster::prepare(1, 16_000, 1, |config| {
+        (config.keep, config.segment_mib, config.retain_mib) = (Retention::Window, 4, 4)
+    });
     let file = cluster.config_file(1);
     let config = fs::read_to_string(&file).unwrap();
     fs::write(&file, config.replace("wal_mib_max = 4096", "wal_mib_max = 20")).unwrap();

@@ -88,7 +88,7 @@ fn a_reader_that_comes_back_has_every_line() {
 
 /// A node whose log is trimmed as soon as possible.
 fn small_logs(config: &mut Config) {
-    (config.segment_mib, config.retain_mib, config.spare_segments) = (4, 4, 0);
+    (config.keep, config.segment_mib, config.retain_mib, config.spare_segments) = (Retention::Window, 4, 4, 0);
     config.wal_mib_max = 256;
 }
 
@@ -210,8 +210,8 @@ fn a_program_that_embeds_a_node_has_readers_too() {
     for entry in [b"one", b"two"] {
         log.propose(1, entry).wait().unwrap();
     }
-    assert_eq!(log.log(1).unwrap().unwrap().keep, Some(Retention::Window));
-    log.set_retention(1, Retention::UntilTrimmed).wait().unwrap();
+    assert_eq!(log.log(1).unwrap().unwrap().keep, Some(Retention::UntilTrimmed));
+    log.set_retention(1, Retention::Auto).wait().unwrap();
     assert_eq!(
         log.set_retention(synod::admin::catalog_group(0), Retention::Window).wait(),
         Err(Rejection::UnknownGroup.into())
@@ -360,14 +360,14 @@ fn every_node_knows_how_long_a_group_keeps_its_log() {
         rows.map(|line| line.split_whitespace().last().unwrap().to_owned()).collect::<Vec<_>>()
     };
     let wait_kept = |group, keep: &str| wait_for(keep, || (kept(group) == [keep; 3]).then_some(()));
-    wait_kept("1", "window");
-    for keep in ["until_trimmed", "window", "until_trimmed"] {
+    wait_kept("1", "until_trimmed");
+    for keep in ["window", "until_trimmed", "window"] {
         let told = text(run(&args(&cluster, "group keep", &format!("--group 1 {keep}"))));
         assert_eq!(told, format!("the log of group 1 keeps entries: {keep}\n"));
         wait_kept("1", keep);
     }
     let others = wait_for("the other group in the status", || Some(kept("2")).filter(|rows| rows.len() == 3));
-    assert_eq!(others, ["window"; 3], "the others keep theirs as before");
+    assert_eq!(others, ["until_trimmed"; 3], "the others keep theirs as before");
     let made = text(run(&args(&cluster, "group create", "--group 7 --keep until_trimmed")));
     assert!(made.starts_with("group 7, uid ") && made.ends_with("keeps entries: until_trimmed\n"), "{made}");
     wait_kept("7", "until_trimmed");

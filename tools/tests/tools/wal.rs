@@ -54,7 +54,9 @@ fn a_log_is_shown_by_group_and_slot_and_damage_is_found() {
 
 #[test]
 fn a_log_that_is_being_written_and_trimmed_is_not_taken_for_damaged() {
-    let cluster = TestCluster::start_with(1, 1, 1, |config| (config.segment_mib, config.retain_mib) = (4, 8));
+    let cluster = TestCluster::start_with(1, 1, 1, |config| {
+        (config.keep, config.segment_mib, config.retain_mib) = (synod::config::Retention::Window, 4, 8)
+    });
     let (mut client, stops) = (cluster.client(), AtomicBool::new(false));
     let (session, entries) = (client.open_session(1).unwrap(), Entries::one(&[7; 50_000]).unwrap());
     let runs = std::thread::scope(|scope| {

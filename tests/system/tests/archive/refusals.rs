@@ -67,7 +67,8 @@ fn a_restore_beside_an_archiver_may_be_longer_than_the_wal_and_leaves_no_gap() {
     let (new, second) = (Cluster::start(1, small_wal), TestArchive::default());
     let archiver = second.start(&new.configs[0], |_| ());
     archiver.catch_up();
-    first.restore(&new.configs[0], |_| ()).unwrap();
+    check_error(first.restore(&new.configs[0], |_| ()), ErrorKind::Refused, "wal_mib_max");
+    first.restore(&new.configs[0], |options| options.window = true).unwrap();
     archiver.catch_up();
     let contents = second.runtime.block_on(second.archive.list()).unwrap();
     assert!(contents.gaps.is_empty() && contents.groups[0].indexes.end == 71, "{contents:?}");
@@ -191,7 +192,10 @@ fn a_half_restored_group_is_not_restored_as_empty() {
     submit(&old, 9, b"a");
     let rest = plan().unwrap();
     assert!(rest.groups.iter().all(|group| group.group != 1), "{rest:?}");
-    assert!(["half-restored", "retain_mib"].iter().all(|text| rest.warnings.concat().contains(text)), "{rest:?}");
+    assert!(
+        ["half-restored", "until they are trimmed"].iter().all(|text| rest.warnings.concat().contains(text)),
+        "{rest:?}"
+    );
     runtime.block_on(restore.open(Opening { next_index: 1, writer_epoch: 0, is_sealed: false }, &[])).unwrap();
     assert_eq!(plan().unwrap().groups[0].group, 1);
 }

@@ -36,7 +36,8 @@ fn check_node(client: &mut Client, node: NodeId, needed: &BTreeMap<GroupId, u64>
         if *total > room {
             return Err(Error::refused(format_args!(
                 "the restore needs {} MiB in a WAL of node {node}, which has room for {} MiB; nothing was restored; \
-                 raise `wal_mib_max`, trim other groups, or restore into another cluster",
+                 raise `wal_mib_max`, trim other groups, or restore into another cluster; a group that had a window fits \
+                 with --window",
                 total.div_ceil(1 << 20),
                 room >> 20
             )));
