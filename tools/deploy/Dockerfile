@@ -9,7 +9,9 @@ RUN CARGO_PROFILE_RELEASE_DEBUG=0 CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo bu
 FROM debian:trixie-slim
 # curl for health checks; the certificates for `synod kv copy` from a hosted Redis.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
-RUN useradd --uid 10001 synod && install -d -o synod /var/lib/synod
+# A new volume takes the owner and the mode of its mount point.
+RUN useradd --uid 10001 synod && install -d -o synod -m 700 /var/lib/synod \
+    /var/lib/synod-secrets/ca /var/lib/synod-secrets/nodes /var/lib/synod-secrets/client
 COPY --from=build /source/target/release/synod /usr/local/bin/
 USER 10001
 VOLUME /var/lib/synod

@@ -1,4 +1,6 @@
-//! `synod certs`: development certificates.
+//! `synod certs`: certificates from a CA in a directory.
+
+mod deploy;
 
 use std::path::{Path, PathBuf};
 
@@ -13,8 +15,9 @@ const EXAMPLES: &str = "\
 Examples:
   synod certs dev --cluster cluster.toml --dir certs          # only if missing
   synod certs dev --cluster cluster.toml --dir certs --renew  # reissue all
+  synod certs deploy --dir secrets         # for nodes that `synod start` runs
 
-Creates a CA, and a certificate and key for each node and each client role (read, write, admin). The certificates are \
+`dev` creates a CA, and a certificate and key for each node and each client role (read, write, admin). The certificates are \
 valid for a year. Anyone with ca.key can issue more, so keep that file off the nodes.
 
 Add to the end of node-1.toml:
@@ -49,15 +52,22 @@ enum Action {
         #[arg(long)]
         renew: bool,
     },
+    Deploy(deploy::Args),
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    let Action::Dev { cluster: file, dir, renew } = &args.action;
+    match &args.action {
+        Action::Dev { cluster, dir, renew } => dev(cluster.as_deref(), dir, *renew),
+        Action::Deploy(args) => deploy::run(args),
+    }
+}
+
+fn dev(file: Option<&Path>, dir: &Path, renew: bool) -> Result<(), ToolError> {
     let cluster = match file {
         Some(file) => Cluster::read(file).map_err(|error| ToolError::in_file(file, error))?,
         None => ClusterConfig::from_env().map_err(ToolError::Config)?.cluster,
     };
-    let issued = issue(dir, &cluster, *renew)?;
+    let issued = issue(dir, &cluster, renew)?;
     issued
         .iter()
         .for_each(|issued| say(format_args!("{} is for {issued}\n", DevAuthority::file(dir, *issued).display())));
@@ -69,10 +79,13 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 
 /// Issues the missing certificates, or all of them with `renew`, and returns their principals.
 pub(crate) fn issue(dir: &Path, cluster: &Cluster, renew: bool) -> Result<Vec<Principal>, ToolError> {
-    let failed = |error: TlsError| ToolError::Failed(error.to_string());
-    let (ca, id) = (DevAuthority::open(dir).map_err(failed)?, cluster.id().expect("it was checked"));
+    let (ca, id) = (DevAuthority::open(dir).map_err(tls_error)?, cluster.id().expect("it was checked"));
     let nodes = cluster.members.iter().map(|member| Principal::Node(member.node));
     let all = nodes.chain(Access::ALL.iter().copied().map(Principal::Client));
     let is_there = |who| ["pem", "key"].iter().all(|end| DevAuthority::file(dir, who).with_extension(end).exists());
-    all.filter(|who| renew || !is_there(*who)).map(|who| ca.issue(id, who).map(|()| who).map_err(failed)).collect()
+    all.filter(|who| renew || !is_there(*who)).map(|who| ca.issue(id, who).map(|()| who).map_err(tls_error)).collect()
+}
+
+fn tls_error(error: TlsError) -> ToolError {
+    ToolError::Failed(error.to_string())
 }

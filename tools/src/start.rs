@@ -15,11 +15,11 @@ use crate::terminal::say;
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 const EXAMPLES: &str = "\
-Run this on each of the hosts db-0, db-1 and db-2, at every start:
+Copy the directory `nodes` of `synod certs deploy` to the hosts db-0, db-1 and db-2. Run this on each, at every start:
   export SYNOD_CLUSTER=8f14e45fceea167a5a36dedd4bea2543  # openssl rand -hex 16
   export SYNOD_MEMBERS=1=db-0:7000,2=db-1:7000,3=db-2:7000
   export SYNOD_DIR=/var/lib/synod SYNOD_LISTEN=0.0.0.0:7000
-  export SYNOD_ALLOW_PLAINTEXT=true SYNOD_KEEP=until_trimmed
+  export SYNOD_TLS_DIR=/etc/synod/nodes SYNOD_KEEP=until_trimmed
   synod start
 
 Each config key has a variable: `retain_mib` is SYNOD_RETAIN_MIB, and `ca` in [tls] is SYNOD_TLS_CA. Without \

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
 use toml::{Table, Value};
@@ -12,6 +12,8 @@ use super::{ClusterConfig, Config, ConfigError, Member, MetricsConfig, TlsConfig
 use crate::api::outcome::NodeId;
 
 const PREFIX: &str = "SYNOD_";
+/// The only variable that is no key.
+const TLS_DIR: &str = "SYNOD_TLS_DIR";
 const PATH_KEYS: [&str; 7] = ["dir", "wal_dirs", "checkpoint_dir", "certificate", "key", "ca", "revoked"];
 
 impl Config {
@@ -19,7 +21,8 @@ impl Config {
     ///
     /// `retain_mib` is `SYNOD_RETAIN_MIB`, and `listen` in `[metrics]` is `SYNOD_METRICS_LISTEN`. Lists are
     /// comma-separated: `SYNOD_MEMBERS=1=db-0:7000,2=db-1:7000`. `node` defaults to the member whose address has this
-    /// host's name, or else to the host name's trailing ordinal plus one.
+    /// host's name, or else to the host name's trailing ordinal plus one. `SYNOD_TLS_DIR` is a directory with the files
+    /// of `[tls]` that no other setting names: `node-N.pem`, `node-N.key`, `ca.pem` and `revoked`.
     ///
     /// # Errors
     /// As for [`Config::read`], or if a variable is unknown or contradicts the file.
@@ -40,13 +43,16 @@ impl Config {
 }
 
 impl ClusterConfig {
-    /// A client's config from the variables of [`Config::from_env`]. It needs `SYNOD_CLUSTER` and `SYNOD_MEMBERS`.
+    /// A client's config from the variables of [`Config::from_env`]. It needs `SYNOD_CLUSTER` and `SYNOD_MEMBERS`. From
+    /// `SYNOD_TLS_DIR`, it takes `client.pem`, `client.key` and `ca.pem`.
     ///
     /// # Errors
     /// If a variable is missing, unknown or invalid.
     pub fn from_env() -> Result<Self, ConfigError> {
         let mut settings = Settings::default();
-        settings.add_variables(std::env::vars_os())?;
+        if let Some(dir) = settings.add_variables(std::env::vars_os())? {
+            settings.add_tls_dir(&dir, "client");
+        }
         let config = settings.into_config(&["cluster", "members"], variable)?;
         Self::new(config.cluster(), config.tls).validated()
     }
@@ -68,12 +74,19 @@ fn node_config(
 ) -> Result<Config, ConfigError> {
     let mut settings = Settings::default();
     file.map_or(Ok(()), |file| settings.add_file(file))?;
-    settings.add_variables(variables)?;
-    let has_node = settings.0.contains_key("node");
-    let mut config = settings.into_config(&["cluster", "members", "dir"], variable)?;
-    if !has_node {
-        config.node = node_of(host, &config.members).map_err(ConfigError::Invalid)?;
+    let tls_dir = settings.add_variables(variables)?;
+    let required = ["cluster", "members", "dir"];
+    settings.require(&required, variable)?;
+    let given = assemble(settings.0.clone()).map_err(ConfigError::Invalid)?;
+    let node = match settings.0.contains_key("node") {
+        true => given.node,
+        false => node_of(host, &given.members).map_err(ConfigError::Invalid)?,
+    };
+    if let Some(dir) = tls_dir {
+        settings.add_tls_dir(&dir, &format!("node-{node}"));
+        settings.add_path("tls.revoked", &dir.join("revoked"));
     }
+    let config = Config { node, ..settings.into_config(&required, variable)? };
     config.validate()?;
     Ok(config)
 }
@@ -146,19 +159,30 @@ impl Settings {
         Ok(())
     }
 
-    fn add_variables(&mut self, variables: impl Iterator<Item = (OsString, OsString)>) -> Result<(), ConfigError> {
+    /// Returns the value of [`TLS_DIR`].
+    fn add_variables(
+        &mut self,
+        variables: impl Iterator<Item = (OsString, OsString)>,
+    ) -> Result<Option<PathBuf>, ConfigError> {
         let keys = all_keys();
+        let mut tls_dir = None;
         for (name, text) in variables {
             let name = name.to_string_lossy();
             let Some(suffix) = name.strip_prefix(PREFIX).filter(|suffix| !is_foreign(suffix)) else { continue };
             let invalid = |why| ConfigError::Invalid(format!("{name}: {why}"));
             let key = keys.iter().find(|key| variable(key) == name);
-            let key = key.ok_or_else(|| invalid(format!("unknown variable: {}", suggestion(suffix, variable))))?;
+            if key.is_none() && name != TLS_DIR {
+                return Err(invalid(format!("unknown variable: {}", suggestion(suffix, variable))));
+            }
             let text = text.to_str().ok_or_else(|| invalid("the value is not UTF-8".into()))?.trim();
             if text.is_empty() {
                 // Probably an unset template variable. A default, such as `keep = "window"`, could lose data.
                 return Err(invalid("the value is empty: set one, or remove the variable".into()));
             }
+            let Some(key) = key else {
+                tls_dir = Some(text.into());
+                continue;
+            };
             let value = parse(leaf(key), text).map_err(invalid)?;
             let meaning = alone(key, &value).map_err(invalid)?;
             if let Some(in_file) =
@@ -169,17 +193,32 @@ impl Settings {
                 )));
             }
         }
+        Ok(tls_dir)
+    }
+
+    fn add_tls_dir(&mut self, dir: &Path, holder: &str) {
+        self.add_path("tls.certificate", &dir.join(format!("{holder}.pem")));
+        self.add_path("tls.key", &dir.join(format!("{holder}.key")));
+        self.add_path("tls.ca", &dir.join("ca.pem"));
+    }
+
+    /// Sets a key, unless it has a value.
+    fn add_path(&mut self, key: &str, path: &Path) {
+        self.0.entry(key.into()).or_insert_with(|| path.display().to_string().into());
+    }
+
+    fn require(&self, keys: &[&str], spell: fn(&str) -> String) -> Result<(), ConfigError> {
+        let missing: Vec<_> = keys.iter().filter(|key| !self.0.contains_key(**key)).map(|key| spell(key)).collect();
+        if !missing.is_empty() {
+            return Err(ConfigError::Invalid(format!("set {}: see `synod help start`", missing.join(", "))));
+        }
         Ok(())
     }
 
     fn into_config(self, required: &[&str], spell: fn(&str) -> String) -> Result<Config, ConfigError> {
         let has_tls = self.0.keys().any(|key| key.starts_with("tls."));
         let of_tls: &[&str] = if has_tls { &["tls.certificate", "tls.key", "tls.ca"] } else { &[] };
-        let missing: Vec<_> =
-            required.iter().chain(of_tls).filter(|key| !self.0.contains_key(**key)).map(|key| spell(key)).collect();
-        if !missing.is_empty() {
-            return Err(ConfigError::Invalid(format!("set {}: see `synod help start`", missing.join(", "))));
-        }
+        self.require(&[required, of_tls].concat(), spell)?;
         assemble(self.0).map_err(ConfigError::Invalid)
     }
 }

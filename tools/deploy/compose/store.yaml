@@ -2,11 +2,10 @@
 #   docker compose -f tools/deploy/compose/store.yaml up --build --wait
 name: synod-kv
 
-x-node: &node
+x-common: &common
   # The first service builds it for all.
   image: localhost/synod:0.2.0
   pull_policy: never
-  command: [kv, start, "--listen=0.0.0.0:6379", --forward]
   environment:
     # Generate a new id for each cluster: openssl rand -hex 16
     SYNOD_CLUSTER: "c9f0f895fb98ab9159f51fd0297e236d"
@@ -15,8 +14,22 @@ x-node: &node
     SYNOD_GROUPS: "1"
     SYNOD_LISTEN: 0.0.0.0:7000
     SYNOD_METRICS_LISTEN: 0.0.0.0:9417
-    # Every container on this project's network can read and change all data.
-    SYNOD_ALLOW_PLAINTEXT: "true"
+    SYNOD_TLS_DIR: /var/lib/synod-secrets/nodes
+  user: "10001:10001"
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+x-node: &node
+  <<: *common
+  command:
+    - kv
+    - start
+    - --listen=0.0.0.0:6379
+    - --forward
+    - --users=/var/lib/synod-secrets/nodes/users
+    - --tls-certificate=/var/lib/synod-secrets/nodes/store.pem
+    - --tls-key=/var/lib/synod-secrets/nodes/store.key
   healthcheck:
     test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:9417/readyz"]
     interval: 2s
@@ -24,32 +37,42 @@ x-node: &node
   restart: unless-stopped
   # Allows time for leadership transfers at shutdown.
   stop_grace_period: 30s
-  user: "10001:10001"
-  read_only: true
-  cap_drop: [ALL]
-  security_opt: ["no-new-privileges:true"]
+  depends_on:
+    secrets: {condition: service_completed_successfully}
 
 services:
-  synod-kv-0:
-    <<: *node
+  # Creates the certificates and the password if they are missing, and exits. Only this service has the CA's key.
+  secrets:
+    <<: *common
     build:
       context: ../../..
       dockerfile: tools/deploy/Dockerfile
+    command: [certs, deploy, --dir=/var/lib/synod-secrets, --store]
+    network_mode: none
+    volumes:
+      - ca:/var/lib/synod-secrets/ca
+      - nodes:/var/lib/synod-secrets/nodes
+      - client:/var/lib/synod-secrets/client
+  synod-kv-0:
+    <<: *node
     hostname: synod-kv-0
-    volumes: ["data-0:/var/lib/synod"]
+    volumes: ["data-0:/var/lib/synod", "nodes:/var/lib/synod-secrets/nodes:ro"]
     ports: ["127.0.0.1:6379:6379", "127.0.0.1:9427:9417"]
   synod-kv-1:
     <<: *node
     hostname: synod-kv-1
-    volumes: ["data-1:/var/lib/synod"]
+    volumes: ["data-1:/var/lib/synod", "nodes:/var/lib/synod-secrets/nodes:ro"]
     ports: ["127.0.0.1:6380:6379", "127.0.0.1:9428:9417"]
   synod-kv-2:
     <<: *node
     hostname: synod-kv-2
-    volumes: ["data-2:/var/lib/synod"]
+    volumes: ["data-2:/var/lib/synod", "nodes:/var/lib/synod-secrets/nodes:ro"]
     ports: ["127.0.0.1:6381:6379", "127.0.0.1:9429:9417"]
 
 volumes:
+  ca:
+  nodes:
+  client:
   data-0:
   data-1:
   data-2:

@@ -1,4 +1,4 @@
-# Three nodes of the log. Set `image` and SYNOD_CLUSTER first: see docs/deployment.md.
+# Three nodes of the log. Set `image` and SYNOD_CLUSTER, apply, and run secrets.sh: see docs/deployment.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,6 +11,30 @@ spec:
   ports:
     - {name: log, port: 7000}
     - {name: metrics, port: 9417}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: synod
+spec:
+  podSelector:
+    matchLabels: {app: synod}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 7000}]
+      from:
+        - podSelector:
+            matchLabels: {app: synod}
+    # Applications in this namespace. For those in another, add a namespaceSelector beside the podSelector.
+    - ports: [{port: 7000}]
+      from:
+        - podSelector:
+            matchLabels: {synod-client: "true"}
+    # Prometheus. The kubelet's probes need no rule.
+    - ports: [{port: 9417}]
+      from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -69,8 +93,7 @@ spec:
             - {name: SYNOD_KEEP, value: until_trimmed}
             - {name: SYNOD_LISTEN, value: "0.0.0.0:7000"}
             - {name: SYNOD_METRICS_LISTEN, value: "0.0.0.0:9417"}
-            # Every pod that reaches these ports can read and change all data.
-            - {name: SYNOD_ALLOW_PLAINTEXT, value: "true"}
+            - {name: SYNOD_TLS_DIR, value: /var/lib/synod-secrets/nodes}
           ports:
             - {name: log, containerPort: 7000}
             - {name: metrics, containerPort: 9417}
@@ -94,6 +117,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/synod}
+            - {name: secrets, mountPath: /var/lib/synod-secrets/nodes, readOnly: true}
+      volumes:
+        # The pods wait until secrets.sh has created it.
+        - name: secrets
+          secret: {secretName: synod-nodes, defaultMode: 288} # 0440
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -6,7 +6,7 @@ usage() {
   cat >&2 <<END
 usage: restart.sh [--ready-only] NAMESPACE STATEFULSET [SECONDS] [-- FLAG...]
   SECONDS       how long to wait at each step; 600 by default
-  FLAG          for 'synod status' in the pod; with TLS: --tls-certificate FILE --tls-key FILE of a client
+  FLAG          for 'synod status' in the pod, such as the --tls-certificate and --tls-key of your own CA
   --ready-only  skip 'synod status --wait', which fails while a WAL is full; all other pods must still be ready
 END
   exit 2

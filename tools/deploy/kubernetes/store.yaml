@@ -1,4 +1,4 @@
-# Three nodes of the key-value store. Set `image` and SYNOD_CLUSTER first: see docs/deployment.md.
+# Three nodes of the key-value store. Set `image` and SYNOD_CLUSTER, apply, and run secrets.sh: see docs/deployment.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -20,6 +20,30 @@ spec:
   selector: {app: synod-kv}
   ports:
     - {name: redis, port: 6379}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: synod-kv
+spec:
+  podSelector:
+    matchLabels: {app: synod-kv}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 7000}]
+      from:
+        - podSelector:
+            matchLabels: {app: synod-kv}
+    # Applications in this namespace. For those in another, add a namespaceSelector beside the podSelector.
+    - ports: [{port: 6379}]
+      from:
+        - podSelector:
+            matchLabels: {synod-kv-client: "true"}
+    # Prometheus. The kubelet's probes need no rule.
+    - ports: [{port: 9417}]
+      from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -67,7 +91,14 @@ spec:
       containers:
         - name: synod
           image: localhost/synod:0.2.0
-          args: [kv, start, "--listen=0.0.0.0:6379", --forward]
+          args:
+            - kv
+            - start
+            - --listen=0.0.0.0:6379
+            - --forward
+            - --users=/var/lib/synod-secrets/nodes/users
+            - --tls-certificate=/var/lib/synod-secrets/nodes/store.pem
+            - --tls-key=/var/lib/synod-secrets/nodes/store.key
           env:
             # Generate a new id for each cluster: openssl rand -hex 16
             - {name: SYNOD_CLUSTER, value: "c9f0f895fb98ab9159f51fd0297e236d"}
@@ -77,8 +108,7 @@ spec:
             - {name: SYNOD_GROUPS, value: "1"}
             - {name: SYNOD_LISTEN, value: "0.0.0.0:7000"}
             - {name: SYNOD_METRICS_LISTEN, value: "0.0.0.0:9417"}
-            # Every pod that reaches these ports can read and change all data.
-            - {name: SYNOD_ALLOW_PLAINTEXT, value: "true"}
+            - {name: SYNOD_TLS_DIR, value: /var/lib/synod-secrets/nodes}
           ports:
             - {name: log, containerPort: 7000}
             - {name: metrics, containerPort: 9417}
@@ -103,6 +133,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/synod}
+            - {name: secrets, mountPath: /var/lib/synod-secrets/nodes, readOnly: true}
+      volumes:
+        # The pods wait until secrets.sh has created it.
+        - name: secrets
+          secret: {secretName: synod-kv-nodes, defaultMode: 288} # 0440
   volumeClaimTemplates:
     - metadata:
         name: data

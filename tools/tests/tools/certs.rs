@@ -6,7 +6,7 @@ use std::process::Command;
 use synod::config::{Cluster, TlsConfig};
 
 use crate::cluster::TestCluster;
-use crate::process::{Running, arg, check, check_refused, output, run, temporary, wait_for};
+use crate::process::{Running, SYNOD, arg, check, check_refused, output, run, temporary, wait_for};
 
 #[test]
 fn a_trial_has_private_keys_and_keeps_what_is_there() {
@@ -23,6 +23,32 @@ fn a_trial_has_private_keys_and_keeps_what_is_there() {
     for key in ["ca.key", "client-admin.key"] {
         assert_eq!(dir.path().join(key).metadata().unwrap().permissions().mode() & 0o077, 0);
     }
+}
+
+#[test]
+fn a_deployment_gets_the_secrets_that_it_lacks_and_keeps_its_ca() {
+    let dir = temporary();
+    let deploy = |id: u128, members: &str| {
+        let mut command = Command::new(SYNOD);
+        command.args(["certs", "deploy", "--store", "--dir", arg(dir.path())]);
+        command.env("SYNOD_CLUSTER", format!("{id:032x}")).env("SYNOD_MEMBERS", members);
+        Running::spawn(command, |_| ()).finish()
+    };
+    let files =
+        ["nodes/ca.pem", "client/password", "nodes/node-1.key", "nodes/store.key"].map(|name| dir.path().join(name));
+    let changes = |id, members| {
+        let before = files.each_ref().map(|file| std::fs::read(file).ok());
+        deploy(id, members).success();
+        std::array::from_fn(|index| before[index] != std::fs::read(&files[index]).ok())
+    };
+    assert_eq!(changes(7, "1=a:1"), [true; 4]);
+    assert!(files.iter().all(|file| file.metadata().unwrap().permissions().mode() & 0o077 == 0));
+    assert_eq!(changes(7, "1=a:1"), [false; 4]);
+    assert_eq!(changes(7, "1=a:1,2=[::1]:1"), [false, false, false, true]);
+    assert_eq!(changes(8, "1=a:1"), [false, false, true, true]);
+    std::fs::remove_dir_all(dir.path().join("ca")).unwrap();
+    assert_eq!(changes(8, "1=a:1"), [false; 4]);
+    deploy(9, "1=a:1").check_failure(&["ca.key is missing"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A certificate authority for development and tests.
+//! A certificate authority for development, tests, and deployments that have no other.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -16,6 +16,7 @@ use super::credentials::file_error;
 use super::{Principal, TlsError};
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const DECADE: Duration = YEAR.saturating_mul(10);
 /// How far a clock may lag and still accept a new certificate.
 const LEEWAY: Duration = Duration::from_secs(3600);
 
@@ -44,7 +45,7 @@ impl DevAuthority {
             .ok_or_else(|| file_error(&key_file, "this is not the key of a development CA: name another directory"))?;
         // Two CAs in one bundle need different names.
         let name = format!("Synod trial CA {:08x}", crc32c::crc32c(key.public_key_raw()));
-        let mut params = params(&name, from_now(10 * YEAR));
+        let mut params = params(&name, from_now(DECADE));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         if !file.exists() {
@@ -71,28 +72,57 @@ impl DevAuthority {
     /// # Errors
     /// If the files cannot be written.
     pub fn issue_for(&self, cluster: u128, principal: Principal, valid: Range<SystemTime>) -> Result<(), TlsError> {
-        let name = SanType::URI(principal.uri(cluster).try_into().expect("it is ASCII"));
-        self.issue_as(principal, vec![name], valid)
+        self.issue_as(&Self::file(&self.dir, principal), principal, vec![uri(cluster, principal)], valid)
+    }
+
+    /// Like [`DevAuthority::issue`], into any `file`, and valid for ten years.
+    ///
+    /// # Errors
+    /// If the files cannot be written.
+    pub fn issue_to(&self, file: &Path, cluster: u128, principal: Principal) -> Result<(), TlsError> {
+        self.issue_as(file, principal, vec![uri(cluster, principal)], from_now(DECADE))
+    }
+
+    /// Like [`DevAuthority::issue_to`], for a server with these host names or IP addresses. It is no [`Principal`].
+    ///
+    /// # Errors
+    /// If a name is not ASCII, or the files cannot be written.
+    pub fn issue_to_server(&self, file: &Path, hosts: Vec<String>) -> Result<(), TlsError> {
+        let mut params = params("server", from_now(DECADE));
+        params.subject_alt_names =
+            CertificateParams::new(hosts).map_err(|error| file_error(file, error))?.subject_alt_names;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        // Python's clients require it.
+        params.use_authority_key_identifier_extension = true;
+        self.sign(file, &params)
     }
 
     pub(super) fn issue_as(
         &self,
+        file: &Path,
         principal: Principal,
         names: Vec<SanType>,
         valid: Range<SystemTime>,
     ) -> Result<(), TlsError> {
-        let file = Self::file(&self.dir, principal);
         let mut params = params(&principal.to_string(), valid);
         params.subject_alt_names = names;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if matches!(principal, Principal::Node(_)) {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key = KeyPair::generate().map_err(|error| file_error(&file, error))?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(|error| file_error(&file, error))?;
-        write(&file.with_extension("key"), &key.serialize_pem(), 0o600)?;
-        write(&file, &certificate.pem(), 0o644)
+        self.sign(file, &params)
     }
+
+    fn sign(&self, file: &Path, params: &CertificateParams) -> Result<(), TlsError> {
+        let key = KeyPair::generate().map_err(|error| file_error(file, error))?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(|error| file_error(file, error))?;
+        write(&file.with_extension("key"), &key.serialize_pem(), 0o600)?;
+        write(file, &certificate.pem(), 0o644)
+    }
+}
+
+fn uri(cluster: u128, principal: Principal) -> SanType {
+    SanType::URI(principal.uri(cluster).try_into().expect("it is ASCII"))
 }
 
 /// The first line of the CA's key.

@@ -103,7 +103,7 @@ fn wrong_files_are_named_and_the_last_good_ones_stay_in_use() {
     let now = SystemTime::now();
     let named = |nodes: &[u64]| {
         let names = nodes.iter().map(|node| SanType::URI(Principal::Node(*node).uri(7).try_into().unwrap()));
-        ca.issue_as(NODE, names.collect(), from_now(DAY)).unwrap();
+        ca.issue_as(certificate, NODE, names.collect(), from_now(DAY)).unwrap();
     };
     let cases: [(&dyn Fn(), &str); 13] = [
         (&|| named(&[2]), "node-1.pem: this certificate is for node/2, and this is node 1"),
@@ -137,7 +137,8 @@ fn wrong_files_are_named_and_the_last_good_ones_stay_in_use() {
 #[test]
 fn a_dns_name_stands_for_whom_the_list_says() {
     let (dir, ca, node, _) = trial();
-    ca.issue_as(READER, vec![SanType::DnsName("app.internal".try_into().unwrap())], from_now(DAY)).unwrap();
+    let name = SanType::DnsName("app.internal".try_into().unwrap());
+    ca.issue_as(&DevAuthority::file(dir.path(), READER), READER, vec![name], from_now(DAY)).unwrap();
     let listing = |own, role| {
         Tls::load(Settings {
             names: [("App.internal".into(), Principal::Client(role))].into(),

@@ -96,3 +96,10 @@ fn variables_complete_a_file_and_must_not_contradict_it() {
     assert!(with("retain_mb = 64", &[]).unwrap_err().contains("did you mean `retain_mib`?"));
     assert!(with("[tls]", &[]).unwrap_err().contains("SYNOD_TLS_CA"));
 }
+
+#[test]
+fn a_tls_directory_supplies_the_files_that_no_variable_names() {
+    let tls = read(None, &[("SYNOD_TLS_DIR", "/tls"), ("SYNOD_TLS_CA", "/all.pem")], "db-2").unwrap().tls;
+    let files = TlsConfig::new("/tls/node-2.pem", "/tls/node-2.key", "/all.pem");
+    assert_eq!(tls, Some(TlsConfig { revoked: Some("/tls/revoked".into()), ..files }));
+}

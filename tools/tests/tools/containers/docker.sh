@@ -4,12 +4,20 @@
 project() { sed -n 's/^name: //p' "$COMPOSE_FILE"; }
 variables() { sed -n 's/^    \(SYNOD_[A-Z_]*\): "\{0,1\}\([^"]*\)"\{0,1\}$/\1=\2/p' "$COMPOSE_FILE"; }
 
-# Arguments: the service, a volume for /var/lib/old or "", then the variables and the command.
+SECRETS=/var/lib/synod-secrets
+
+create_secrets() (
+  mounts=$(for part in ca nodes client; do echo "$(project)_$part:$SECRETS/$part"; done)
+  unshare --net --mount --uts sh -ec "$ENTER" enter "$STATE" secrets "$mounts" 10001 "$PROGRAM" $(variables) \
+    synod certs deploy --dir $SECRETS
+)
+
+# Arguments: the service, a further mount or "", then the variables and the command.
 enter() {
-  service=$1 old=$2
+  service=$1 mounts="$(project)_data-${1#*-}:/var/lib/synod $(project)_nodes:$SECRETS/nodes:ro $2"
   shift 2
   exec ip netns exec "$NAMESPACES-$((${service#*-} + 1))" unshare --mount --uts sh -ec "$ENTER" enter \
-    "$STATE" "$service" "$(project)_data-${service#*-}" "$old" /var/lib/synod 10001 "$PROGRAM" "$@"
+    "$STATE" "$service" "$mounts" 10001 "$PROGRAM" "$@"
 }
 
 remove() {
@@ -19,8 +27,11 @@ remove() {
 }
 
 up() {
-  services= waits=false
-  for word; do case $word in --wait) waits=true ;; --*) ;; *) services="$services $word" ;; esac; done
+  services= waits=false dependency=create_secrets
+  for word; do
+    case $word in --wait) waits=true ;; --no-deps) dependency=true ;; --*) ;; *) services="$services $word" ;; esac
+  done
+  $dependency
   for service in ${services:=synod-0 synod-1 synod-2}; do
     remove "$service"
     variables >"$STATE/$service.env"
@@ -35,9 +46,10 @@ up() {
 
 run_once() {
   old= more=
-  while case $1 in --volume) old=${2%:/var/lib/old} && shift ;; --env) more=$2 && shift ;; -*) ;; *) false ;; esac; do shift; done
+  while case $1 in --volume) old=$2 && shift ;; --env) more=$2 && shift ;; -*) ;; *) false ;; esac; do shift; done
   service=$1
   shift
+  create_secrets
   enter "$service" "$old" $(variables) $more synod "$@"
 }
 
@@ -48,6 +60,7 @@ docker() (
     "compose build") ;;
     "compose up") up "$@" ;;
     "compose down") for service in synod-0 synod-1 synod-2; do remove $service; done ;;
+    "compose cp") cp -r "$STATE/$(project)_${1#secrets:$SECRETS/}" "$2" ;;
     "compose rm") remove "$3" ;;
     "compose exec") service=$2 && shift 2 && enter "$service" "" $(cat "$STATE/$service.env") "$@" ;;
     "compose run") run_once "$@" ;;

@@ -2,11 +2,26 @@
 
 use yaml_rust2::{Yaml, YamlLoader};
 
+pub(super) struct Manifest {
+    pub(super) nodes: Vec<Container>,
+    pub(super) secrets: Secrets,
+    /// The volume with the applications' secrets.
+    pub(super) client_volume: String,
+}
+
+/// How the secrets are created.
+pub(super) enum Secrets {
+    Service(Box<Container>),
+    Script { stateful_set: String },
+}
+
+#[derive(Clone)]
 pub(super) struct Container {
     pub(super) hostname: String,
     pub(super) dns_name: String,
     pub(super) user: String,
-    pub(super) mount_path: String,
+    /// Each as `VOLUME:PATH`, or `VOLUME:PATH:ro`. The data directory is the first.
+    pub(super) mounts: Vec<String>,
     /// Each as `NAME=value`.
     pub(super) variables: Vec<String>,
     pub(super) args: Vec<String>,
@@ -14,6 +29,7 @@ pub(super) struct Container {
     pub(super) readiness: Probe,
 }
 
+#[derive(Clone)]
 pub(super) enum Probe {
     Http(u16, String),
     Exec(Vec<String>),
@@ -31,26 +47,39 @@ fn variable((name, value): (&Yaml, &Yaml)) -> String {
     format!("{}={}", text(name), text(value))
 }
 
-pub(super) fn compose(file: &str) -> Vec<Container> {
+/// A key's value, also through merge keys.
+fn merged(map: &Yaml, key: &str) -> Yaml {
+    if map[key].is_badvalue() && !map["<<"].is_badvalue() { merged(&map["<<"], key) } else { map[key].clone() }
+}
+
+pub(super) fn compose(file: &str) -> Manifest {
     let container = |(name, service): (&Yaml, &Yaml)| {
-        let get = |key: &str| service[key].borrowed_or(&service["<<"][key]).clone();
+        let get = |key: &str| merged(service, key);
+        let is_node = text(name) != "secrets";
+        assert_eq!(
+            get("depends_on")["secrets"]["condition"].as_str(),
+            is_node.then_some("service_completed_successfully")
+        );
         Container {
-            hostname: text(&get("hostname")),
+            hostname: text(get("hostname").borrowed_or(name)),
             dns_name: text(name),
             user: text(&get("user")).split_once(':').unwrap().0.into(),
-            mount_path: text(&get("volumes")[0]).split_once(':').unwrap().1.into(),
+            mounts: texts(&get("volumes")),
             variables: get("environment").as_hash().unwrap().iter().map(variable).collect(),
             args: texts(&get("command")),
             liveness: Vec::new(),
-            readiness: Probe::Exec(texts(&get("healthcheck")["test"]).split_off(1)),
+            readiness: Probe::Exec(if is_node { texts(&get("healthcheck")["test"]).split_off(1) } else { Vec::new() }),
         }
     };
-    YamlLoader::load_from_str(file).unwrap()[0]["services"].as_hash().unwrap().iter().map(container).collect()
+    let file = YamlLoader::load_from_str(file).unwrap();
+    let mut services = file[0]["services"].as_hash().unwrap().iter().map(container);
+    let secrets = Secrets::Service(services.next().unwrap().into());
+    Manifest { nodes: services.collect(), secrets, client_volume: "client".into() }
 }
 
-pub(super) fn kubernetes(file: &str) -> Vec<Container> {
+pub(super) fn kubernetes(file: &str) -> Manifest {
     let objects = YamlLoader::load_from_str(file).unwrap();
-    let [service, budget, set] = ["Service", "PodDisruptionBudget", "StatefulSet"]
+    let [service, policy, budget, set] = ["Service", "NetworkPolicy", "PodDisruptionBudget", "StatefulSet"]
         .map(|kind| objects.iter().find(|object| text(&object["kind"]) == kind).unwrap());
     let (spec, template) = (&set["spec"], &set["spec"]["template"]);
     // The test relies on these: all pods start at once, and have names before they are ready.
@@ -60,9 +89,17 @@ pub(super) fn kubernetes(file: &str) -> Vec<Container> {
     assert_eq!(spec["updateStrategy"]["type"].as_str(), Some("OnDelete"));
     assert_eq!(budget["spec"]["maxUnavailable"].as_i64(), Some(1));
     assert_eq!(service["metadata"]["name"], spec["serviceName"]);
-    for selector in
-        [&service["spec"]["selector"], &budget["spec"]["selector"]["matchLabels"], &spec["selector"]["matchLabels"]]
-    {
+    // A rule without sources would admit everybody.
+    let rules = &policy["spec"]["ingress"];
+    assert!(rules.as_vec().unwrap().iter().all(|rule| !rule["from"][0].is_badvalue()));
+    assert_eq!(rules[0]["ports"][0]["port"], service["spec"]["ports"][0]["port"]);
+    for selector in [
+        &service["spec"]["selector"],
+        &policy["spec"]["podSelector"]["matchLabels"],
+        &rules[0]["from"][0]["podSelector"]["matchLabels"],
+        &budget["spec"]["selector"]["matchLabels"],
+        &spec["selector"]["matchLabels"],
+    ] {
         assert_eq!(*selector, template["metadata"]["labels"]);
     }
     let container = &template["spec"]["containers"][0];
@@ -70,13 +107,19 @@ pub(super) fn kubernetes(file: &str) -> Vec<Container> {
         let request = &container[kind]["httpGet"];
         Probe::Http(request["port"].as_i64().unwrap() as u16, text(&request["path"]))
     };
+    let name = text(&set["metadata"]["name"]);
+    let (mounts, secret) = (&container["volumeMounts"], &template["spec"]["volumes"][0]);
+    assert_eq!(mounts[1]["name"], secret["name"]);
     let pod = |ordinal| {
-        let hostname = format!("{}-{ordinal}", text(&set["metadata"]["name"]));
+        let hostname = format!("{name}-{ordinal}");
         Container {
             dns_name: format!("{hostname}.{}", text(&spec["serviceName"])),
             hostname,
             user: template["spec"]["securityContext"]["runAsUser"].as_i64().unwrap().to_string(),
-            mount_path: text(&container["volumeMounts"][0]["mountPath"]),
+            mounts: vec![
+                format!("data-{ordinal}:{}", text(&mounts[0]["mountPath"])),
+                format!("{}:{}:ro", text(&secret["secret"]["secretName"]), text(&mounts[1]["mountPath"])),
+            ],
             variables: container["env"]
                 .as_vec()
                 .unwrap()
@@ -88,5 +131,6 @@ pub(super) fn kubernetes(file: &str) -> Vec<Container> {
             readiness: probe("readinessProbe"),
         }
     };
-    (0..spec["replicas"].as_i64().unwrap()).map(pod).collect()
+    let nodes = (0..spec["replicas"].as_i64().unwrap()).map(pod).collect();
+    Manifest { nodes, client_volume: format!("{name}-client"), secrets: Secrets::Script { stateful_set: name } }
 }
