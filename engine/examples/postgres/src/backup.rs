@@ -1,8 +1,8 @@
 //! A base backup, and the proof that it can recover to the log's end.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use bytes::Buf;
 use synod::log::Bounds;
@@ -53,8 +53,8 @@ impl Backup {
         if !dir.join("backup_manifest").exists() {
             return Err(unusable("it has no backup_manifest. If it is certainly complete, write `{}` into that file"));
         }
-        if let Some(name) = missing_file(dir)? {
-            return Err(unusable(&format!("{name} is missing, or has another size than in backup_manifest")));
+        if let Some(name) = damaged_file(dir)? {
+            return Err(unusable(&format!("{name} is missing, or differs from backup_manifest")));
         }
         let missing: Vec<_> = DIRECTORIES.split(' ').filter(|name| !dir.join(name).is_dir()).collect();
         if !missing.is_empty() {
@@ -134,14 +134,27 @@ impl Replay {
     }
 }
 
-/// Detects an interrupted copy. Only data files count: operators edit the others.
-fn missing_file(dir: &Path) -> Result<Option<String>> {
+/// Detects an interrupted or damaged copy. Only data files count: operators edit the others.
+fn damaged_file(dir: &Path) -> Result<Option<String>> {
     let path = dir.join("backup_manifest");
     let manifest = fs::read(&path).and_then(|json| Ok(serde_json::from_slice::<serde_json::Value>(&json)?));
     Ok(manifest.map_err(in_file(&path))?["Files"].as_array().into_iter().flatten().find_map(|file| {
         let name = file["Path"].as_str()?;
         let is_data = ["base", "global", "pg_multixact", "pg_tblspc", "pg_xact"].contains(&name.split_once('/')?.0);
-        let size = fs::metadata(dir.join(name)).ok().map(|metadata| metadata.len());
-        (is_data && size != file["Size"].as_u64()).then(|| name.to_owned())
+        (is_data && !is_intact(&dir.join(name), file).unwrap_or(false)).then(|| name.to_owned())
     }))
+}
+
+/// Compares a file with its entry in the manifest.
+fn is_intact(path: &Path, entry: &serde_json::Value) -> io::Result<bool> {
+    if Some(fs::metadata(path)?.len()) != entry["Size"].as_u64() {
+        return Ok(false);
+    }
+    if entry["Checksum-Algorithm"] != "CRC32C" {
+        return Ok(true);
+    }
+    let mut sum = crc32c::Crc32cWriter::new(io::sink());
+    io::copy(&mut io::BufReader::with_capacity(1 << 20, fs::File::open(path)?), &mut sum)?;
+    // The manifest has the checksum's bytes in the server's order.
+    Ok(entry["Checksum"] == format!("{:08x}", sum.crc32c().to_be()))
 }

@@ -31,9 +31,12 @@ fn receiver(port: u16) -> String {
     format!("synod-postgres receive {LOG} --host DIR --port {port}")
 }
 
-fn require_standbys(host: &Host, port: u16, names: &str, count: usize) -> Result<()> {
+fn require_standbys(host: &Host, port: u16, names: &str) -> Result<()> {
     host.sql(port, &format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"))?;
-    host.sql(port, "SELECT pg_reload_conf()")?;
+    host.sql(port, "SELECT pg_reload_conf()").map(drop)
+}
+
+fn await_standbys(host: &Host, port: u16, count: usize) -> Result<()> {
     let streaming = "FROM pg_stat_replication WHERE sync_state <> 'async' AND state = 'streaming'";
     host.wait_until(port, &format!("SELECT count(*) = {count} {streaming}"))
 }
@@ -87,8 +90,10 @@ fn show_refusal(host: &Host, line: &str) -> Result<()> {
 /// Starts server 1 and its receiver, takes a base backup, and then creates the tables.
 fn start_primary(host: &Host) -> Result<(Process, Process)> {
     println!("Starting PostgreSQL (server 1), with three Synod nodes as its synchronous standby");
-    let first = (host.create(1, 1)?, host.spawn(1, &receiver(1))?);
-    require_standbys(host, 1, "synod", 1)?;
+    let server = host.create(1, 1)?;
+    require_standbys(host, 1, "synod")?;
+    let first = (server, host.spawn(1, &receiver(1))?);
+    await_standbys(host, 1, 1)?;
     host.run(1, "pg_basebackup -N -c fast -X none -D backup")?;
     host.run(1, "pgbench -iq")?;
     host.sql(1, "CREATE TABLE commits (server int, client int)")?;
@@ -146,10 +151,11 @@ pub(crate) fn compare() -> Result<()> {
     const RUNS: usize = 45;
     let mut host = Host::start(&std::env::current_exe()?, |config| (config.groups, config.segment_mib) = (2, 64))?;
     let mut processes = Vec::new();
-    for port in [1, 2, 3] {
+    for (port, standbys) in [(1, "synod"), (2, "ANY 2 (a, b, c)"), (3, "synod")] {
         processes.push(host.create(port, 16)?);
         host.run(port, "pgbench -iq -s 16")?;
         host.sql(port, "CHECKPOINT")?;
+        require_standbys(&host, port, standbys)?;
     }
     processes.push(host.spawn_as_node(1, &receiver(1))?);
     processes.push(host.spawn(3, "synod-postgres receive --cluster cluster.toml --group 2 --host DIR --port 3")?);
@@ -157,9 +163,9 @@ pub(crate) fn compare() -> Result<()> {
         host.run(2, &format!("mkdir {name}"))?;
         processes.push(host.spawn(2, &format!("pg_receivewal --synchronous -D {name} -d application_name={name}"))?);
     }
-    require_standbys(&host, 1, "synod", 1)?;
-    require_standbys(&host, 3, "synod", 1)?;
-    require_standbys(&host, 2, "ANY 2 (a, b, c)", 3)?;
+    for (port, count) in [(1, 1), (2, 3), (3, 1)] {
+        await_standbys(&host, port, count)?;
+    }
     for clients in [1, 16] {
         let measure = |port| -> Result<f64> {
             let report = host.run(port, &format!("pgbench -n -c {clients} -T 2"))?;

@@ -12,6 +12,7 @@ mod recover;
 mod replication;
 mod rule;
 mod segments;
+mod synchronous;
 mod truncate;
 mod wal;
 
@@ -68,6 +69,12 @@ enum Error {
         lsn_text(*.0)
     )]
     MinimalWal(u64),
+    #[error(
+        "this server acknowledges commits that Synod may lack, because {setting} is '{value}': run `ALTER SYSTEM SET \
+         {setting} = '{safe}'` and `SELECT pg_reload_conf()`, and start the receiver again. To accept the loss of such \
+         commits, add --allow-async"
+    )]
+    Asynchronous { setting: &'static str, value: String, safe: &'static str },
     #[error("the server is still recovering, or is a standby")]
     Recovering,
     #[error("the log has grown since the server was checked")]
@@ -111,7 +118,7 @@ enum Command {
         #[command(flatten)]
         target: Target,
         #[command(flatten)]
-        server: replication::Server,
+        primary: receive::Primary,
         /// Also run the node with this config, instead of `synod serve`; while it leads, each commit saves a hop
         #[arg(long, value_name = "FILE")]
         node: Option<PathBuf>,
@@ -159,9 +166,11 @@ enum Command {
 
 async fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Receive { target, server, node: None } => receive::run(&Store::open(&target)?, &server, None).await?,
-        Command::Receive { target, server, node: Some(node) } => {
-            node::run(Store::open(&target)?, &server, &node).await?
+        Command::Receive { target, primary, node: None } => {
+            receive::run(&Store::open(&target)?, &primary, None).await?
+        }
+        Command::Receive { target, primary, node: Some(node) } => {
+            node::run(Store::open(&target)?, &primary, &node).await?
         }
         Command::Recover { target, data, own_links } => recover::run(&target, &data, own_links).await?,
         Command::Restore { target, name, path } => {

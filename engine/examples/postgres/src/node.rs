@@ -6,12 +6,12 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use synod::{Config, Node, Options};
 
-use crate::replication::Server;
+use crate::receive::Primary;
 use crate::wal::Store;
 use crate::{Result, invalid, receive};
 
 /// Runs until a signal arrives, even if the receiver fails: the quorum may need this node, above all during a failover.
-pub(crate) async fn run(mut store: Store, server: &Server, config: &Path) -> Result<()> {
+pub(crate) async fn run(mut store: Store, primary: &Primary, config: &Path) -> Result<()> {
     let config = Config::read(config)?;
     if !config.cluster.eq_ignore_ascii_case(&store.cluster.cluster) {
         return Err(invalid("--node and --cluster belong to different clusters"));
@@ -24,7 +24,7 @@ pub(crate) async fn run(mut store: Store, server: &Server, config: &Path) -> Res
     let (mut signals, (stop, stopped)) = (Signals::new([SIGINT, SIGTERM])?, tokio::sync::oneshot::channel());
     std::thread::spawn(move || stop.send(signals.forever().next()));
     let receiver = async {
-        if let Err(error) = receive::run(&store, server, Some(&node)).await {
+        if let Err(error) = receive::run(&store, primary, Some(&node)).await {
             eprintln!("the receiver has stopped, and its node keeps running: {error}");
         }
         std::future::pending().await

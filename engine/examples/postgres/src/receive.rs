@@ -16,7 +16,7 @@ use crate::backup::CATCH_UP;
 use crate::replication::{Connection, Server, UNDEFINED_FILE};
 use crate::rule::{self, Continuation};
 use crate::wal::{Kind, Phase, Position, STATUS_TIMEOUT, Store, lsn_text};
-use crate::{Error, MAKE_ROOM, RETRY, RUN_ARCHIVER, Result, invalid};
+use crate::{Error, MAKE_ROOM, RETRY, RUN_ARCHIVER, Result, invalid, synchronous};
 
 const CREATE_SLOT: &str = "CREATE_REPLICATION_SLOT synod PHYSICAL RESERVE_WAL";
 const SLOT_EXISTS: &str = "42710";
@@ -24,20 +24,29 @@ const SLOT_INVALIDATED: &str = "55000";
 /// A rejected login, and a missing privilege.
 const DENIED: [&str; 2] = ["28", "42501"];
 
-pub(crate) async fn run(store: &Store, server: &Server, node: Option<&Node>) -> Result<()> {
+#[derive(clap::Args)]
+pub(crate) struct Primary {
+    #[command(flatten)]
+    server: Server,
+    /// Also stream from a primary whose commits do not wait for Synod; its newest commits are lost with it
+    #[arg(long)]
+    allow_async: bool,
+}
+
+pub(crate) async fn run(store: &Store, primary: &Primary, node: Option<&Node>) -> Result<()> {
     tokio::select! {
-        error = reconnect(store, server, node) => Err(error),
+        error = reconnect(store, primary, node) => Err(error),
         never = report_stalls(store) => match never {},
     }
 }
 
-async fn reconnect(store: &Store, server: &Server, node: Option<&Node>) -> Error {
+async fn reconnect(store: &Store, primary: &Primary, node: Option<&Node>) -> Error {
     let (mut reported, mut has_logged_in) = (String::new(), false);
     loop {
         let Err(error) = async {
-            let connection = Connection::open(server, "synod").await?;
+            let connection = Connection::open(&primary.server, "synod").await?;
             has_logged_in = true;
-            attach(store, connection, node).await
+            attach(store, primary, connection, node).await
         }
         .await;
         if is_final(&error, has_logged_in) {
@@ -97,10 +106,18 @@ async fn is_archive_stalled(store: &Store) -> bool {
     log.is_some_and(|log| log.backup.lag_seconds > Some(CATCH_UP.as_secs()))
 }
 
-async fn attach(store: &Store, mut connection: Connection, node: Option<&Node>) -> Result<Infallible> {
+async fn attach(
+    store: &Store,
+    primary: &Primary,
+    mut connection: Connection,
+    node: Option<&Node>,
+) -> Result<Infallible> {
     // The check comes before the writer, so that a refused server does not fence the primary.
     let seen = store.log.bounds().await?;
     let next = rule::check(store, seen, &mut connection).await?;
+    if !primary.allow_async {
+        synchronous::check(&mut connection).await?;
+    }
     if seen.next_index == 1 {
         // The rule refuses a slot beside an empty log, so an interrupted first attempt must leave none.
         connection.query("CREATE_REPLICATION_SLOT synod TEMPORARY PHYSICAL RESERVE_WAL", None).await?;
@@ -110,29 +127,34 @@ async fn attach(store: &Store, mut connection: Connection, node: Option<&Node>) 
     if next.history.is_some() {
         store.cluster.client().set_retention(store.group, Retention::UntilTrimmed)?;
     }
-    warn_unless_synchronous(&mut connection).await?;
+    tokio::select! {
+        ended = take_over_at(node, store, connection, seen, next) => ended,
+        error = synchronous::watch(&primary.server), if !primary.allow_async => Err(error),
+    }
+}
+
+/// Takes the log over on this thread, or on a shard of `node`. Dropping the future ends the stream.
+async fn take_over_at(
+    node: Option<&Node>,
+    store: &Store,
+    connection: Connection,
+    seen: Bounds,
+    next: Continuation,
+) -> Result<Infallible> {
     let Some(node) = node.map(Node::handle) else { return take_over(store, connection, seen, next).await };
 
     // On the group's shard, a commit wakes no other thread of this process.
-    let ((socket, resume), (end, ended), store) =
+    let ((socket, resume), (mut end, ended), store) =
         (connection.detach()?, tokio::sync::oneshot::channel(), store.clone());
     node.serve_on_shard(node.shard_of(store.group), socket, async move |socket| {
-        let _ = end.send(take_over(&store, resume(socket), seen, next).await);
+        tokio::select! {
+            biased;
+            ended = take_over(&store, resume(socket), seen, next) => drop(end.send(ended)),
+            () = end.closed() => {}
+        }
     })
     .map_err(std::io::Error::other)?;
     ended.await.map_err(|_| invalid("the node has stopped"))?
-}
-
-async fn warn_unless_synchronous(connection: &mut Connection) -> Result<()> {
-    let safe_values: [(_, &[_]); 2] =
-        [("synchronous_standby_names", &["synod"]), ("synchronous_commit", &["on", "remote_write", "remote_apply"])];
-    for (name, safe) in safe_values {
-        let value = connection.show(name).await?;
-        if !safe.contains(&value.trim_matches('"')) {
-            eprintln!("warning: {name} is '{value}', so commits may not wait for Synod: set it to '{}'", safe[0]);
-        }
-    }
-    Ok(())
 }
 
 async fn take_over(store: &Store, mut connection: Connection, seen: Bounds, next: Continuation) -> Result<Infallible> {

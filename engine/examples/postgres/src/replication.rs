@@ -10,7 +10,7 @@ use postgres_protocol::message::backend::{Header, Message};
 use postgres_protocol::message::frontend;
 use synod::shard_local::ShardStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::{TcpStream, UnixStream, lookup_host};
 
 use crate::wal::{Position, lsn_text, parse_lsn};
 use crate::{Error, Result, invalid};
@@ -30,6 +30,9 @@ pub(crate) struct Server {
     /// A role with the attribute REPLICATION; PGUSER sets the default, and PGPASSWORD has its password
     #[arg(long, default_value = variable("PGUSER", "postgres"))]
     user: String,
+    /// Connect to another host, although the WAL then crosses the network unencrypted
+    #[arg(long)]
+    allow_plaintext: bool,
 }
 
 /// As in libpq, an empty variable counts as unset.
@@ -50,14 +53,21 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) async fn open(Server { host, port, user }: &Server, application: &str) -> Result<Self> {
+    pub(crate) async fn open(Server { host, port, user, allow_plaintext }: &Server, application: &str) -> Result<Self> {
         let port: u16 = port.parse().map_err(|_| invalid(format_args!("--port or PGPORT: {port:?} is not a port")))?;
         let failed = |error| io::Error::other(format!("cannot connect to PostgreSQL at {host}, port {port}: {error}"));
         let socket = if host.starts_with('/') {
             let socket = UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await.map_err(failed)?;
             TcpStream::from_std(OwnedFd::from(socket.into_std()?).into())?
         } else {
-            let socket = TcpStream::connect((&**host, port)).await.map_err(failed)?;
+            let addresses = Vec::from_iter(lookup_host((&**host, port)).await.map_err(failed)?);
+            if !allow_plaintext && !addresses.iter().all(|address| address.ip().is_loopback()) {
+                return Err(invalid(format_args!(
+                    "{host} is no loopback address, and the connection has no TLS: run this on the primary's host, \
+                     with its socket or localhost, or add --allow-plaintext on a trusted network"
+                )));
+            }
+            let socket = TcpStream::connect(&*addresses).await.map_err(failed)?;
             socket.set_nodelay(true)?;
             socket
         };

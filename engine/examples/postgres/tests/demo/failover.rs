@@ -18,10 +18,10 @@ fn command(words: &str) -> String {
 /// Starts server 1 and its receiver. The backup predates `synchronous_standby_names` and one acknowledged commit.
 fn start(configure: fn(&mut Config)) -> Result<(Host, Process, Process)> {
     let host = Host::start(PROGRAM.as_ref(), configure)?;
-    let (server, receiver) = (host.create(1, 1)?, host.spawn(1, &command("receive"))?);
+    let (server, receiver) = (host.create(1, 1)?, host.spawn(1, &command("receive --allow-async"))?);
     host.set(1, "fsync = off")?;
     host.sql(1, "CREATE TABLE t ()")?;
-    host.await_log("warning: synchronous_standby_names")?;
+    host.await_log("streaming from")?;
     host.backup(1, "backup")?;
     host.set(1, "synchronous_standby_names = synod")?;
     assert_eq!(host.commit(1)?, 1);
@@ -116,6 +116,26 @@ fn only_a_server_with_all_acknowledged_wal_continues_the_log() -> Result<()> {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn a_primary_that_does_not_wait_for_synod_is_refused() -> Result<()> {
+    let mut host = Host::start(PROGRAM.as_ref(), |_| {})?;
+    let _server = host.create(1, 1)?;
+    for names in ["", "other", "*", "synod, other", "ANY 2 (synod, *)", "FIRST 2 (a, b, synod)"] {
+        host.set(1, &format!("synchronous_standby_names = '{names}'"))?;
+        host.assert_refused(1, "receive", &format!("synchronous_standby_names is '{names}'"));
+    }
+    assert_eq!(host.sql(1, "SELECT count(*) FROM pg_replication_slots")?, "0");
+
+    // A later change ends the stream, also on a shard's thread.
+    host.set(1, r#"synchronous_standby_names = 'ANY 2 (other, "Synod")'"#)?;
+    let _receiver = host.spawn_as_node(1, &command("receive --host DIR --port 1"))?;
+    host.await_log("streaming from")?;
+    host.set(1, "synchronous_commit = local")?;
+    host.await_log("synchronous_commit is 'local'")?;
+    host.wait_until(1, "SELECT count(*) = 0 FROM pg_stat_replication")
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn only_a_backup_that_recovers_truncates_or_fences() -> Result<()> {
     let (host, _first, _receiver) = start(|_| {})?;
     host.run(2, "cp -a backup 2")?;
@@ -127,6 +147,9 @@ fn only_a_backup_that_recovers_truncates_or_fences() -> Result<()> {
         host.assert_refused(1, &format!("{action} diverged"), "was not the primary");
         host.assert_refused(1, &format!("{action} partial"), "is missing");
     }
+    host.run(1, "cp -a newer rotten")?;
+    fs::write(host.path("rotten/base/1/PG_VERSION"), "00\n")?;
+    host.assert_refused(1, "truncate rotten", "differs from backup_manifest");
     host.run(1, "ln -s . latest")?;
     host.assert_refused(1, "recover latest/newer", "the path has a link");
     host.run(1, "cp -al newer hard")?;

@@ -44,10 +44,8 @@ impl Receiver {
             }
         });
         let mut command = Command::new(super::PROGRAM);
-        command
-            .args("receive --cluster cluster.toml --group 1 --port 5432 --host".split(' '))
-            .arg(dir.path())
-            .args(flags);
+        command.args("receive --cluster cluster.toml --group 1".split(' ')).args(flags);
+        command.env("PGHOST", dir.path()).env("PGPORT", "5432");
         let mut process = command.current_dir(&dir).stderr(Stdio::piped()).spawn().unwrap();
         let ((lines, log), stderr) = (mpsc::channel(), BufReader::new(process.stderr.take().unwrap()));
         std::thread::spawn(move || stderr.lines().map_while(Result::ok).try_for_each(|line| lines.send(line)));
@@ -82,6 +80,17 @@ fn a_receiver_waits_for_a_free_connection_but_not_for_another_password() {
     receiver.await_line("53300");
     receiver.await_line("28P01");
     assert_eq!(receiver.process.wait().unwrap().code(), Some(255));
+}
+
+#[test]
+fn the_wal_crosses_no_network_unless_the_user_allows_it() {
+    // This address reaches the listener, but is not loopback.
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let port = listener.local_addr().unwrap().port().to_string();
+    Receiver::start(&["--host", "0.0.0.0", "--port", &port], &[]).await_line("add --allow-plaintext");
+    let mut allowed = Receiver::start(&["--host", "0.0.0.0", "--port", &port, "--allow-plaintext"], &[]);
+    std::thread::spawn(move || listener.accept());
+    allowed.await_line("waiting: ");
 }
 
 #[test]
