@@ -37,8 +37,6 @@ pub(crate) type Args<'a, 'b> = &'a [&'b [u8]];
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Run {
     Read(fn(&Store, Args<'_, '_>) -> Response),
-    /// A read that needs the current time in milliseconds, because the group's time stands still between writes.
-    ReadAt(fn(&Store, u64, Args<'_, '_>) -> Response),
     Write(fn(&mut Store, Args<'_, '_>) -> Response),
 }
 
@@ -147,7 +145,6 @@ impl Command {
             Run::Write(_) if self.needs_memory && store.is_full => Err(Error::OUT_OF_MEMORY),
             Run::Write(run) => run(store, args),
             Run::Read(run) => run(store, args),
-            Run::ReadAt(run) => run(store, store.now_ms(), args),
         }
     }
 
@@ -159,10 +156,6 @@ impl Command {
 
 const fn read(name: &'static str, arity: isize, keys: Keys, run: fn(&Store, Args<'_, '_>) -> Response) -> Command {
     Command { name, arity, keys, run: Run::Read(run), needs_memory: false, is_unlogged: false }
-}
-
-const fn read_at(name: &'static str, run: fn(&Store, u64, Args<'_, '_>) -> Response) -> Command {
-    Command { name, arity: 2, keys: ONE, run: Run::ReadAt(run), needs_memory: false, is_unlogged: false }
 }
 
 const fn write(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Response) -> Command {

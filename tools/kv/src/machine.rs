@@ -34,7 +34,7 @@ use crate::resp::strings::split;
 use crate::store::keyspace::{Item, ItemRef};
 use crate::store::layout::Layout;
 use crate::store::locks::Claim;
-use crate::store::{Store, reclaim};
+use crate::store::{AsOf, Store, reclaim};
 use checkpoint::Frozen;
 use dedup::{DedupTable, Lookup};
 use entry::{
@@ -152,26 +152,33 @@ impl Machine {
     }
 
     /// Executes a read-only command. The reply is the error `LOCKED` while a cross-group transaction locks its keys.
+    ///
+    /// Keys are missing once this host's clock has passed their deadline, even if a write in flight then extends it.
+    /// [`Server::read`](crate::Server::read) is linearizable for such keys too.
     pub fn read(&self, argv: &[&[u8]]) -> Reply {
-        self.read_at(argv, system_us() / 1000)
+        self.as_of(system_us() / 1000, |machine| machine.read_command(argv)).value
     }
 
-    /// Like [`read`](Self::read), but uses `now_ms` instead of the system clock.
-    pub(crate) fn read_at(&self, argv: &[&[u8]], now_ms: u64) -> Reply {
+    /// Runs `read` without the keys that have expired by `now_ms`.
+    pub(crate) fn as_of<T>(&self, now_ms: u64, read: impl FnOnce(&Self) -> T) -> AsOf<T> {
+        self.store.as_of(now_ms, || read(self))
+    }
+
+    /// Like [`read`](Self::read), but at the group's time, or that of an enclosing [`as_of`](Self::as_of).
+    pub(crate) fn read_command(&self, argv: &[&[u8]]) -> Reply {
         let read = |command: &Command| match command.run {
             _ if self.txns.has_locks() && self.txns.locks_any(command.keys_of(argv)) => Err(Error::new(LOCKED)),
             Run::Read(run) => run(&self.store, &argv[1..]),
-            Run::ReadAt(run) => run(&self.store, now_ms.max(self.store.now_ms()), &argv[1..]),
             Run::Write(_) => Err(Error::new("ERR this command writes: it must go through the log")),
         };
         Command::for_client(argv).and_then(read).unwrap_or_else(Reply::from)
     }
 
     /// Also returns the version of the command's first key. `None` while a transaction has locked a key.
-    pub(crate) fn read_with_version(&self, argv: &[&[u8]], now_ms: u64) -> Option<(Reply, u64)> {
+    pub(crate) fn read_with_version(&self, argv: &[&[u8]]) -> Option<(Reply, u64)> {
         let keys = Command::for_client(argv).map(|command| command.keys_of(argv)).unwrap_or_default();
         let version = keys.first().map_or(0, |key| self.version(key));
-        (!self.txns.locks_any(keys)).then(|| (self.read_at(argv, now_ms), version))
+        (!self.txns.locks_any(keys)).then(|| (self.read_command(argv), version))
     }
 
     /// Copies `keys`. `None` while a cross-group transaction has locked one of them.

@@ -1,7 +1,7 @@
 //! A group's in-memory keys, their deadlines, and the group's time.
 //!
 //! Invariants: only log entries move the time, and only a set-back entry moves it backwards, so all replicas expire the
-//! same keys. No stored collection is empty.
+//! same keys. A [reader's time](Store::as_of) only hides keys from that reader. No stored collection is empty.
 
 pub(crate) mod keyspace;
 pub(crate) mod layout;
@@ -30,6 +30,21 @@ use value::{Kind, Value};
 /// The most expired keys that one entry removes. Any others are already invisible to commands.
 pub(crate) const EXPIRED_MAX: usize = 64;
 
+/// The result of a read at a reader's time.
+pub(crate) struct AsOf<T> {
+    pub(crate) value: T,
+    /// The read has met a key that has expired by the reader's time, but not by the group's. Such a result is not
+    /// linearizable: an entry with an earlier timestamp may still extend the key's life.
+    pub(crate) is_ahead_of_log: bool,
+}
+
+/// The read in progress. The group's time stands still between entries, so a read brings its own.
+#[derive(Debug, Default)]
+struct Reader {
+    now_ms: Cell<u64>,
+    is_ahead_of_log: Cell<bool>,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Store {
     keys: Keyspace,
@@ -50,12 +65,26 @@ pub(crate) struct Store {
     index: u64,
     /// The state of the deterministic random number generator.
     rng_state: Cell<u64>,
+    reader: Reader,
 }
 
 impl Store {
     /// The time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    /// The time by which the current command sees keys.
+    pub(crate) fn command_ms(&self) -> u64 {
+        self.now_ms.max(self.reader.now_ms.get())
+    }
+
+    /// Runs `read` without the keys that have expired by `now_ms`.
+    pub(crate) fn as_of<T>(&self, now_ms: u64, read: impl FnOnce() -> T) -> AsOf<T> {
+        self.reader.now_ms.set(now_ms);
+        let value = read();
+        self.reader.now_ms.set(0);
+        AsOf { value, is_ahead_of_log: self.reader.is_ahead_of_log.take() }
     }
 
     /// The highest time so far. Transaction deadlines use it: a transaction whose record has expired must stay expired.
@@ -77,7 +106,8 @@ impl Store {
         let deadlines = Tree::default();
         let locks = Locks::default();
         let rng_state = self.rng_state.clone();
-        let mut copy = Self { keys: Keyspace::default(), deadlines, locks, rng_state, ..*self };
+        let reader = Reader::default();
+        let mut copy = Self { keys: Keyspace::default(), deadlines, locks, rng_state, reader, ..*self };
         for key in keys {
             copy.put(key, self.item(key).map(ItemRef::to_item));
         }
@@ -93,6 +123,8 @@ impl Store {
     pub(crate) fn begin(&mut self, index: u64) {
         self.index = index;
         self.rng_state.set(index);
+        // A read that has panicked must not leave its time to an entry: replicas would differ.
+        self.reader = Reader::default();
     }
 
     /// The index of the entry that last changed the key; 0 if the key does not exist.
@@ -137,7 +169,12 @@ impl Store {
     }
 
     fn is_live(&self, deadline_ms: Option<u64>) -> bool {
-        deadline_ms.is_none_or(|deadline_ms| deadline_ms > self.now_ms)
+        let Some(deadline_ms) = deadline_ms else { return true };
+        let is_live = deadline_ms > self.command_ms();
+        if !is_live && deadline_ms > self.now_ms {
+            self.reader.is_ahead_of_log.set(true);
+        }
+        is_live
     }
 
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
@@ -256,9 +293,18 @@ impl Store {
         self.locks.leave(name, owner, renewed, self.index)
     }
 
-    /// The number of keys. As in Redis, this may include expired keys.
+    /// The number of keys in memory, including expired ones.
     pub(crate) fn len(&self) -> usize {
         self.keys.len()
+    }
+
+    /// The number of unexpired keys.
+    pub(crate) fn live_len(&self) -> usize {
+        let expired = self.due(self.command_ms());
+        if expired > self.due(self.now_ms) {
+            self.reader.is_ahead_of_log.set(true);
+        }
+        self.len() - expired
     }
 
     pub(crate) fn expiring(&self) -> usize {

@@ -1,4 +1,7 @@
 //! Reads: at the local replica if there is one, or else at a remote replica.
+//!
+//! Invariant: no read sees a key after its deadline. A stale read just misses the key. A linearizable read first commits
+//! an entry that expires the key, so that no later read or write on any node finds it again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,39 +11,86 @@ use futures_util::future::join_all;
 use synod::{Consistency, GroupId, ReadError};
 
 use super::batcher::BATCH_COMMANDS_TARGET;
-use super::requests::{Query, local, query_any};
-use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, TIMEOUT, batcher};
-use crate::machine::reads::{self, Reads};
+use super::requests::{Query, local, query_any, unreadable};
+use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, TIMEOUT, batcher, write};
+use crate::machine::reads::{self, EXPIRY_NOT_LOGGED, Reads};
 use crate::machine::{Machine, Usage};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::strings::{Strings, slices};
+use crate::store::AsOf;
 
 /// The replies to a client's first reads, and the reads deferred because of a locked key or the reply size limit.
 pub(crate) type Progress = (Vec<u8>, Reads);
+
+/// Runs `read` on this node's replica, with the cluster time. If the result is ahead of the log, advances the group's
+/// time and reads again. The second result is ahead only if that has failed.
+async fn at_cluster_time<T: Send + 'static>(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    consistency: Consistency,
+    read: impl Fn(&Machine, u64) -> AsOf<T> + Clone + Send + 'static,
+) -> Result<AsOf<T>, ReadError> {
+    let query = move |now_ms| {
+        let read = read.clone();
+        cluster.handle.query(group, consistency, TIMEOUT, move |machine: &Machine| read(machine, now_ms))
+    };
+    let now_ms = cluster.clock.now_ms();
+    let first = query(now_ms).await?;
+    if !first.is_ahead_of_log || Box::pin(advance_time(cluster, group)).await.is_err() {
+        return Ok(first);
+    }
+    // Not a later time, by which further keys may have expired. The first vote on the clocks may have set it back.
+    query(now_ms.min(cluster.clock.now_ms())).await
+}
+
+/// Commits an entry that has no effect but its timestamp.
+async fn advance_time(cluster: &Arc<Cluster>, group: GroupId) -> Result<(), Error> {
+    let entry = Machine::entry(&[b"dbsize"], Protocol::Two);
+    write::wait_writable(cluster, &entry, Instant::now()).await?;
+    write::once(cluster, group, entry).await?;
+    Ok(())
+}
+
+/// A linearizable read of keys on this node's replica.
+pub(super) async fn keys_here<T: Send + 'static>(
+    cluster: Arc<Cluster>,
+    group: GroupId,
+    read: impl Fn(&Machine) -> T + Clone + Send + 'static,
+) -> Result<T, Error> {
+    let read = move |machine: &Machine, now_ms| machine.as_of(now_ms, &read);
+    let read = at_cluster_time(&cluster, group, Consistency::Linearizable, read).await.map_err(unreadable)?;
+    if read.is_ahead_of_log { Err(EXPIRY_NOT_LOGGED) } else { Ok(read.value) }
+}
+
+/// Executes the reads of several clients on this node's replica.
+pub(super) async fn batch_here(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    clients: Arc<Vec<(Reads, Protocol)>>,
+    is_stale: bool,
+) -> Result<Vec<Progress>, ReadError> {
+    let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
+    let read = move |machine: &Machine, now_ms| reads::execute(machine, now_ms, is_stale, &clients);
+    Ok(at_cluster_time(cluster, group, consistency, read).await?.value)
+}
 
 /// Executes the reads of several clients in one query.
 pub(super) async fn batch(
     cluster: &Arc<Cluster>,
     group: GroupId,
-    mut clients: Vec<(Reads, Protocol)>,
+    clients: Vec<(Reads, Protocol)>,
     is_stale: bool,
 ) -> Result<Vec<Progress>, Error> {
+    let clients = Arc::new(clients);
     if cluster.topology.is_local(group) {
-        // The engine drops the closure if the replica has just left this node, so the closure must not own the reads.
-        let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
-        let shared = Arc::new(std::sync::Mutex::new(clients));
-        let now_ms = cluster.clock.now_ms();
-        let take = |shared: &std::sync::Mutex<Vec<_>>| std::mem::take(&mut *shared.lock().expect("no holder panics"));
-        let for_query = Arc::clone(&shared);
-        let read = move |machine: &Machine| reads::execute(machine, now_ms, take(&for_query));
-        match cluster.handle.query(group, consistency, TIMEOUT, read).await {
-            Ok(progress) => return Ok(progress),
-            Err(ReadError::UnknownGroup(_) | ReadError::Moving) => clients = take(&shared),
-            Err(error) => return Err(Error::coded("CLUSTERDOWN", error)),
+        match batch_here(cluster, group, Arc::clone(&clients), is_stale).await {
+            // The replica has just left this node.
+            Err(ReadError::UnknownGroup(_) | ReadError::Moving) => {}
+            result => return result.map_err(unreadable),
         }
     }
-    Box::pin(query_any(cluster, group, Query::Read { clients, is_stale })).await
+    Box::pin(query_any(cluster, group, Query::Read { clients: Arc::unwrap_or_clone(clients), is_stale })).await
 }
 
 /// Executes at least the first of a client's reads. That read fails with `TRYAGAIN` if its key stays locked.
@@ -64,8 +114,7 @@ pub(crate) async fn at_least_one(
             return Ok((replies, reads));
         }
         if locked_since.get_or_insert_with(Instant::now).elapsed() > TIMEOUT {
-            reads.skip(1);
-            return Ok((Reply::from(LOCKED_TOO_LONG).encoded(protocol), reads));
+            return Ok((Reply::from(LOCKED_TOO_LONG).encoded(protocol), reads.after(1)));
         }
         cluster.runtime.sleep(LOCKED_PAUSE).await;
     }
@@ -90,9 +139,8 @@ pub(crate) async fn with_version(cluster: &Arc<Cluster>, group: GroupId, argv: S
     let begin = Instant::now();
     while begin.elapsed() < TIMEOUT {
         let argv = argv.clone();
-        let now_ms = cluster.clock.now_ms();
         let read = if cluster.topology.is_local(group) {
-            local(cluster, group, false, move |machine| machine.read_with_version(&slices(&argv), now_ms)).await?
+            keys_here(Arc::clone(cluster), group, move |machine| machine.read_with_version(&slices(&argv))).await?
         } else {
             let read: Option<(Vec<u8>, u64)> = query_any(cluster, group, Query::ReadWithVersion(argv)).await?;
             read.and_then(|(reply, version)| Some((Reply::read(&reply)?.0, version)))

@@ -11,17 +11,18 @@ use futures_util::future::{BoxFuture, ready};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use synod::rpc::RpcError;
-use synod::{Consistency, GroupId, NodeId};
+use synod::{Consistency, GroupId, NodeId, ReadError};
 use tokio::sync::oneshot::channel;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::clock::monotonic_ms;
 use super::holds::Holder;
 use super::peers::Heartbeat;
+use super::read::{batch_here, keys_here};
 use super::runtime::until;
 use super::{Cluster, RETRY_PAUSE, TIMEOUT, runner};
 use crate::machine::Machine;
-use crate::machine::reads::{self, Reads};
+use crate::machine::reads::Reads;
 use crate::machine::two_phase::TransactionId;
 use crate::machine::waiters::{RENEW_MS, Ticket, Waiter};
 use crate::resp::Error;
@@ -128,7 +129,11 @@ pub(super) fn local<T: Send + 'static, F: FnOnce(&Machine) -> T + Send + 'static
 ) -> impl Future<Output = Result<T, Error>> + Send + use<T, F> {
     let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
     let result = cluster.handle.query(group, consistency, TIMEOUT, query);
-    result.map(|result| result.map_err(|error| Error::coded("CLUSTERDOWN", error)))
+    result.map(|result| result.map_err(unreadable))
+}
+
+pub(super) fn unreadable(error: ReadError) -> Error {
+    Error::coded("CLUSTERDOWN", error)
 }
 
 /// Starts handling a request. All order-dependent work is done before this returns.
@@ -156,11 +161,10 @@ fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response
     let shared = Arc::clone(cluster);
     match query {
         Query::Read { clients, is_stale } if clients.iter().all(|(reads, _)| reads.is_complete()) => {
-            let now_ms = cluster.clock.now_ms();
-            response(local(cluster, group, is_stale, move |machine| reads::execute(machine, now_ms, clients)))
+            response(async move { batch_here(&shared, group, Arc::new(clients), is_stale).await.map_err(unreadable) })
         }
         Query::Read { .. } => response(ready(Err::<(), _>(Error::SYNTAX))),
-        Query::Versions(keys) => response(local(cluster, group, false, move |machine| {
+        Query::Versions(keys) => response(keys_here(shared, group, move |machine| {
             keys.iter().map(|key| machine.version(key)).collect::<Vec<_>>()
         })),
         Query::Layout { is_stale } => response(local(cluster, group, is_stale, Machine::layout)),
@@ -170,7 +174,7 @@ fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response
             let parked = local(cluster, group, false, move |machine| machine.parked(index));
             response(parked.map(|parked| parked?.ok_or(Error::new("ERR this replica lacks the reply"))))
         }
-        Query::Snapshot(keys) => response(local(cluster, group, false, |machine| machine.snapshot(keys))),
+        Query::Snapshot(keys) => response(keys_here(shared, group, move |machine| machine.snapshot(keys.clone()))),
         Query::Run(jobs) => response(runner::run_here(shared, group, jobs)),
         Query::Wait { waiter, waits } => {
             let (notify, mut granted) = channel();
@@ -199,13 +203,10 @@ fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response
             shared.runtime.blocking(move || of_thread.dumps.next_chunk(backup, group, &undo)).await
         }),
         Query::Retired => response(ready(Err::<(), _>(Error::SYNTAX))),
-        Query::ReadWithVersion(argv) => {
-            let now_ms = cluster.clock.now_ms();
-            response(local(cluster, group, false, move |machine| {
-                let read = machine.read_with_version(&slices(&argv), now_ms);
-                read.map(|(reply, version)| (reply.encoded(Protocol::Two), version))
-            }))
-        }
+        Query::ReadWithVersion(argv) => response(keys_here(shared, group, move |machine| {
+            let read = machine.read_with_version(&slices(&argv));
+            read.map(|(reply, version)| (reply.encoded(Protocol::Two), version))
+        })),
     }
 }
 

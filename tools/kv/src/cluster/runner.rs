@@ -12,7 +12,8 @@ use tokio::sync::oneshot::channel;
 
 use super::coordinator::{self, Execution, Plan};
 use super::holds::Hold;
-use super::requests::{Query, local, query_any};
+use super::read::keys_here;
+use super::requests::{Query, query_any};
 use super::script_queues::{Job, QueueId};
 use super::transaction::Cleanup;
 use super::write::{self, Failure};
@@ -87,7 +88,7 @@ async fn snapshot(cluster: &Arc<Cluster>, group: GroupId, keys: &Strings, is_loc
     while begin.elapsed() < TIMEOUT {
         let keys = keys.clone();
         let taken = match is_local {
-            true => local(cluster, group, false, |machine| machine.snapshot(keys)).await?,
+            true => keys_here(Arc::clone(cluster), group, move |machine| machine.snapshot(keys.clone())).await?,
             false => query_any(cluster, group, Query::Snapshot(keys)).await?,
         };
         if let Some(snapshot) = taken {

@@ -1,7 +1,7 @@
 //! Commands for keys of any type.
 
 use super::options::{Scan, Unit};
-use super::{ALL, Args, Command, Error, NONE, ONE, Response, TWO, free, is, read, read_at};
+use super::{ALL, Args, Command, Error, NONE, ONE, Response, TWO, free, is, read};
 use crate::command::pattern::is_match;
 use crate::resp::reply::Reply;
 use crate::store::Store;
@@ -17,8 +17,8 @@ pub(super) const COMMANDS: &[Command] = &[
     free("pexpire", -3, ONE, |store, args| expire(store, args, "px", "pexpire")),
     free("expireat", -3, ONE, |store, args| expire(store, args, "exat", "expireat")),
     free("pexpireat", -3, ONE, |store, args| expire(store, args, "pxat", "pexpireat")),
-    read_at("ttl", |store, now_ms, args| Ok(deadline(store, args[0], |ms| (ms.saturating_sub(now_ms) + 500) / 1000))),
-    read_at("pttl", |store, now_ms, args| Ok(deadline(store, args[0], |ms| ms.saturating_sub(now_ms)))),
+    read("ttl", 2, ONE, |store, args| Ok(deadline(store, args[0], |ms| (ms - store.command_ms() + 500) / 1000))),
+    read("pttl", 2, ONE, |store, args| Ok(deadline(store, args[0], |ms| ms - store.command_ms()))),
     read("expiretime", 2, ONE, |store, args| Ok(deadline(store, args[0], |ms| ms / 1000))),
     read("pexpiretime", 2, ONE, |store, args| Ok(deadline(store, args[0], |ms| ms))),
     free("persist", 2, ONE, |store, args| {
@@ -45,7 +45,7 @@ pub(super) const COMMANDS: &[Command] = &[
         let found = store.keys_from(0).filter(|key| is_match(args[0], key));
         Ok(Reply::List(found.map(Reply::bytes).collect()))
     }),
-    read("dbsize", 1, NONE, |store, _| Ok(Reply::count(store.len()))),
+    read("dbsize", 1, NONE, |store, _| Ok(Reply::count(store.live_len()))),
     read("randomkey", 1, NONE, |store, _| Ok(Reply::maybe(store.pick()))),
     free("flushdb", -1, NONE, flush),
     free("flushall", -1, NONE, flush),

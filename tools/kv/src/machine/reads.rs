@@ -3,11 +3,17 @@
 use serde::{Deserialize, Serialize};
 
 use super::{LOCKED, Machine, PREFETCHED};
+use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::strings::{join, joined_len, split};
+use crate::store::AsOf;
 
 /// Once the replies exceed this size, the remaining reads are deferred until those replies are sent.
 const OUT_BYTES_MAX: usize = 1 << 20;
+
+/// The error for a linearizable read that is [ahead of the log](AsOf::is_ahead_of_log).
+pub(crate) const EXPIRY_NOT_LOGGED: Error =
+    Error::new("TRYAGAIN a key has expired, but its group cannot log that now: see `synod status`");
 
 /// Commands packed into one buffer, because freeing many allocations on another thread is expensive.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -38,25 +44,30 @@ impl Reads {
         split(&self.joined).count() == self.len
     }
 
-    /// Removes the first `count` commands.
-    pub(crate) fn skip(&mut self, count: usize) {
+    /// The commands after the first `count`.
+    pub(crate) fn after(&self, count: usize) -> Self {
         let bytes: usize = split(&self.joined).take(count).map(|command| 4 + command.len()).sum();
-        self.joined.drain(..bytes);
-        self.len -= count;
+        Self { joined: self.joined[bytes..].to_vec(), len: self.len - count }
     }
 }
 
 /// Executes the reads of several clients, and returns each client's replies and remaining reads. A client stops at a
 /// locked key, or, after at least one reply, when the total exceeds [`OUT_BYTES_MAX`].
-pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Protocol)>) -> Vec<(Vec<u8>, Reads)> {
+pub(crate) fn execute(
+    machine: &Machine,
+    now_ms: u64,
+    is_stale: bool,
+    clients: &[(Reads, Protocol)],
+) -> AsOf<Vec<(Vec<u8>, Reads)>> {
     let commands: Vec<&[u8]> = clients.iter().flat_map(|(reads, _)| split(&reads.joined)).collect();
     let mut first = 0;
     let mut fetched = 0;
     let mut bytes = 0;
+    let mut is_ahead_of_log = false;
     let mut replies = Vec::with_capacity(clients.len());
     let mut argv = Vec::new();
     let mut out = Vec::new();
-    for (reads, protocol) in &clients {
+    for (reads, protocol) in clients {
         let mut done = 0;
         while done < reads.len && (done == 0 || bytes + out.len() <= OUT_BYTES_MAX) {
             let at = first + done;
@@ -66,8 +77,13 @@ pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Proto
             }
             argv.clear();
             argv.extend(split(commands[at]));
-            match machine.read_at(&argv, now_ms) {
+            let read = machine.as_of(now_ms, |machine| machine.read_command(&argv));
+            match read.value {
                 Reply::Error(text) if text == LOCKED => break,
+                _ if read.is_ahead_of_log && !is_stale => {
+                    is_ahead_of_log = true;
+                    Reply::from(EXPIRY_NOT_LOGGED).write(*protocol, &mut out);
+                }
                 reply => reply.write(*protocol, &mut out),
             }
             done += 1;
@@ -76,11 +92,7 @@ pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Proto
         bytes += out.len();
         // The next client's replies probably have a similar size.
         let next = Vec::with_capacity(out.len().min(4096));
-        replies.push((std::mem::replace(&mut out, next), done));
+        replies.push((std::mem::replace(&mut out, next), reads.after(done)));
     }
-    let rest = |((mut reads, _), (out, done)): ((Reads, Protocol), _)| {
-        reads.skip(done);
-        (out, reads)
-    };
-    clients.into_iter().zip(replies).map(rest).collect()
+    AsOf { value: replies, is_ahead_of_log }
 }

@@ -79,7 +79,8 @@ impl Sandbox {
                 keys.insert(key, (version, false));
             }
         }
-        // Only the log expires keys, so stop before the first deadline: other readers still see that key.
+        // The keys were alive when the snapshots were asked for. Only the log expires keys, so stop before a deadline
+        // that has passed since.
         store.advance(now_ms.min(store.next_deadline_ms().map_or(u64::MAX, |deadline_ms| deadline_ms - 1)));
         store.has_exact_versions = true;
         Self {

@@ -97,7 +97,7 @@ impl World {
                 let asked_ms = NOW_MS.get();
                 // Only entries make time pass.
                 self.execute(&request_ids, 2, "dbsize").await;
-                let exists = |machine: &Machine| machine.read(&[b"exists", b"e"]) == Reply::Whole(1);
+                let exists = |machine: &Machine| machine.read_command(&[b"exists", b"e"]) == Reply::Whole(1);
                 let Some(is_there) = hear(self.look(self.any_replica(2), 2, Consistency::Linearizable, exists)).await
                 else {
                     continue;

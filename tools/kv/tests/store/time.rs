@@ -118,6 +118,52 @@ fn the_time_to_live_runs_while_nobody_writes() {
 }
 
 #[test]
+fn no_read_sees_a_key_after_its_deadline() {
+    let cluster = Cluster::start_with(3, 1, true);
+    cluster.place(1, &[1, 2]);
+    let mut writer = cluster.client(1);
+    let mut expire = || {
+        wait_until("the write", || writer.ask("set k v px 20") == "+OK");
+        std::thread::sleep(Duration::from_millis(25));
+    };
+    let reads = [
+        ("get k", "$-1"),
+        ("pttl k", ":-2"),
+        ("keys *", ""),
+        ("scan 0", "0 "),
+        ("dbsize", ":0"),
+        ("randomkey", "$-1"),
+        ("eval \"return redis.call('exists', KEYS[1])\" 1 k", ":0"),
+    ];
+    // The leader, a follower, and a node without a replica.
+    for node in 1..=3 {
+        let mut client = cluster.client(node);
+        for (line, reply) in reads {
+            expire();
+            assert_eq!(client.ask(line), reply, "{line} at node {node}");
+        }
+        expire();
+        assert_eq!(cluster.server(node).read(&[b"get", b"k"]), Ok((Reply::Nothing, 0)));
+        expire();
+        assert_eq!(["watch k", "multi", "get k", "exec"].map(|line| client.ask(line))[3], "$-1");
+        expire();
+        assert_eq!(["readonly", "get k"].map(|line| client.ask(line))[1], "$-1");
+    }
+    let handle = cluster.node(1).handle();
+    expire();
+    let read = |machine: &Machine| machine.read(&[b"get", b"k"]);
+    assert_eq!(handle.query(1, Consistency::Linearizable, PATIENCE, read).wait().unwrap(), Reply::Nothing);
+
+    // A write that was stamped before the deadline does not bring back a key that a read has missed.
+    let mut late = Machine::entry(&[b"persist", b"k"], Protocol::Two);
+    late[2..10].copy_from_slice(&(now() * 1000 - 1000).to_le_bytes());
+    expire();
+    assert_eq!(cluster.client(2).ask("get k"), "$-1");
+    handle.submit(1, &late, PATIENCE).wait().unwrap();
+    assert_eq!(cluster.client(2).ask("get k"), "$-1");
+}
+
+#[test]
 fn keys_and_leases_end_while_a_transaction_waits_for_a_group_that_is_stuck() {
     let mut cluster = Cluster::start_with(3, 2, true);
     // `a` is in the second group, and `b` in the first.
@@ -145,6 +191,6 @@ fn an_idle_store_removes_many_expired_keys_with_each_slot() {
     (0..KEYS).for_each(|_| assert_eq!(client.told(), "+OK"));
     let slot = || cluster.node(1).handle().info(1).unwrap().applied_slot;
     let before = slot();
-    wait_until("the expiry", || client.ask("dbsize") == ":0");
+    wait_until("the removal", || !client.ask("info keyspace").contains("keys="));
     assert!(slot() - before < 50, "{} slots", slot() - before);
 }

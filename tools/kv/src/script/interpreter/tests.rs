@@ -163,7 +163,7 @@ fn the_recorded_writes_leave_the_keys_as_the_script_saw_them() {
         }
         commits += 1;
         for (reads, seen) in reads.chunks(3).zip(seen.chunks(3)) {
-            let found: Vec<Reply> = reads.iter().map(|argv| machine.read(argv)).collect();
+            let found: Vec<Reply> = reads.iter().map(|argv| machine.read_command(argv)).collect();
             match seen[0] {
                 Reply::Whole(ms @ 0..) if ms as u64 <= now_ms + 10 => assert_eq!(found[0], Reply::Whole(-2), "{ran:?}"),
                 _ => assert_eq!(found, seen, "{ran:?}"),
