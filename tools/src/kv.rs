@@ -17,11 +17,12 @@ Examples:
 
 On separate hosts, each node has a config file, as for `synod serve`:
   synod init --config node-1.toml          # only once
-  synod kv serve --config node-1.toml --client 1=10.0.0.1:6379
+  synod kv user add app --role write --users users   # prints its password
+  synod kv serve --config node-1.toml --client 1=10.0.0.1:6379 --users users
 
 A write is acknowledged once it is durable on a majority of the nodes. Reads see all previously acknowledged writes.
 
-Without --users, anyone who can reach the port can read and change all data.";
+A store without --users listens only on loopback, unless you pass --allow-anonymous.";
 
 /// Run a replicated, Redis-compatible key-value store
 #[derive(clap::Args)]

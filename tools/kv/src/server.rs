@@ -88,6 +88,23 @@ pub struct Options {
     pub users: Option<PathBuf>,
     /// If set, clients must use TLS.
     pub tls: Option<TlsFiles>,
+    /// Allows listening beyond loopback without `users` or [client certificates](TlsFiles::client_ca). Anyone who can
+    /// reach the port can then read and change all data.
+    pub allow_anonymous: bool,
+}
+
+impl Options {
+    /// Fails if other hosts could use the store without credentials, and nobody has asked for that.
+    fn check_access(&self, listen: SocketAddr) -> io::Result<()> {
+        let authenticates = self.users.is_some() || self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
+        if authenticates || self.allow_anonymous || listen.ip().to_canonical().is_loopback() {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "anyone who can reach {listen} could read and change all data: require passwords with --users, or listen on \
+             loopback. On a network that you trust, pass --allow-anonymous. Programs set these in `synod_kv::Options`"
+        )))
+    }
 }
 
 struct Listening {
@@ -190,7 +207,7 @@ impl Server {
     /// must run a [`Machine`](crate::Machine). The server installs the node's [call handler](Handle::on_call).
     ///
     /// # Errors
-    /// If the address cannot be bound, or the number of groups is 0 or exceeds the number of hash slots.
+    /// If the address is not on loopback or cannot be bound, or the number of groups is 0 or exceeds the number of hash slots.
     pub fn start(handle: Handle, settings: Settings) -> io::Result<Self> {
         Self::start_with(handle, settings, Options::default())
     }
@@ -198,7 +215,8 @@ impl Server {
     /// Like [`start`](Self::start), with options.
     ///
     /// # Errors
-    /// As for `start`, and if the announced address, the users file or a TLS file is invalid.
+    /// As for `start`, and if the announced address, the users file or a TLS file is invalid. An address beyond loopback
+    /// needs users, client certificates or [`Options::allow_anonymous`].
     pub fn start_with(handle: Handle, settings: Settings, options: Options) -> io::Result<Self> {
         if !(1..=u64::from(SLOTS)).contains(&settings.groups) {
             return Err(invalid(format!("a store must have 1 to {SLOTS} groups, not {}", settings.groups)));
@@ -210,6 +228,7 @@ impl Server {
         if let Some(text) = options.announce.as_ref().filter(|text| !is_address(text)) {
             return Err(invalid(format!("the address for clients, {text:?}, does not have the form HOST:PORT")));
         }
+        options.check_access(settings.listen)?;
         let users = options.users.map(Users::load).transpose()?;
         let tls = options.tls.map(TlsFiles::load).transpose()?;
         let listen = |error: io::Error| {

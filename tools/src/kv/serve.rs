@@ -24,7 +24,7 @@ Examples:
 
 const SERVE_EXAMPLES: &str = "\
 Examples:
-  synod kv serve --config node-1.toml --client 1=10.0.0.1:6379
+  synod kv serve --config node-1.toml --client 1=10.0.0.1:6379 --users users
   synod kv serve --config node-1.toml --client 1=db-1.example:6379 \\
     --listen 0.0.0.0:6379 --users users \\
     --tls-certificate db-1.pem --tls-key db-1.key
@@ -140,6 +140,10 @@ struct StoreArgs {
     groups: Option<u64>,
     #[command(flatten)]
     serving: Serving,
+    /// Listen beyond loopback without --users or --tls-client-ca: anyone who can reach the port can read and change all
+    /// data
+    #[arg(long)]
+    allow_anonymous: bool,
     /// Number of threads that serve clients; 0 uses the shard threads [default: 0, unless the shards leave two or more
     /// cores free]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(0..=1024))]
@@ -210,7 +214,7 @@ fn run(
     listen: Option<SocketAddr>,
     store: StoreArgs,
 ) -> Result<(), ToolError> {
-    let StoreArgs { groups, serving, threads, script_timeout_ms } = store;
+    let StoreArgs { groups, serving, allow_anonymous, threads, script_timeout_ms } = store;
     let checkpoint_dirs = match &config.checkpoint_dir {
         Some(dir) => vec![dir],
         None if config.wal_dirs.is_empty() => vec![&config.dir],
@@ -235,9 +239,6 @@ fn run(
                  for plain text at {listen}"
             )));
         }
-        if serving.users.is_none() && serving.tls_client_ca.is_none() && !listen.ip().is_loopback() {
-            tracing::warn!(%listen, "anyone who can reach the store's port can read and change all data: pass --users");
-        }
         let groups = groups.unwrap_or(config.groups);
         // With fewer groups, an existing store could not reach the keys in the remaining ones.
         if !(config.groups..=config.groups + GROUPS_MADE_MAX as u64).contains(&groups) {
@@ -248,7 +249,12 @@ fn run(
         }
         let (forwards, clients_max, threads) = (serving.forward, serving.clients_max, threads.map(usize::from));
         let settings = Settings { listen, nodes, groups, forwards, clients_max, threads };
-        let options = synod_kv::Options { announce: Some(hosts::show(announced)), users: serving.users.clone(), tls };
+        let options = synod_kv::Options {
+            announce: Some(hosts::show(announced)),
+            users: serving.users.clone(),
+            tls,
+            allow_anonymous,
+        };
         let server = Server::start_with(node.handle(), settings, options)
             .map_err(|error| ToolError::Failed(error.to_string()))?;
         server.set_script_time_limit(Duration::from_millis(script_timeout_ms));

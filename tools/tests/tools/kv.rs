@@ -219,14 +219,19 @@ fn a_backup_that_cannot_be_written_leaves_the_previous_one() {
 }
 
 #[test]
-fn a_store_refuses_a_plain_port_beside_tls() {
+fn a_store_refuses_other_hosts_without_passwords_and_a_plain_port_beside_tls() {
     let cluster = TestCluster::prepare(1, 1, 1, |_| ());
-    let file = cluster.config_file(1);
+    let (file, anywhere) = (cluster.config_file(1), "0.0.0.0:0".parse().unwrap());
+    serve(&cluster, 1, anywhere, &[]).finish_refused().check_failure(&["--users", "--allow-anonymous"]);
+    let users = format!("--users={}", arg(&file.with_file_name("users")));
+    run(&["kv", "user", "add", "app", "--role=read", &users]).success();
+    for flag in [&users, "--allow-anonymous"] {
+        serve(&cluster, 1, anywhere, &[flag]).wait_stdout("clients are served");
+    }
     cluster.run(&format!("certs dev --dir {}", arg(&file.with_file_name("certs")))).success();
     let tls = "[tls]\ncertificate = 'certs/node-1.pem'\nkey = 'certs/node-1.key'\nca = 'certs/ca.pem'\n";
     std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + tls).unwrap();
-    Running::start(&["kv", "serve", "--config", arg(&file), "--client=1=0.0.0.0:0"])
-        .wait_stderr("[tls] does not cover");
+    serve(&cluster, 1, anywhere, &[&users]).wait_stderr("[tls] does not cover");
 }
 
 #[test]

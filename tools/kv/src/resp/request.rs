@@ -59,7 +59,8 @@ impl Requests {
         if self.missing == 0 {
             let Some(line) = self.frames.line()? else { return Ok(None) };
             let Some(count) = line.strip_prefix(b"*") else {
-                return split(line).map(Some).ok_or("unbalanced quotes in request");
+                let argv = split(line).ok_or("unbalanced quotes in request")?;
+                return if is_http(&argv) { Err("this port does not speak HTTP") } else { Ok(Some(argv)) };
             };
             let count = crate::resp::number::integer(count).filter(|count| *count <= ARGS_MAX as i64);
             self.missing = usize::try_from(count.ok_or("invalid multibulk length")?).unwrap_or(0);
@@ -83,6 +84,16 @@ impl Requests {
             self.missing -= 1;
         }
         Ok(Some(std::mem::take(&mut self.argv)))
+    }
+}
+
+/// Whether an inline command is the start of an HTTP request. A web page can make a browser send one to any port, with
+/// commands as its body. Redis looks for `POST` and `Host:`; the request line covers methods that are commands, too.
+fn is_http(argv: &Strings) -> bool {
+    match &argv[..] {
+        [_, target, version] if target.starts_with(b"/") && version.starts_with(b"HTTP/") => true,
+        [name, ..] => name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"),
+        [] => false,
     }
 }
 
@@ -180,7 +191,10 @@ mod tests {
         let long = format!("*1\r\n${}\r\n", 1_u64 << 63);
         let line = "x".repeat(LINE_BYTES_MAX + 1);
         let (zeros, arg) = (format!("*1\r\n${}", "0".repeat(40)), format!("*1\r\n${}\r\n", ARG_BYTES_MAX + 1));
-        let cases: [&str; 12] = [
+        let cases: [&str; 15] = [
+            "POST * HTTP/1.1\r\n",
+            "DEL /key HTTP/1.1\r\n",
+            "host: localhost\r\n",
             &long,
             &line,
             &zeros,
