@@ -10,6 +10,7 @@ mod archive;
 mod backup;
 mod balance;
 mod certs;
+mod child;
 mod clients;
 mod error;
 mod export;

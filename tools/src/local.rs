@@ -8,7 +8,7 @@ mod layout;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -166,7 +166,7 @@ impl Nodes {
         let program = std::env::current_exe()
             .map_err(|error| ToolError::Io { what: "cannot find this program's own file".into(), error })?;
         let log = OpenOptions::new().create(true).append(true).open(&log_file).map_err(at(&log_file))?;
-        let child = Command::new(&program)
+        let child = crate::child::command(&program)
             .args(&self.command)
             .args(["--parent", &std::process::id().to_string(), "--config"])
             .arg(layout.config_file(node))

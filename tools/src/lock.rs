@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group};
@@ -13,8 +13,8 @@ use synod_kv::{HeldLock, LockClient};
 use crate::error::ToolError;
 use crate::kv::access::{self, Access};
 use crate::platform::signal_on_parent_exit;
-use crate::signals;
 use crate::terminal::complain;
+use crate::{child, signals};
 
 /// The environment variable that passes the lock holder's process id to the `--only-run` supervisor.
 const HOLDER_PID_VARIABLE: &str = "SYNOD_LOCK_HOLDER";
@@ -28,7 +28,8 @@ Examples:
 Locks are kept in a `synod kv` store, and granted in the order requested.
 
 The command gets a fencing token in SYNOD_LOCK_TOKEN, which increases from one holder to the next. A resource that \
-rejects tokens below the highest it has seen is safe even from a holder that was paused for a long time.
+rejects tokens below the highest it has seen is safe even from a holder that was paused for a long time. The command does \
+not get SYNOD_KV_PASSWORD.
 
 If the store is unreachable for so long that the lease may expire, the command's process group gets SIGTERM and then \
 SIGKILL. On a terminal, only the command itself is signalled.
@@ -73,7 +74,7 @@ fn only_run(command: &[String]) -> std::io::Result<i32> {
     if std::env::var(HOLDER_PID_VARIABLE).ok() != getppid().map(|holder| holder.to_string()) {
         return Err(std::io::Error::other("nobody holds the lock any more"));
     }
-    let mut child = Command::new(&command[0]).args(&command[1..]).env_remove(HOLDER_PID_VARIABLE).spawn()?;
+    let mut child = child::command(&command[0]).args(&command[1..]).env_remove(HOLDER_PID_VARIABLE).spawn()?;
     let leads = getpgrp() == getpid();
     for signal in signals.forever() {
         match signal {
@@ -113,7 +114,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
     let held = held.ok_or_else(|| ToolError::Failed(format!("somebody else holds the lock {:?}", args.name)))?;
     let own = std::env::current_exe().map_err(io("cannot find this program".into()))?;
-    let mut command = Command::new(own);
+    let mut command = child::command(own);
     command.args(["lock", "--only-run", &args.name, "--"]).args(&args.command);
     command.env(HOLDER_PID_VARIABLE, std::process::id().to_string());
     command.env("SYNOD_LOCK_TOKEN", held.token().to_string());

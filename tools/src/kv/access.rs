@@ -4,10 +4,8 @@ use std::path::PathBuf;
 
 use synod_kv::client::Endpoint;
 
+use crate::child::STORE_PASSWORD;
 use crate::error::ToolError;
-
-/// An environment variable instead of a flag, so that other users of the host cannot see the password.
-const PASSWORD_VARIABLE: &str = "SYNOD_KV_PASSWORD";
 
 pub(crate) const HELP: &str = "\
 An address is HOST:PORT, redis://USER@HOST:PORT, or rediss://USER@HOST:PORT for TLS. The user's password is read from \
@@ -36,7 +34,7 @@ pub(super) fn endpoint(flag: &str, address: &str, variable: &str) -> Result<Endp
 
 impl Access {
     pub(crate) fn to(&self, address: &str) -> Result<Endpoint, ToolError> {
-        let endpoint = self.tls_ca.iter().fold(endpoint("--store", address, PASSWORD_VARIABLE)?, Endpoint::ca);
+        let endpoint = self.tls_ca.iter().fold(endpoint("--store", address, STORE_PASSWORD)?, Endpoint::ca);
         Ok(match (&self.tls_certificate, &self.tls_key) {
             (Some(certificate), Some(key)) => endpoint.certificate(certificate, key),
             _ => endpoint,

@@ -9,6 +9,7 @@ use synod_kv::client::{self, CopyOptions, Endpoint};
 use tempfile::NamedTempFile;
 
 use super::access::{self, Access};
+use crate::child::SOURCE_PASSWORD;
 use crate::error::ToolError;
 use crate::terminal::{Progress, complain, say};
 
@@ -173,8 +174,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), ToolError> {
 }
 
 pub(super) fn copy(args: &CopyArgs) -> Result<(), ToolError> {
-    let source =
-        args.from_ca.iter().fold(access::endpoint("--from", &args.from, "SYNOD_KV_FROM_PASSWORD")?, Endpoint::ca);
+    let source = args.from_ca.iter().fold(access::endpoint("--from", &args.from, SOURCE_PASSWORD)?, Endpoint::ca);
     let (store, options) = (args.store.endpoint()?, CopyOptions { skip_unsupported: args.skip_unsupported });
     let copy = |on_progress: OnProgress<'_>| match client::copy(&source, &store, &options, on_progress) {
         Err(error @ client::Error::Unsupported { .. }) => {

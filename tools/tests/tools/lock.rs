@@ -30,7 +30,10 @@ impl Store {
 
     fn lock(&self, flags: &[&str], command: &[&str]) -> Command {
         let mut lock = Command::new(SYNOD);
-        lock.args(["lock", "job", "--store", &self.address.to_string()]).args(flags).arg("--").args(command);
+        lock.args(["lock", "job", "--store", &format!("redis://default@{}", self.address)])
+            .args(flags)
+            .arg("--")
+            .args(command);
         lock.current_dir(&self.dir);
         lock
     }
@@ -68,6 +71,10 @@ fn one_command_at_a_time_runs_under_a_lock() {
     let second = token(store.lock(&[], &tells).output().unwrap());
     assert!(second >= first + 9, "{first} {second}");
     assert_eq!(store.lock(&[], &["sh", "-c", "exit 7"]).status().unwrap().code(), Some(7));
+
+    let passwords = ["SYNOD_KV_PASSWORD", "SYNOD_KV_FROM_PASSWORD"].map(|name| (name, "a secret"));
+    let seen = String::from_utf8(store.lock(&[], &["env"]).envs(passwords).output().unwrap().stdout).unwrap();
+    assert!(seen.contains("SYNOD_LOCK_TOKEN=") && !seen.contains("a secret"));
 
     // One that is killed takes its command along, and others get the lock once its lease is over.
     let starts = ["sh", "-c", "sleep 100 & echo $! > pid; wait"];

@@ -63,6 +63,8 @@ impl DataDir {
         }
         if geteuid().is_root() {
             let mut probe = Command::new("/bin/sh");
+            // Another user could read the probe's environment.
+            probe.env_remove("PGPASSWORD");
             probe.arg("-c").arg(format!("{} 00000000.history /dev/null", this.restore_command));
             let output = probe.uid(this.metadata.uid()).gid(this.metadata.gid()).output()?;
             // There is no timeline 0.
