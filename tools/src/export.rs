@@ -185,11 +185,8 @@ impl TempFile {
             _ => at(&path)(error),
         })?;
         let unfinished = Self { path, target, file, renamed: false };
-        // Truncate any leftover of a killed export, and keep the permissions of the file being replaced.
-        let prepared = unfinished.file.set_len(0);
-        let prepared =
-            prepared.and_then(|()| before.map_or(Ok(()), |old| unfinished.file.set_permissions(old.permissions())));
-        prepared.map_err(at(&unfinished.path))?;
+        // Truncate any leftover of a killed export.
+        unfinished.file.set_len(0).map_err(at(&unfinished.path))?;
         Ok(unfinished)
     }
 

@@ -5,7 +5,7 @@
 
 mod layout;
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -16,6 +16,7 @@ use signal_hook::consts::SIGCHLD;
 use synod::NodeId;
 use synod::client::Connector;
 use synod::config::Cluster;
+use synod_wal::disk::private;
 
 use crate::clients::Clients;
 use crate::error::{ToolError, at};
@@ -165,7 +166,7 @@ impl Nodes {
         let (log_file, pid_file) = (layout.log_file(node), layout.pid_file(node));
         let program = std::env::current_exe()
             .map_err(|error| ToolError::Io { what: "cannot find this program's own file".into(), error })?;
-        let log = OpenOptions::new().create(true).append(true).open(&log_file).map_err(at(&log_file))?;
+        let log = private::options().create(true).append(true).open(&log_file).map_err(at(&log_file))?;
         let child = crate::child::command(&program)
             .args(&self.command)
             .args(["--parent", &std::process::id().to_string(), "--config"])

@@ -13,6 +13,7 @@ pub mod files;
 mod helper;
 mod in_place;
 pub mod portable;
+pub mod private;
 mod runs;
 mod signal;
 mod smooth;

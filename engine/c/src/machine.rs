@@ -3,6 +3,7 @@
 use std::cell::OnceCell;
 use std::ffi::{CString, c_char, c_void};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -126,7 +127,7 @@ impl Staging {
         if *paths == 0 {
             let cleared = if self.root.exists() { fs::remove_dir_all(&self.root) } else { Ok(()) };
             cleared
-                .and_then(|()| fs::create_dir(&self.root))
+                .and_then(|()| fs::DirBuilder::new().mode(0o700).create(&self.root))
                 .map_err(|error| io::Error::other(format!("{}: {error}", self.root.display())))?;
             *paths = 1;
         }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use synod_wal::PAGE_BYTES;
-use synod_wal::disk::{PIECE_BYTES, write_smoothly};
+use synod_wal::disk::{PIECE_BYTES, private, write_smoothly};
 
 use crate::platform::DIRECT_FLAG;
 
@@ -108,7 +108,7 @@ impl Writing {
 impl SystemFiles {
     /// Opens or creates the directory at `path`.
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
-        fs::create_dir_all(&path)?;
+        private::directory().recursive(true).create(&path)?;
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
         }
@@ -134,7 +134,7 @@ impl SystemFiles {
             self.sync_names()?;
             OpenOptions::new().write(true).open(path)?
         } else {
-            File::create(path)?
+            private::create(path)?
         };
         self.writing.retain(|writing| writing.name != name);
         self.writing.push(Writing { name: name.into(), file, written: 0, rest: Vec::new() });
@@ -157,7 +157,7 @@ impl Files for SystemFiles {
     }
 
     fn create(&mut self, name: &str) -> io::Result<()> {
-        if name.ends_with(TEMPORARY) { self.begin(name) } else { File::create(self.path.join(name)).map(drop) }
+        if name.ends_with(TEMPORARY) { self.begin(name) } else { private::create(self.path.join(name)).map(drop) }
     }
 
     fn truncate(&mut self, name: &str, bytes: u64) -> io::Result<()> {

@@ -1,9 +1,11 @@
 //! Reads a checkpoint as a stream, and restores a state machine from it.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read};
 use std::ops::DerefMut;
 use std::path::Path;
+
+use synod_wal::disk::private;
 
 use super::contents::FileRange;
 use super::files::Files;
@@ -117,7 +119,7 @@ fn install(
     let below = manifest.entries.iter().filter(|entry| entry.bytes.is_none()).map(|entry| root.join(&entry.path));
     let directories = Vec::from_iter([root.to_owned()].into_iter().chain(below));
     for directory in &directories {
-        fs::create_dir(directory).map_err(with_path(directory))?;
+        private::directory().create(directory).map_err(with_path(directory))?;
     }
     for (member, (path, bytes)) in manifest.files().enumerate() {
         let path = root.join(path);
@@ -140,7 +142,7 @@ fn link_or_copy(files: &mut dyn Files, name: String, bytes: u64, path: &Path) ->
 }
 
 fn copy(input: &mut dyn Read, bytes: u64, path: &Path) -> io::Result<()> {
-    let mut file = File::create_new(path)?;
+    let mut file = private::create_new(path)?;
     if io::copy(&mut input.take(bytes), &mut file)? < bytes {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

@@ -16,11 +16,12 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
+use synod_wal::disk::private;
 
 use super::error::{DataDirError, io_error};
 use super::file_lock::{FileLock, LOCK_TIMEOUT};
 use super::meta::era_of;
-use super::sealed::{create_dir_durably, sync_dir};
+use super::sealed::sync_dir;
 use crate::config::Config;
 use crate::platform::exchange;
 use crate::random::random_u128;
@@ -135,7 +136,7 @@ fn place(path: &Path, disk: Option<&Path>) -> io::Result<()> {
     discard(&staging)?;
     let current = own_target(path).map(fs::canonicalize).transpose()?;
     if current.as_deref().and_then(Path::parent) == disk {
-        return create_dir_durably(path);
+        return private::create_dir_durably(path);
     }
     let moved = stage_and_switch(path, &staging, disk).map_err(|error| {
         let to = disk.or(path.parent()).unwrap_or(path).display();
@@ -166,7 +167,7 @@ fn stage(path: &Path, staging: &Path, disk: Option<&Path>) -> io::Result<()> {
             .map_err(|error| io::Error::new(error.kind(), format!("the disk of `dir` takes no link to it: {error}")))?;
         sync_parent(staging)?;
     }
-    fs::create_dir(&target)?;
+    private::directory().create(&target)?;
     if path.try_exists()? {
         tracing::warn!(from = %path.display(), to = %target.display(), "moving files to their configured disk");
         copy_tree(path, &target, &mut HashMap::new())?;
@@ -184,7 +185,7 @@ fn copy_tree(from: &Path, to: &Path, copies: &mut HashMap<(u64, u64), PathBuf>) 
         if found.is_symlink() {
             symlink(fs::canonicalize(&from).or_else(|_| fs::read_link(&from))?, to)?;
         } else if found.is_dir() {
-            fs::create_dir(&to)?;
+            private::directory().create(&to)?;
             copy_tree(&from, &to, copies)?;
         } else {
             let earlier_copy = copies.insert((found.dev(), found.ino()), to.clone());

@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use synod_transport::hello::ReplicaRule;
+use synod_wal::disk::private;
 
 use crate::api::formats::Format;
 use crate::api::shard_map::ReplicaIds;
@@ -84,6 +85,21 @@ impl DataDir {
     pub(crate) fn remove_other_eras(&self) {
         if let Err(error) = remove_other_eras(&self.path, self.meta().era) {
             tracing::warn!(%error, "cannot delete the WALs left over from resharding");
+        }
+    }
+
+    /// Hides from other users what an earlier release or a copy has left readable. A volume's root may belong to another
+    /// user, and WALs and checkpoints may be on other disks, so their directories are restricted too.
+    fn restrict_access(&self) {
+        let mut paths = vec![self.path.clone()];
+        for shard in 0..self.shards() {
+            for log in aside_dirs(&self.path, shard).into_iter().flatten().chain([log_dir(&self.logs(), shard)]) {
+                paths.extend([log.join("checkpoints"), log]);
+            }
+        }
+        for path in paths {
+            // New files are private in any case.
+            let _ = private::restrict(&path);
         }
     }
 

@@ -132,17 +132,6 @@ pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a directory and its missing ancestors, and makes their names durable.
-pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
-    let dir = std::path::absolute(dir)?;
-    let missing = dir.ancestors().take_while(|ancestor| !ancestor.exists()).count();
-    fs::create_dir_all(&dir)?;
-    for parent in dir.ancestors().skip(1).take(missing) {
-        sync_dir(parent)?;
-    }
-    Ok(())
-}
-
 /// Makes a directory's entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
+use synod_wal::disk::private;
 
 use super::error::{DataDirError, io_error};
 use super::file_lock::{FileLock, LOCK_TIMEOUT};
@@ -23,7 +24,7 @@ pub(crate) fn init(dir: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(
 
 /// Creates `dir` if it is missing, and keeps other processes from initializing it.
 pub(crate) fn create_and_lock(dir: &Path) -> Result<Option<FileLock>, DataDirError> {
-    sealed::create_dir_durably(dir).map_err(io_error(dir))?;
+    private::create_dir_durably(dir).map_err(io_error(dir))?;
     let opened = File::open(dir).map_err(io_error(dir))?;
     lock_directory(dir, opened, LOCK_TIMEOUT)
 }
@@ -59,7 +60,7 @@ impl<'a> EmptyVolume<'a> {
         check_empty(dir)?;
         // This reports a read-only volume now, and not after a bootstrap's wait for peers.
         let probe = sealed::temporary(dir, META);
-        File::create(&probe).and_then(|_| fs::remove_file(&probe)).map_err(io_error(dir))?;
+        private::create(&probe).and_then(|_| fs::remove_file(&probe)).map_err(io_error(dir))?;
         Ok(Some(Self { dir, _lock: lock }))
     }
 
@@ -67,6 +68,8 @@ impl<'a> EmptyVolume<'a> {
     pub(crate) fn init(self, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DataDirError> {
         // While a bootstrap waited for its peers, an operator may have restored or mounted the node's own volume.
         check_empty(self.dir)?;
+        // A volume's root may belong to another user. The files in it are private in any case.
+        let _ = private::restrict(self.dir);
         peers::init(self.dir, meta.incarnation, founding)?;
         // No write may follow this one: as soon as `meta` exists, another process can start the node.
         sealed::create(self.dir, META, &encode_meta(meta)).map_err(io_error(&self.dir.join(META)))

@@ -31,12 +31,13 @@ mod survey;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use synod_core::Slot;
+use synod_wal::disk::private;
 
 use crate::api::groups::{catalog_group, catalog_number, name_of};
 use crate::api::limits::MIB;
@@ -469,7 +470,7 @@ impl Repair {
                     let mut decoder = store.decoder(old, slot.0).map_err(io::Error::other).map_err(at(log_dir))?;
                     let head = Head { cluster, uid, ..decoder.head.clone() };
                     let path = dir.join(own_file_name(uid, slot.0));
-                    let mut file = File::create(&path).map_err(at(&path))?;
+                    let mut file = private::create(&path).map_err(at(&path))?;
                     let mut out = |bytes: &[u8]| io::Write::write_all(&mut file, bytes);
                     let mut encoder = Encoder::new(&head, &mut out).map_err(at(&path))?;
                     io::copy(&mut decoder, &mut encoder).map_err(at(&path))?;

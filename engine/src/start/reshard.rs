@@ -16,12 +16,11 @@ pub(crate) mod checkpoints;
 pub(crate) mod copy;
 pub(crate) mod survey;
 
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use synod_transport::hello::REPLICA_RULES_MAX;
-use synod_wal::disk::SyncMode;
+use synod_wal::disk::{SyncMode, private};
 use synod_wal::record::RecordHeader;
 use synod_wal::recover::{Expect, RecoverError, Recovery, Verdict, recover};
 
@@ -209,7 +208,7 @@ impl<'a> Resharding<'a> {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(&dir)(error)),
             _ => {}
         }
-        fs::create_dir(&dir).map_err(at(&dir))?;
+        private::directory().create(&dir).map_err(at(&dir))?;
         sealed::sync_dir(self.directory.path()).map_err(at(self.directory.path()))
     }
 

@@ -15,6 +15,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use object_store::{OBJECT_STORE_COALESCE_DEFAULT, ObjectStore, ObjectStoreExt, PutMode, PutPayload, coalesce_ranges};
 use serde::de::DeserializeOwned;
+use synod_wal::disk::private;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Detail, Error, ErrorKind, Result};
@@ -126,8 +127,21 @@ impl Bucket {
 
     async fn write(&self, name: Name, payload: PutPayload, mode: PutMode) -> object_store::Result<()> {
         let path = path(name);
+        // The store would create folders and files as the umask allows.
+        self.with_file(name, create_private_folder).await?;
         let request = || self.store.put_opts(&path, payload.clone(), mode.clone().into());
-        self.send(name, payload.content_length() as u64, request).await.map(drop)
+        self.send(name, payload.content_length() as u64, request).await?;
+        // Some file systems have no permissions.
+        let _ = self.with_file(name, private::restrict).await;
+        Ok(())
+    }
+
+    /// Calls `action` with an object's path, if the store is a directory.
+    async fn with_file(&self, name: Name, action: fn(&std::path::Path) -> io::Result<()>) -> object_store::Result<()> {
+        let Some(directory) = &self.directory else { return Ok(()) };
+        let file = directory.join(name.to_string());
+        let done = tokio::task::spawn_blocking(move || action(&file)).await?;
+        done.map_err(|error| object_store::Error::Generic { store: "directory", source: error.into() })
     }
 
     async fn size(&self, name: Name) -> object_store::Result<u64> {
@@ -248,6 +262,15 @@ impl Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.url)
     }
+}
+
+/// Also restricts an existing folder, which hides the objects of earlier releases.
+fn create_private_folder(file: &std::path::Path) -> io::Result<()> {
+    let folder = file.parent().expect("each object is in a folder");
+    private::create_dir_durably(folder)?;
+    // It may belong to another user, or be on a file system without permissions.
+    let _ = private::restrict(folder);
+    Ok(())
 }
 
 fn path(name: Name) -> Path {

@@ -1,19 +1,20 @@
 //! File locking and directory sync.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
+use synod_wal::disk::private;
 
-/// Opens or creates a file without truncating it, and locks it exclusively until it is closed.
+/// Opens or creates a private file without truncating it, and locks it exclusively until it is closed.
 ///
 /// # Errors
 /// `WouldBlock` if another process holds the lock.
 pub(crate) fn open_locked(path: &Path) -> io::Result<File> {
     loop {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = private::options().read(true).write(true).create(true).truncate(false).open(path)?;
         if !file.metadata()?.is_file() {
             return Err(io::Error::new(ErrorKind::InvalidInput, "it is not a regular file"));
         }
@@ -22,6 +23,8 @@ pub(crate) fn open_locked(path: &Path) -> io::Result<File> {
         let id = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         let locked = id(file.metadata()?);
         if fs::metadata(path).is_ok_and(|there| id(there) == locked) {
+            // An earlier run may have left it readable. Some file systems have no permissions.
+            let _ = private::restrict(path);
             return Ok(file);
         }
     }

@@ -1,13 +1,14 @@
 //! `synod kv user`: edits the users file.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufRead, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
 use synod::tls::Access;
 use synod_kv::NewUser;
+use synod_wal::disk::private;
 
 use crate::error::{ToolError, at};
 use crate::terminal::{complain, say};
@@ -88,7 +89,7 @@ fn replace(file: &Path, lines: &[String]) -> io::Result<()> {
     let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
     let mut new = file.clone();
     new.as_mut_os_string().push(".new");
-    let mut out = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    let mut out = private::create(&new)?;
     if let Ok(old) = file.metadata() {
         fchown(&out, Some(old.uid()), Some(old.gid()))?;
         out.set_permissions(old.permissions())?;

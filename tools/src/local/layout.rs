@@ -3,7 +3,7 @@
 //! `DIR/node-N.toml` and the data directories `DIR/node-N` are created before `DIR/cluster.toml`, which marks the
 //! cluster as complete. The process that runs the cluster locks `DIR/lock`.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,7 @@ use rustix::fs::{FlockOperation, flock};
 use synod::config::{Cluster, ClusterConfig, Member, MetricsConfig, TlsConfig, new_cluster_id};
 use synod::tls::{Access, Principal};
 use synod::{Config, Node, NodeId};
+use synod_wal::disk::private;
 
 use crate::error::{ToolError, at};
 
@@ -38,11 +39,11 @@ pub(super) struct Layout {
 impl Layout {
     /// Locks the directory, and creates a cluster in it if there is none.
     pub(super) fn open(dir: &Path, wanted: &ClusterFlags) -> Result<Self, ToolError> {
-        fs::create_dir_all(dir).map_err(at(dir))?;
+        private::directory().recursive(true).create(dir).map_err(at(dir))?;
         let dir = dir.canonicalize().map_err(at(dir))?;
         let lock_path = dir.join(LOCK);
         let lock =
-            OpenOptions::new().create(true).truncate(false).write(true).open(&lock_path).map_err(at(&lock_path))?;
+            private::options().create(true).truncate(false).write(true).open(&lock_path).map_err(at(&lock_path))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
             ToolError::Failed(format!("{} is in use: another `synod local` runs this cluster", dir.display()))
         })?;

@@ -197,9 +197,7 @@ fn a_log_without_permission_is_named() {
     serve.wait_stderr("the log is open");
     drop(serve);
     // Everyone may use the directory's own files, but not the log.
-    for (file, mode) in [("data", 0o777), ("data/lock", 0o666), ("data/meta", 0o666)] {
-        denying.set_mode(file, mode);
-    }
+    assert!(Command::new("chmod").args(["-R", "a+rwX"]).arg(denying.path("data")).status().unwrap().success());
     let shard = denying.path("data/shard-0");
     let serve = ["serve", "--config", arg(&config)];
     denying.check(("data/shard-0", 0), &serve, &["shard 0", arg(&shard), "Permission denied"]);
@@ -208,6 +206,38 @@ fn a_log_without_permission_is_named() {
     let name = format!("data/shard-0/{}", segment.file_name().unwrap().to_str().unwrap());
     denying.check((&name, 0), &serve, &["shard 0", arg(&segment), "ermission"]);
     check_starts(&config);
+}
+
+#[test]
+fn other_users_can_read_nothing_whatever_the_umask() {
+    let dir = temporary();
+    let config = node(dir.path());
+    let shell = |script: &str| {
+        let mut command = Command::new("sh");
+        command.args(["-ec", &format!("umask 0; {script}"), SYNOD]).current_dir(&dir);
+        Running::spawn(command, |_| ())
+    };
+    let exposed =
+        |paths: &str| String::from_utf8(shell(&format!("find {paths} -perm /077")).finish().success()).unwrap();
+    // As for a mounted volume, the directory exists.
+    shell("rm -r data; mkdir data; $0 init --config node.toml").finish().success();
+    assert_eq!(exposed("data"), "");
+    let mut serve = shell("exec $0 serve --config node.toml");
+    serve.wait_stdout("is ready");
+    let cluster = toml::to_string(&Config::read(&config).unwrap().cluster()).unwrap();
+    fs::write(dir.path().join("cluster.toml"), cluster).unwrap();
+    let commands = ["append --group 1", "export --group 1 --out export", "archive run --to archive --once"];
+    shell(": > export").finish().success();
+    for command in commands {
+        shell(&format!("echo entry | $0 {command} --cluster cluster.toml")).finish().success();
+    }
+    drop(serve);
+    assert_eq!(exposed("data export archive"), "");
+
+    // As an earlier release has left it.
+    shell("chmod -R go+rX data").finish().success();
+    check_starts(&config);
+    assert_eq!(exposed("data -type d"), "");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -34,7 +34,7 @@ impl DevAuthority {
     pub fn open(dir: &Path) -> Result<Self, TlsError> {
         let file = dir.join("ca.pem");
         let key_file = dir.join("ca.key");
-        fs::create_dir_all(dir).map_err(|error| file_error(dir, error))?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| file_error(dir, error))?;
         if !file.exists() && !key_file.exists() {
             let key = KeyPair::generate().map_err(|error| file_error(&key_file, error))?;
             write(&key_file, &format!("{MARK}{}", key.serialize_pem()), 0o600)?;

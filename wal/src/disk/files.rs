@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
-    disk::{DiskConfig, restore_blocks},
+    disk::{DiskConfig, private, restore_blocks},
     ops::DiskError,
     platform::{self, DIRECT_FLAG, FileSystem, disable_copy_on_write},
     recover::SegmentSource,
@@ -142,7 +142,7 @@ impl SegmentFiles {
             Self { directory: directory.clone(), directory_inode, segment_bytes, direct: false, kind, reserves: true };
         files.shorten_sealed().map_err(|error| failed(&error))?;
         let reserves = !kind.copies_on_write
-            || (kind.has_nocow && files.probe(|path| disable_copy_on_write(&File::create(path)?)).is_ok());
+            || (kind.has_nocow && files.probe(|path| disable_copy_on_write(&private::create(path)?)).is_ok());
         let direct = !files.is_in_memory() && files.supports_direct_io().map_err(|error| failed(&error))?;
         let files = Self { direct, reserves, ..files };
         files.reserve_newest().map_err(|error| failed(&error))?;
@@ -200,7 +200,7 @@ impl SegmentFiles {
             return Ok(false);
         }
         let unfinished = self.unfinished_path(generation);
-        let mut copy = File::create(&unfinished)?;
+        let mut copy = private::create(&unfinished)?;
         if let Err(error) = io::copy(&mut file, &mut copy).and_then(|_| copy.sync_all()) {
             let _ = std::fs::remove_file(&unfinished);
             return Err(error);
@@ -318,7 +318,7 @@ impl SegmentFiles {
         page.resize(PAGE_BYTES);
         let tried = self.probe(|path| {
             let file =
-                OpenOptions::new().write(true).create(true).truncate(true).custom_flags(DIRECT_FLAG).open(path)?;
+                private::options().write(true).create(true).truncate(true).custom_flags(DIRECT_FLAG).open(path)?;
             file.write_all_at(&page, 0)
         });
         match tried {
@@ -345,13 +345,13 @@ impl SegmentFiles {
     /// Opens a file for aligned writes, with direct I/O where the file system supports it.
     pub(crate) fn writer(&self, path: &Path, create: bool) -> io::Result<File> {
         let flags = if self.direct { DIRECT_FLAG } else { 0 };
-        OpenOptions::new().read(true).write(true).create(create).truncate(create).custom_flags(flags).open(path)
+        private::options().read(true).write(true).create(create).truncate(create).custom_flags(flags).open(path)
     }
 }
 
 /// Durably writes a segment with this header, and with the frames of `source`, which end at `bytes`.
 fn copy_frames(mut source: &File, bytes: u64, header: &SegmentHeader, target: &Path) -> io::Result<()> {
-    let mut copy = File::create(target)?;
+    let mut copy = private::create(target)?;
     copy.write_all(&header.encode())?;
     let frames = bytes - source.seek(SeekFrom::Start(PAGE_BYTES as u64))?;
     if io::copy(&mut source.take(frames), &mut copy)? < frames {

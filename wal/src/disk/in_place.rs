@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use super::private;
 use crate::{PAGE_BYTES, platform};
 
 /// Creates an empty file, in place of any other, whose overwrites need no new blocks where the file system allows that.
@@ -17,7 +18,7 @@ pub fn create_overwritable(path: &Path) -> io::Result<File> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let file = File::create_new(path)?;
+    let file = private::create_new(path)?;
     if platform::file_system(path)?.has_nocow {
         // Without the flag, the file works for as long as the disk has room.
         let _ = platform::disable_copy_on_write(&file);

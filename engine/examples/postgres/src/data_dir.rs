@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf, absolute};
 use std::process::Command;
@@ -202,7 +202,8 @@ impl DataDir {
         let body = [&format.to_ne_bytes()[..], &(slot.len() as u32).to_ne_bytes(), &slot].concat();
         let state = [&MAGIC.to_ne_bytes()[..], &crc32c::crc32c(&body).to_ne_bytes(), &body].concat();
         let dir = self.path.join("pg_replslot/synod");
-        fs::create_dir_all(&dir).and_then(|()| self.persist(&dir)).map_err(in_file(&dir))?;
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+        created.and_then(|()| self.persist(&dir)).map_err(in_file(&dir))?;
         self.remove("pg_replslot/synod/state")?;
         self.append("pg_replslot/synod/state", &state)
     }
@@ -218,7 +219,12 @@ impl DataDir {
 
     fn append(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.path.join(name);
-        let written = File::options().append(true).create(true).open(&path).and_then(|mut file| file.write_all(bytes));
+        let written = File::options()
+            .append(true)
+            .create(true)
+            .mode(0o600)
+            .open(&path)
+            .and_then(|mut file| file.write_all(bytes));
         written.and_then(|()| self.persist(&path)).map_err(in_file(&path))
     }
 

@@ -16,6 +16,9 @@ mod synchronous;
 mod truncate;
 mod wal;
 
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -175,7 +178,9 @@ async fn run(command: Command) -> Result<ExitCode> {
         Command::Recover { target, data, own_links } => recover::run(&target, &data, own_links).await?,
         Command::Restore { target, name, path } => {
             match async { segments::file(&Store::open(&target)?, &name).await }.await {
-                Ok(Some(bytes)) => std::fs::write(path, bytes)?,
+                Ok(Some(bytes)) => {
+                    File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?.write_all(&bytes)?
+                }
                 // A replica inherits this command from its primary, and streams the WAL that the log cannot supply.
                 Err(error) if !PathBuf::from("standby.signal").exists() => return Err(error),
                 Ok(None) | Err(_) => return Ok(ExitCode::FAILURE),

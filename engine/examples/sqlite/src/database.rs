@@ -7,6 +7,8 @@
 //!
 //! Both are written in the same transaction as the entries themselves, so they are equal on all nodes at the same index.
 
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rusqlite::limits::Limit;
@@ -83,9 +85,15 @@ pub(crate) fn file_in(dir: &Path) -> PathBuf {
 pub(crate) fn open_writer(dir: &Path) -> Result<Connection, DatabaseError> {
     let path = file_in(dir);
     let io = |error| DatabaseError::Io { path: dir.to_owned(), error };
-    std::fs::create_dir_all(dir).map_err(io)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io)?;
+    // SQLite would let other users read a new file, and gives its journals the same permissions. An existing file is not
+    // opened here: closing it would release SQLite's locks.
+    match File::options().write(true).create_new(true).mode(0o600).open(&path) {
+        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => return Err(io(error)),
+        _ => {}
+    }
     let sqlite = |error| DatabaseError::Sqlite { path: path.clone(), error };
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(&path, flags).map_err(sqlite)?;
     let application_id = connection.query_row("PRAGMA application_id", [], |row| row.get(0)).map_err(sqlite)?;
     let tables: i64 =

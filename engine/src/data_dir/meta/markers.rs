@@ -1,8 +1,9 @@
 //! Marker files: a WAL was opened, a WAL is suspect, or a repair has retired the data directory.
 
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
+
+use synod_wal::disk::private;
 
 use super::paths::{REPAIRED, opened_file, suspect_file};
 use crate::data_dir::error::{DataDirError, io_error};
@@ -12,7 +13,7 @@ use crate::data_dir::sealed;
 pub(crate) fn mark_opened(path: &Path, shard: usize) -> io::Result<()> {
     let file = opened_file(path, shard);
     if !file.try_exists()? {
-        File::create(&file)?.sync_all()?;
+        private::create(&file)?.sync_all()?;
         sealed::sync_dir(path)?;
     }
     Ok(())
@@ -25,7 +26,7 @@ pub(crate) fn was_opened(path: &Path, shard: usize) -> io::Result<bool> {
 
 /// Marks a shard's WAL as *suspect*: it must never vote again, for this reason.
 pub(crate) fn mark_suspect(path: &Path, shard: usize, reason: &str) -> io::Result<()> {
-    let mut file = File::create(suspect_file(path, shard))?;
+    let mut file = private::create(suspect_file(path, shard))?;
     // The name alone is the mark, so a full disk costs only the reason.
     let _ = io::Write::write_all(&mut file, reason.as_bytes());
     file.sync_all()?;

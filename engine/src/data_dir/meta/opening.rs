@@ -1,11 +1,12 @@
 //! Locks a data directory, and checks that it belongs to the node.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use rustix::fs::{FlockOperation, flock};
+use synod_wal::disk::private;
 
 use super::encoding::{read_meta, write_meta};
 use super::markers::refuse_repaired;
@@ -54,7 +55,7 @@ impl DataDir {
             return Err(DataDirError::NotInitialised(path.to_owned()));
         }
         let lock_path = path.join(LOCK);
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&lock_path);
+        let lock = private::options().create(true).truncate(false).write(true).open(&lock_path);
         let lock = take_lock(path, lock.map_err(io_error(&lock_path))?)?;
         refuse_repaired(path)?;
         let mut meta = read_meta(path)?;
@@ -82,6 +83,7 @@ impl DataDir {
         renewal::finish_interrupted(path, &mut meta)?;
         let directory = Self { path: path.to_owned(), meta: Arc::new(Mutex::new(meta)) };
         directory.remove_other_eras();
+        directory.restrict_access();
         Ok((directory, lock))
     }
 }

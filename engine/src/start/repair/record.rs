@@ -1,9 +1,11 @@
 //! The repair history in a data directory: an append-only JSON Lines file.
 
 use std::fmt::Write;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write as _};
 use std::path::Path;
+
+use synod_wal::disk::private;
 
 pub(crate) const RECORD: &str = "repairs.jsonl";
 /// The prefix of a repair's first line. The lines for its groups start differently.
@@ -55,7 +57,7 @@ pub(crate) fn write(old: &Path, new: &Path, lines: &[String]) -> io::Result<()> 
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut record = OpenOptions::new().create(true).append(true).open(&file)?;
+    let mut record = private::options().create(true).append(true).open(&file)?;
     for line in lines {
         record.write_all(line.as_bytes())?;
         record.write_all(b"\n")?;

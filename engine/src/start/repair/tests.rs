@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::fs::File;
 
 use synod_core::{Ballot, Body, Configuration, MemberId, Record, ReplicaId, Value};
 use synod_wal::record::body_crc;

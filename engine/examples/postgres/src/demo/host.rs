@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -53,7 +54,10 @@ impl Host {
             fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|dir| dir.path().join("bin"));
         let programs = std::env::split_paths(&path).chain(debian).find(|dir| dir.join("initdb").exists());
         let programs = programs.ok_or_else(|| invalid("the demo needs PostgreSQL: `apt install postgresql`"))?;
-        let dir = tempfile::Builder::new().prefix("synod-postgres-").tempdir()?;
+        let dir = tempfile::Builder::new()
+            .prefix("synod-postgres-")
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir()?;
         // PostgreSQL's user runs the `restore_command`, and may not be able to reach the original.
         fs::copy(program, dir.path().join("synod-postgres"))?;
         fs::write(dir.path().join("password"), PASSWORD)?;
