@@ -7,6 +7,7 @@ pub(crate) mod error;
 mod file_lock;
 pub(crate) mod founders;
 pub(crate) mod introductions;
+pub(crate) mod machines;
 pub(crate) mod meta;
 pub(crate) mod peers;
 pub(crate) mod pins;

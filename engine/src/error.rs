@@ -177,7 +177,7 @@ classify!(DataDirError {
     Self::Foreign { .. } | Self::Groups { .. } | Self::Quorum { .. } | Self::Kind { .. } => ErrorKind::Invalid,
     Self::Damaged(_) | Self::IntroducedDamaged(_) | Self::MixedUp(_) => ErrorKind::Damaged,
     Self::Format(_) => ErrorKind::NeedsUpgrade,
-    Self::Repaired { .. } | Self::NeverStarted(_) | Self::HalfDone(_) => ErrorKind::Conflict,
+    Self::Repaired { .. } | Self::NeverStarted(_) | Self::HalfDone(_) | Self::MachineMissing(_) => ErrorKind::Conflict,
     Self::Io { .. } => ErrorKind::Io,
 });
 

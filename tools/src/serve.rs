@@ -9,9 +9,11 @@ use std::sync::Arc;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, setrlimit};
 use signal_hook::consts::SIGXFSZ;
 use signal_hook::iterator::Signals;
+use synod::admin::inspect::Inspector;
 use synod::config::MetricsConfig;
 use synod::config::hosts::show;
 use synod::{Config, Node, Options};
+use synod_kv::Machine;
 use tracing_subscriber::EnvFilter;
 
 use crate::error::ToolError;
@@ -59,7 +61,16 @@ impl Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    run_node(&args.config()?, stop_signals()?, Options::default(), |_| Ok(()))
+    run_bare_node(&args.config()?, stop_signals()?)
+}
+
+/// Runs a node without state machines.
+pub(crate) fn run_bare_node(config: &Config, signals: Signals) -> Result<(), ToolError> {
+    // The engine cannot recognize an earlier release's store that has no checkpoint yet. It reports all other problems.
+    if let Ok(inspector) = Inspector::open(&config.dir) {
+        inspector.check_no_entries_of(Machine::is_entry).map_err(|error| ToolError::Failed(error.to_string()))?;
+    }
+    run_node(config, signals, Options::default(), |_| Ok(()))
 }
 
 pub(crate) fn with_default_metrics(mut config: Config) -> Config {

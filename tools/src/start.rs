@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use signal_hook::iterator::Signals;
+use synod::Config;
 use synod::config::{Bootstrap, Origin};
-use synod::{Config, Options};
 
 use crate::error::ToolError;
-use crate::serve::{run_node, set_up_process, stop_signals, with_default_metrics};
+use crate::serve::{run_bare_node, set_up_process, stop_signals, with_default_metrics};
 use crate::terminal::say;
 
 /// How often an unchanged reason for waiting is logged again.
@@ -86,5 +86,5 @@ impl Args {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let config = args.config()?;
-    run_node(&config, args.bootstrap(&config)?, Options::default(), |_| Ok(()))
+    run_bare_node(&config, args.bootstrap(&config)?)
 }

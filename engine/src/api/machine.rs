@@ -232,7 +232,8 @@ impl Checkpoint for Vec<u8> {
 
 /// Creates a group's state machine. `None` means that the group has none and its log is only
 /// read. An error prevents the node from starting, or stops it if the group is created at run time: without the state
-/// machine, the node would trim entries that were never applied.
+/// machine, the node would trim entries that were never applied. For the same reason, a node refuses to start if a group
+/// has lost the state machine that it ran before.
 ///
 /// While the node starts, the factory runs on the shards' threads and may block. Later it runs on an
 /// [apply thread](crate::Options::apply_threads), or else on the shard, where it must not block. Threads that it starts

@@ -75,6 +75,13 @@ pub enum DataDirError {
         /// Whether the data directory belongs to a witness.
         witness: bool,
     },
+    /// The node lacks a state machine that its data was written with.
+    #[error(
+        "{0} was written with a state machine that this program does not run, and could lose data as a bare log: start \
+         it with the program that wrote it, which for a key-value store is `synod kv serve`, `kv start` or `kv local`. \
+         To give up the state machine's data instead, make {0}/machines an empty file"
+    )]
+    MachineMissing(PathBuf),
     /// A metadata file is damaged or missing.
     #[error(
         "{0} is damaged or gone, and this node cannot run safely without it: put it back, or, if it is permanently \

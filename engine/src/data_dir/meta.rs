@@ -31,6 +31,7 @@ use crate::api::formats::Format;
 use crate::api::shard_map::ReplicaIds;
 use crate::config::Config;
 use crate::data_dir::error::{DataDirError, io_error};
+use crate::data_dir::machines::MachinesFile;
 use crate::data_dir::{disks, sealed};
 use paths::LOCK;
 
@@ -55,6 +56,7 @@ pub(crate) use stored::{MetaV8, NewDataDir};
 pub(crate) struct DataDir {
     path: PathBuf,
     meta: Arc<Mutex<MetaV8>>,
+    machines: Arc<MachinesFile>,
 }
 
 /// Records the formats that an open data directory uses, from any thread.
@@ -105,6 +107,10 @@ impl DataDir {
 
     pub(crate) fn marker(&self) -> FormatRecorder {
         FormatRecorder { path: self.path.clone(), meta: Arc::clone(&self.meta) }
+    }
+
+    pub(crate) fn machines(&self) -> &Arc<MachinesFile> {
+        &self.machines
     }
 
     pub(crate) fn path(&self) -> &Path {

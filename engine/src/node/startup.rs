@@ -81,6 +81,7 @@ impl Node {
         node.watch_certificates();
         node.start_registrar(registrar_queue);
         node.start_shards(mailboxes, &options, &large, listener.local_addr(), pinning)?;
+        shared.directory.machines().finish_start();
         // The shards may have created or moved their directories.
         node.lock.as_mut().expect("the node has not stopped").claim_disks(&shared.config, &shared.directory)?;
         node.watch =
@@ -138,6 +139,9 @@ fn open_data_dir(mut config: Config, options: &Options) -> Result<OpenDataDir, S
     introduced.now().warn_of_conflicts(&config);
     let members = members(&config, &introduced.now());
     thread_limit::check(&config, members.len() - 1, options.apply_threads)?;
+    if options.machines.is_none() {
+        directory.machines().check_bare_node()?;
+    }
     let own_logs = options.log_store.clone().map(|store| Arc::new(CheckedStore(store)) as Arc<dyn LogStore>);
     if directory.shards() != config.shards {
         // Blocking I/O is fine: nothing else runs yet.

@@ -163,6 +163,11 @@ impl Shard {
         Ok(())
     }
 
+    /// The id and uid of each group that has no state machine.
+    pub(crate) fn bare_groups(&self) -> impl Iterator<Item = (GroupId, u128)> {
+        self.groups.iter().filter(|group| !group.has_machine()).map(|group| (group.ids.id, group.ids.uid))
+    }
+
     pub(crate) fn set_apply_scheduler(&mut self, scheduler: ApplyScheduler) {
         self.catalog.openings.use_threads(scheduler.has_threads());
         self.applier.configure(scheduler);

@@ -5,7 +5,7 @@
 mod files;
 mod record;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use synod_wal::disk::FileSource;
@@ -18,6 +18,7 @@ use crate::api::outcome::GroupId;
 use crate::config::Config;
 use crate::data_dir::disks;
 use crate::data_dir::error::DataDirError;
+use crate::data_dir::machines::MACHINES;
 use crate::data_dir::meta::{self, MetaV8};
 use crate::data_dir::superblock::SuperblockFile;
 use crate::shard::storage::recovery::Recoverer;
@@ -134,6 +135,32 @@ impl Inspector {
         let expect = Expect::new(shard as u32, self.meta.logs[shard].log, 0);
         let extent = SuperblockFile::new(&self.logs(), shard).extent(expect.incarnation, self.meta.boot);
         recover(&mut FileSource::new(dir), expect.with(extent), visit)
+    }
+
+    /// For a data directory that does not record its state machines, such as an earlier release's: fails if `is_entry`
+    /// recognizes the first entry of a group as a state machine's. Reads all WALs, unless the record exists.
+    ///
+    /// # Errors
+    /// [`DataDirError::MachineMissing`].
+    pub fn check_no_entries_of(&self, is_entry: impl Fn(&[u8]) -> bool) -> Result<(), DataDirError> {
+        if self.is_running || self.path.join(MACHINES).exists() {
+            return Ok(());
+        }
+        let mut seen = HashSet::new();
+        let mut is_found = false;
+        for shard in 0..self.shards() {
+            // The node reports damage when it starts.
+            let _ = self.scan(shard, &mut |place, frame, header, body| {
+                let record = Record { place, frame, header, body, plain: Default::default() };
+                if !seen.contains(&header.uid)
+                    && let Some(entry) = record.entries().and_then(|entries| entries.iter().next())
+                {
+                    seen.insert(header.uid);
+                    is_found |= is_entry(entry);
+                }
+            });
+        }
+        if is_found { Err(DataDirError::MachineMissing(self.path.clone())) } else { Ok(()) }
     }
 
     /// Reads and verifies a shard's whole WAL. Calls `progress` with the record bytes read so far.

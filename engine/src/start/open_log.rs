@@ -176,13 +176,18 @@ impl Opening<'_> {
         (0..first_shards).filter(here).filter_map(|first| Some((first, self.peers.genesis(first)?))).collect()
     }
 
-    /// Wraps the factory so that it rejects a state machine too old for the formats used in the data directory.
-    fn checking_formats(&self, machines: &MachineFactory) -> MachineFactory {
+    /// Wraps the factory so that it records each state machine in the data directory, and rejects one that is too old
+    /// for the formats used there.
+    fn wrap_factory(&self, machines: &MachineFactory) -> MachineFactory {
         let machines = Arc::clone(machines);
         let in_use = self.directory.snapshot().formats;
         let path = self.directory.path().to_owned();
+        let file = Arc::clone(self.directory.machines());
         Arc::new(move |group| {
             let machine = machines(group)?;
+            if machine.is_some() {
+                file.add(group);
+            }
             let known: Vec<Format> =
                 machine.as_ref().map_or_else(Vec::new, |machine| machine.formats().iter().collect());
             match in_use.refusal_by_machine(&path, &known) {
@@ -265,9 +270,13 @@ impl Opening<'_> {
         check_not_lost(segments.generations().map_err(failed)?.is_empty())?;
         let files = SystemFiles::open(log.join("checkpoints")).map_err(failed)?;
         let mut store = Store::open(Box::new(files), cluster).map_err(failed)?;
-        let machines = self.machines.map(|machines| self.checking_formats(machines));
+        let machines = self.machines.map(|machines| self.wrap_factory(machines));
         let (mut shard_machine, recovery) =
             assemble(self.config, &place, &mut *segments, &mut store, machines.as_ref())?;
+        for (group, uid) in shard_machine.bare_groups() {
+            let checked = self.directory.machines().check_bare_group(group, !store.slots(uid).is_empty());
+            checked.map_err(|error| AssembleError::Refused(format!("{}: {error}", name_of(group))))?;
+        }
         let marker = self.directory.marker();
         shard_machine
             .record_formats_with(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));

@@ -79,6 +79,7 @@ fn entries_for_nobody_that_are_in_the_log_can_be_passed() {
 
     // An entry for a missing machine is never skipped silently: the machine may be missing only on this node.
     (1..=3).for_each(|node| cluster.stop_node(node));
+    cluster.configs.iter().for_each(|config| std::fs::write(config.dir.join("machines"), "").unwrap());
     (1..=3).for_each(|node| cluster.start_node(node));
     commit(&cluster, 5, &Router::entry(7, b"entry"));
     (1..=3).for_each(|node| cluster.stop_node(node));

@@ -235,6 +235,25 @@ fn a_store_refuses_other_hosts_without_passwords_and_a_plain_port_beside_tls() {
 }
 
 #[test]
+fn a_store_does_not_start_as_a_bare_log() {
+    let cluster = TestCluster::prepare(1, 1, 1, |_| ());
+    let (file, record) = (cluster.config_file(1), cluster.node_dir(1).join("machines"));
+    let (node, addresses) = serve_all(&cluster, &[]);
+    wait_for("the key", || redis::cmd("set").arg("key").arg(1).exec(&mut connect(addresses[0])).ok());
+    drop(node);
+    // The library alone must refuse too.
+    let started = synod::Node::start(synod::Config::read(&file).unwrap(), synod::Options::default());
+    assert!(started.err().unwrap().to_string().contains("`synod kv serve`"));
+    // An earlier release has written no record.
+    std::fs::remove_file(&record).unwrap();
+    for command in ["serve", "start"] {
+        Running::start(&[command, "--config", arg(&file)]).finish_refused().check_failure(&["`synod kv serve`"]);
+    }
+    std::fs::write(&record, "").unwrap();
+    Running::start(&["serve", "--config", arg(&file)]).wait_stdout("is ready");
+}
+
+#[test]
 fn locks_and_piped_backups_work_where_the_announced_addresses_do_not() {
     let cluster = TestCluster::prepare(1, 1, 1, |_| ());
     let [address, unreachable] = free_addresses(2)[..] else { unreachable!() };

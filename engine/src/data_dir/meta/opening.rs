@@ -16,6 +16,7 @@ use super::{DataDir, renewal};
 use crate::config::Config;
 use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::file_lock::{FileLock, LOCK_TIMEOUT};
+use crate::data_dir::machines::MachinesFile;
 use crate::data_dir::superblock::SuperblockFile;
 use crate::data_dir::{cursors, disks, peers, pins, sealed};
 
@@ -81,7 +82,8 @@ impl DataDir {
             sealed::reserve(path, name);
         }
         renewal::finish_interrupted(path, &mut meta)?;
-        let directory = Self { path: path.to_owned(), meta: Arc::new(Mutex::new(meta)) };
+        let machines = Arc::new(MachinesFile::open(path, groups)?);
+        let directory = Self { path: path.to_owned(), meta: Arc::new(Mutex::new(meta)), machines };
         directory.remove_other_eras();
         directory.restrict_access();
         Ok((directory, lock))

@@ -83,6 +83,13 @@ impl Machine {
         [&[SET_BACK_VERSION, 0][..], &now_ms.to_le_bytes()].concat()
     }
 
+    /// Whether these bytes are a store's entry. For `synod serve`, which refuses a store's data directory.
+    #[doc(hidden)]
+    pub fn is_entry(entry: &[u8]) -> bool {
+        decode(entry).is_some_and(|(_, _, argv)| argv[0] == LAYOUT_NAME || Command::of(&argv).is_ok())
+            || !Self::keys_of(entry).is_empty()
+    }
+
     /// The keys that an entry accesses or watches.
     pub(crate) fn keys_of(entry: &[u8]) -> Vec<&[u8]> {
         let Some((flags, _, argv)) = decode(entry) else { return Vec::new() };

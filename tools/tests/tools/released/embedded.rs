@@ -14,7 +14,7 @@ use synod::{
 use super::{last_release, this_release};
 use crate::async_client::{block_on, client_of};
 use crate::cluster::TestCluster;
-use crate::process::{PATIENCE, arg, output};
+use crate::process::{PATIENCE, arg, check_refused, output};
 
 /// Its checkpoint has a file for each entry, which is named for the index.
 struct Shelf {
@@ -77,6 +77,7 @@ fn request_ids_and_the_files_of_a_checkpoint_are_all_there() {
     let cluster = TestCluster::unpack_stopped("embedded-4b983c3.tar.xz");
     let shown = output(&["meta", "show", arg(&cluster.node_dir(1))]);
     assert!(shown.contains("synod.checkpoint version 6") && shown.contains("synod.requests version 1"), "{shown}");
+    check_refused(&cluster.config_file(1), &["group 1", "was written with a state machine"]);
     let node = start(&cluster);
     assert_eq!([4, 3, 2, 1].map(|number| submit(&node, number)), [4, 3, 2, 1]);
     let read = |shelf: &Shelf| (shelf.restored_index, shelf.entries.clone());
