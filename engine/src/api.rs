@@ -19,6 +19,7 @@ pub(crate) mod oneshot;
 pub(crate) mod outcome;
 pub mod placement;
 pub(crate) mod reads;
+pub(crate) mod request_id;
 pub(crate) mod responses;
 pub(crate) mod roster;
 pub(crate) mod router;

@@ -301,6 +301,7 @@ mod tests {
         let serving = listener.serve(move |_, mut socket| {
             let welcome = HelloReply {
                 status: HelloStatus::Ok,
+                version_max: 0,
                 node: 1,
                 incarnation: 1,
                 boot: 1,

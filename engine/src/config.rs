@@ -392,4 +392,10 @@ impl Config {
     pub(crate) fn shard_map(&self) -> ShardMap {
         ShardMap { groups: self.groups, first_shards: self.first_shards() as u64, shards: self.shards as u64 }
     }
+
+    /// How long a call retries a request: half of its id's lifetime, since clocks drift, and an attempt takes time to
+    /// reach the leader.
+    pub(crate) fn request_retry_ns(&self) -> u64 {
+        self.request_id_seconds.saturating_mul(500_000_000)
+    }
 }

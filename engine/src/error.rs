@@ -67,14 +67,14 @@ classify!(SubmitError {
     Self::Rejected(Rejection::NotLeader { .. }) => ErrorKind::Unavailable,
     Self::Rejected(rejection) => rejection.kind(),
     Self::NeedsUpgrade(_) => ErrorKind::NeedsUpgrade,
-    Self::Unknown | Self::IdOutdated => ErrorKind::OutcomeUnknown,
+    Self::Unknown | Self::IdOutdated | Self::IdExpired => ErrorKind::OutcomeUnknown,
     Self::AnswerLost(_) => ErrorKind::AnswerLost,
     Self::IdReused => ErrorKind::IdReused,
     Self::Fenced => ErrorKind::Fenced,
     Self::Sealed => ErrorKind::Sealed,
-    Self::EmptyBatch => ErrorKind::Invalid,
+    Self::EmptyBatch | Self::IdLifetimeTooShort { .. } => ErrorKind::Invalid,
     Self::ZeroTimeout => ErrorKind::Unavailable,
-} effect: Self::Unknown | Self::IdOutdated | Self::AnswerLost(_));
+} effect: Self::Unknown | Self::IdOutdated | Self::IdExpired | Self::AnswerLost(_));
 
 classify!(ProposeError {
     Self::Rejected(rejection) => rejection.kind(),

@@ -17,7 +17,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::{WINDOW_BYTES, WINDOW_SLOTS};
 use crate::api::log::LogError;
 use crate::api::outcome::Committed;
-use crate::api::submit::RequestId;
+use crate::api::request_id::RequestId;
 use crate::checkpoint::format::{Decoder, Encoder, Extension, Head};
 use crate::checkpoint::packs;
 use crate::codec::persist::{Summary, record_header};

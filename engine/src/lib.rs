@@ -183,7 +183,8 @@ pub use api::groups::GroupError;
 pub use api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 pub use api::outcome::{Committed, Executed, ExecutedBatch, GroupId, NodeId};
 pub use api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
-pub use api::submit::{RequestId, SubmitError};
+pub use api::request_id::RequestId;
+pub use api::submit::SubmitError;
 #[doc(inline)]
 pub use config::{Config, Member};
 pub use node::handle::{Handle, Pending, Subscription};

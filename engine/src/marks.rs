@@ -199,6 +199,8 @@ synod_core::marks!(
         SubmissionWatched,
         /// A leader detects a duplicate request id.
         RequestRepeated,
+        /// A request id was too old to tell whether it was new.
+        RequestExpired,
         /// Several requests share a slot.
         RequestsShareSlot,
         /// A page of remembered requests is written to the WAL.

@@ -348,7 +348,15 @@ impl SimShard {
         self.shard.peer_connected(
             node,
             connection,
-            PeerHello { shard, boot, log: replica, replica_ids, seen, lost: None },
+            PeerHello {
+                shard,
+                version: synod_transport::hello::PROTOCOL_VERSION_MAX,
+                boot,
+                log: replica,
+                replica_ids,
+                seen,
+                lost: None,
+            },
         );
     }
 

@@ -401,6 +401,8 @@ impl HelloStatus {
 pub struct HelloReply {
     /// Whether the dialer is admitted. If not, the connection is closed after this reply.
     pub status: HelloStatus,
+    /// The highest protocol version that the listener supports; 0 from release 0.1.3, which supports 11.
+    pub version_max: u16,
     /// The listener's node id.
     pub node: u64,
     /// The random id (incarnation) of the listener's data directory.
@@ -441,6 +443,7 @@ impl HelloReply {
     pub fn bare(status: HelloStatus, node: u64, text: &str) -> Self {
         Self {
             status,
+            version_max: PROTOCOL_VERSION_MAX,
             node,
             incarnation: 0,
             boot: 0,
@@ -470,6 +473,7 @@ impl HelloReply {
         let mut bytes = vec![0; REPLY_BYTES];
         let layout = ReplyLayout::mut_from_bytes(&mut bytes).expect("the layout has this size");
         layout.status.set(self.status as u16);
+        layout.version_max.set(self.version_max);
         layout.text_len.set(text.len() as u16);
         layout.shard_count.set(self.shard_count);
         layout.node.set(self.node);
@@ -516,6 +520,7 @@ impl HelloReply {
         }
         Ok(Self {
             status,
+            version_max: layout.version_max.get(),
             node: layout.node.get(),
             incarnation: layout.incarnation.get(),
             boot: layout.boot.get(),

@@ -59,7 +59,8 @@ impl Ids {
             Self::PerCall => (call.number, 0),
         };
         let client = u128::from(call.task) << u64::BITS | u128::from(key);
-        synod::RequestId { client: client.wrapping_mul(SPREAD), sequence }
+        // No call is repeated.
+        synod::RequestId { client: client.wrapping_mul(SPREAD), sequence }.remembered_for(Duration::ZERO)
     }
 }
 

@@ -132,7 +132,7 @@ impl Cluster {
 
     async fn repeat(self: Arc<Self>, call: Call, load_ns: u64) -> CallResult<Vec<u64>> {
         let mut recorder = Recorder::new(load_ns, self.time);
-        let mut id = RequestId { client: self.fresh_id().into(), sequence: 0 };
+        let mut id = RequestId { client: self.fresh_id().into(), sequence: 0 }.remembered_for(Duration::ZERO);
         let mut next_ns = Some(now_ns());
         while let Some(called_ns) = next_ns {
             id.sequence += 1;

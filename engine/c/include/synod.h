@@ -217,6 +217,14 @@ typedef struct synod_group_status {
     size_t follower_count;
 } synod_group_status;
 
+// From synod_new_request_id or synod_remembered_for. This struct never grows.
+typedef struct synod_request_id {
+    // Unique among a group's clients. A client has one request in flight.
+    uint8_t client[16];
+    // Increases with each of the client's requests.
+    uint32_t sequence;
+} synod_request_id;
+
 // The result of a call. Each function names the fields that it sets; the others are zero or empty. Only the library
 // allocates a result, and its pointers live as long as it does.
 typedef struct synod_result {
@@ -245,6 +253,8 @@ typedef struct synod_result {
     // A node's groups.
     const struct synod_group_status *const *groups;
     size_t group_count;
+    // An id for synod_submit_once.
+    struct synod_request_id request_id;
 } synod_result;
 
 // Receives the outcome of a call: either `error` or `result` is NULL. The library frees them.
@@ -334,14 +344,6 @@ typedef struct synod_options {
     const char *staging_dir;
 } synod_options;
 
-// An idempotency key. This struct never grows.
-typedef struct synod_request_id {
-    // Unique among a group's clients, such as a UUID. A client has one request in flight per group.
-    uint8_t client[16];
-    // Increases with each of the client's requests.
-    uint32_t sequence;
-} synod_request_id;
-
 #ifdef __cplusplus
 extern "C" {
 #endif // __cplusplus
@@ -424,8 +426,20 @@ struct synod_error *synod_submit(const struct synod_handle *handle,
                                  uint32_t timeout_ms,
                                  struct synod_completion completion);
 
-// Like synod_submit, but all calls with the same id, at any node, have one effect and get the same result. A group
-// remembers an id for "request_id_seconds".
+// Makes an id for synod_submit_once, by a linearizable read; sets `request_id`. Use it within "request_id_seconds". For the
+// next request, get a new one, or increase its `sequence` within that time after the last request.
+struct synod_error *synod_new_request_id(const struct synod_handle *handle,
+                                         uint64_t group,
+                                         uint32_t timeout_ms,
+                                         struct synod_completion completion);
+
+// For an id of your own, such as a UUID: states that every retry begins within `seconds` after the first call. A later
+// one may take effect again. Calls with the result fail unless "request_id_seconds" is at least twice as long. Without
+// this, your own id is refused once its group has forgotten any request.
+struct synod_request_id synod_remembered_for(struct synod_request_id id, uint32_t seconds);
+
+// Like synod_submit, but all calls with the same id, at any node, have one effect. They get the same result for
+// "request_id_seconds", and then SYNOD_ERROR_OUTCOME_UNKNOWN.
 struct synod_error *synod_submit_once(const struct synod_handle *handle,
                                       uint64_t group,
                                       struct synod_request_id id,

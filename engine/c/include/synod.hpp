@@ -84,7 +84,7 @@ struct Timeout {
 struct Result {
     explicit Result(const synod_result &of)
         : index(of.index), first_index(of.first_index), next_index(of.next_index), writer_epoch(of.writer_epoch),
-          is_sealed(of.is_sealed) {
+          is_sealed(of.is_sealed), request_id(of.request_id) {
         if (of.has_response) response = detail::view(of.response);
         for (size_t i = 0; i < of.entry_count; i++) entries.emplace_back(detail::view(of.entries[i]));
     }
@@ -93,6 +93,7 @@ struct Result {
     bool is_sealed;
     std::optional<std::string> response;
     std::vector<std::string> entries;
+    synod_request_id request_id;
 };
 
 // The outcome of an accepted call; a rejected call throws at once. Destroying a future neither waits nor cancels.
@@ -378,6 +379,10 @@ public:
 
     Future submit(uint64_t group, std::string_view entry, Timeout timeout = {}) const {
         return Future::of(synod_submit, raw(), group, entry.data(), entry.size(), timeout.ms);
+    }
+
+    Future new_request_id(uint64_t group, Timeout timeout = {}) const {
+        return Future::of(synod_new_request_id, raw(), group, timeout.ms);
     }
 
     Future submit_once(uint64_t group, synod_request_id id, std::string_view entry, Timeout timeout = {}) const {

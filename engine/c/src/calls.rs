@@ -29,13 +29,26 @@ pub enum synod_consistency {
     SYNOD_STALE = 2,
 }
 
-/// An idempotency key. This struct never grows.
+/// From synod_new_request_id or synod_remembered_for. This struct never grows.
 #[repr(C)]
+#[derive(Default)]
 pub struct synod_request_id {
-    /// Unique among a group's clients, such as a UUID. A client has one request in flight per group.
+    /// Unique among a group's clients. A client has one request in flight.
     client: [u8; 16],
     /// Increases with each of the client's requests.
     sequence: u32,
+}
+
+impl From<RequestId> for synod_request_id {
+    fn from(id: RequestId) -> Self {
+        Self { client: id.client.to_be_bytes(), sequence: id.sequence }
+    }
+}
+
+impl From<synod_request_id> for RequestId {
+    fn from(id: synod_request_id) -> Self {
+        Self { client: u128::from_be_bytes(id.client), sequence: id.sequence }
+    }
 }
 
 fn consistency_of(number: u32) -> Fallible<Consistency> {
@@ -62,8 +75,42 @@ pub unsafe extern "C" fn synod_submit(
     completion.enter(|| submit(handle, group, None, unsafe { bytes(data, size) }?, timeout_ms, completion))
 }
 
-/// Like synod_submit, but all calls with the same id, at any node, have one effect and get the same result. A group
-/// remembers an id for "request_id_seconds".
+/// Makes an id for synod_submit_once, by a linearizable read; sets `request_id`. Use it within "request_id_seconds". For the
+/// next request, get a new one, or increase its `sequence` within that time after the last request.
+#[unsafe(no_mangle)]
+pub extern "C" fn synod_new_request_id(
+    handle: Option<&synod_handle>,
+    group: u64,
+    timeout_ms: u32,
+    completion: synod_completion,
+) -> *mut synod_error {
+    completion.enter(|| {
+        let handle = required(handle, "handle")?;
+        let permit = handle.executor.permit()?;
+        let value = |id| Value::RequestId(Box::new(id));
+        match &handle.target {
+            Target::Node(node) => {
+                let id = node.new_request_id(group, timeout(timeout_ms));
+                permit.run(completion, async move { Ok(value(id.await?)) })
+            }
+            Target::Client(client, _) => {
+                let client = client.with_timeout(timeout(timeout_ms));
+                permit.run(completion, async move { Ok(value(client.new_request_id(group).await?)) })
+            }
+        }
+    })
+}
+
+/// For an id of your own, such as a UUID: states that every retry begins within `seconds` after the first call. A later
+/// one may take effect again. Calls with the result fail unless "request_id_seconds" is at least twice as long. Without
+/// this, your own id is refused once its group has forgotten any request.
+#[unsafe(no_mangle)]
+pub extern "C" fn synod_remembered_for(id: synod_request_id, seconds: u32) -> synod_request_id {
+    RequestId::from(id).remembered_for(Duration::from_secs(seconds.into())).into()
+}
+
+/// Like synod_submit, but all calls with the same id, at any node, have one effect. They get the same result for
+/// "request_id_seconds", and then SYNOD_ERROR_OUTCOME_UNKNOWN.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn synod_submit_once(
     handle: Option<&synod_handle>,
@@ -74,7 +121,7 @@ pub unsafe extern "C" fn synod_submit_once(
     timeout_ms: u32,
     completion: synod_completion,
 ) -> *mut synod_error {
-    let id = RequestId { client: u128::from_be_bytes(id.client), sequence: id.sequence };
+    let id = RequestId::from(id);
     // SAFETY: the caller lends the bytes.
     completion.enter(|| submit(handle, group, Some(id), unsafe { bytes(data, size) }?, timeout_ms, completion))
 }

@@ -4,9 +4,10 @@ use std::ffi::{CString, c_char};
 
 use synod::admin::Membership;
 use synod::log::Bounds;
-use synod::{CommittedEntries, Executed};
+use synod::{CommittedEntries, Executed, RequestId};
 
 use crate::boundary::boxed;
+use crate::calls::synod_request_id;
 use crate::status::{Groups, synod_group_status};
 
 /// Borrowed bytes, without a NUL at their end. `data` is never NULL. This struct never grows.
@@ -60,6 +61,8 @@ pub struct synod_result {
     /// A node's groups.
     groups: *const *const synod_group_status,
     group_count: usize,
+    /// An id for synod_submit_once.
+    request_id: synod_request_id,
 }
 
 /// The value of a successful call.
@@ -74,6 +77,7 @@ pub(crate) enum Value {
     Members(Box<Membership>),
     Text(CString),
     Groups(Box<Groups>),
+    RequestId(Box<RequestId>),
 }
 
 /// A result, with the heap memory that it points to.
@@ -121,6 +125,7 @@ impl OwnedResult {
                 view.voters = pointer_or_null(&members.voters);
                 view.voter_count = members.voters.len();
             }
+            Value::RequestId(id) => view.request_id = (**id).into(),
             Value::Text(text) => view.text = text.as_ptr(),
             Value::Groups(groups) => {
                 view.groups = pointer_or_null(groups.pointers());

@@ -241,7 +241,10 @@ static void timeouts_need_no_callback_thread(synod_handle *node) {
 
 static void state_machines(void) {
     synod_handle *node = start(config_of(2, 1, 1), SYNOD_ORIGIN_NEW), *client = open_client(config_of(2, 1, 1));
-    synod_request_id id = {{7}, 1};
+    OK(synod_new_request_id(client, 1, 0, WAIT));
+    synod_request_id id = result->request_id, key = synod_remembered_for((synod_request_id){{7}, 0}, 31);
+    FAILS(INVALID, "at least 62", synod_submit_once(node, 1, key, "", 0, 0, WAIT));
+    FAILS(INVALID, "at least 62", synod_submit_once(client, 1, key, "", 0, 0, WAIT));
     FAILS(INVALID, "`data` is NULL", synod_submit(node, 1, NULL, 1, 0, WAIT));
     FAILS(TOO_LARGE, "64 MiB", synod_submit(node, 1, "", SIZE_MAX, 0, WAIT));
     FAILS(NOT_FOUND, "", synod_submit(client, 77, "", 0, 0, WAIT));

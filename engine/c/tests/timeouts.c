@@ -54,6 +54,7 @@ static int call(caller *c) {
 #define ROW(outcome) if (row++ == c->row) atomic_store(&c->text, #outcome), c->is_expected = (outcome)
     ROW(times_out(synod_submit(c->handle, 1, "x", 1, TIMEOUT_MS, synod_wait(NULL))));
     ROW(times_out(synod_submit_once(c->handle, 1, id, "x", 1, TIMEOUT_MS, synod_wait(NULL))));
+    ROW(times_out(synod_new_request_id(c->handle, 1, TIMEOUT_MS, synod_wait(NULL))));
     ROW(times_out(synod_query(c->handle, 1, SYNOD_STALE, "", 0, TIMEOUT_MS, synod_wait(NULL))));
     ROW(times_out(synod_read_index(c->handle, 1, SYNOD_LINEARIZABLE, TIMEOUT_MS, synod_wait(NULL))));
     ROW(times_out(synod_writer_open(c->handle, 2, false, TIMEOUT_MS, &c->writer)));

@@ -1,28 +1,6 @@
-//! Request ids and errors for [submitted](crate::Handle::submit) entries.
+//! Errors for [submitted](crate::Handle::submit) entries.
 
 use crate::api::outcome::{Committed, NodeId, Rejection};
-
-/// Identifies a request so that retries are deduplicated: see [`Handle::submit_once`](crate::Handle::submit_once).
-///
-/// A client has at most one request in flight per group, and increases `sequence` for each new request. To use a
-/// standalone idempotency key, such as a UUID, pass it as `client` with any fixed `sequence`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct RequestId {
-    /// Unique among the group's clients: random or from a counter. The log stores a 62-bit hash of it.
-    pub client: u128,
-    /// Increases with each request; gaps are allowed.
-    pub sequence: u32,
-}
-
-/// The top 64 bits of the client ids under which an [`AsyncClient`](crate::client::AsyncClient) sends its own batches.
-pub(crate) const OWN_CLIENT_PREFIX: u64 = 0x5379_6e6f_6443_6c69;
-
-impl RequestId {
-    /// Whether an async client has generated this id for a batch of plain submissions.
-    pub(crate) fn is_clients_own(self) -> bool {
-        (self.client >> 64) as u64 == OWN_CLIENT_PREFIX
-    }
-}
 
 /// Any node takes submissions, so the cause is never that this one does not lead.
 fn reason(rejection: &Rejection) -> &dyn std::fmt::Display {
@@ -42,9 +20,8 @@ pub enum SubmitError {
     #[error("rejected: {}", reason(.0))]
     Rejected(#[from] Rejection),
     /// The entry never takes effect: the leader's release does not accept forwarded entries, or none above 1 MiB.
-    /// With a request id: some
-    /// replica's release does not support it, or this is the group's first request id and a replica is down that
-    /// has not been seen with a release that does.
+    /// With an id from [`new_request_id`](crate::Handle::new_request_id): the leader runs release 0.1.3, which cannot
+    /// tell whether the id is too old.
     #[error(
         "node {0} is not known to run a release that supports this submission: upgrade it, or start it if it is down"
     )]
@@ -77,6 +54,23 @@ pub enum SubmitError {
     /// The entry never takes effect: the call's timeout was zero.
     #[error("timed out before the entry was sent: the timeout is zero")]
     ZeroTimeout,
+    /// The group cannot tell whether the request has taken effect, and never lets it take effect again: it has forgotten
+    /// requests since the id was made or last used, or the id is from another group.
+    #[error(
+        "the request id is too old for the group to tell whether it is new: the request may have taken effect, so check \
+         before you send it with a new id. Get ids from `new_request_id`, or call `remembered_for` on your own"
+    )]
+    IdExpired,
+    /// This call has no effect: the group would forget the id before the time given to
+    /// [`remembered_for`](crate::RequestId::remembered_for).
+    #[error(
+        "the request id must be remembered for {seconds} s: set `request_id_seconds` to at least {} on all nodes",
+        2 * u64::from(*.seconds)
+    )]
+    IdLifetimeTooShort {
+        /// The time that the caller has stated.
+        seconds: u32,
+    },
 }
 
 #[cfg(test)]

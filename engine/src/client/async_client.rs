@@ -44,10 +44,11 @@ use super::log::Log;
 use super::retry::Deadline;
 use super::{Connector, DEFAULT_TIMEOUT, lock};
 use crate::api::batch::Entries;
+use crate::api::error::Error;
 use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency};
-use crate::api::submit::RequestId;
+use crate::api::request_id::RequestId;
 use crate::clock::now_ns;
 use crate::protocol::submissions::{Answer, fits};
 
@@ -166,7 +167,15 @@ impl AsyncClient {
     /// As for [`AsyncClient::submit`], but about this call only: an earlier call with the same id may have taken
     /// effect.
     pub async fn submit_once(&self, group: GroupId, id: RequestId, entry: &[u8]) -> Result<Executed, CallError> {
-        self.submit_one(group, Some(id), entry).await
+        self.submit_one(group, Some(id.marked()), entry).await
+    }
+
+    /// Returns an id for [`AsyncClient::submit_once`]: see [`Handle::new_request_id`](crate::Handle::new_request_id).
+    ///
+    /// # Errors
+    /// If there is no such group, or no leader responds in time.
+    pub async fn new_request_id(&self, group: GroupId) -> Result<RequestId, Error> {
+        self.open_log(group).new_request_id().await
     }
 
     /// Returns a replica's last applied index, once that replica satisfies `consistency`.

@@ -134,7 +134,12 @@ impl Connector {
         Ok(self.shake_hands(member, group, timeout)?.map(|(_, socket)| socket))
     }
 
-    fn shake_hands(&self, member: Member, group: GroupId, timeout: Duration) -> Result<Handshake, ClientError> {
+    pub(super) fn shake_hands(
+        &self,
+        member: Member,
+        group: GroupId,
+        timeout: Duration,
+    ) -> Result<Handshake, ClientError> {
         let id = self.id().ok_or_else(|| ClientError::Unknown("valid id".into()))?;
         let hello = client_hello(id, member.node, group, self.shards);
         self.contacts.shake_hands(member, &self.members, &hello, timeout)

@@ -25,7 +25,9 @@ use super::retry::{Deadline, Failure, GRACE};
 use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
+use crate::api::error::Error;
 use crate::api::log::{Bounds, LogError};
+use crate::api::request_id::RequestId;
 use crate::codec::wire::log_calls::{BackupCall, EntryName, LISTED_REQUESTS_MAX, LogCall, LogOutcome, Operation};
 use crate::random::random_u128;
 use crate::state::backup::BackupCommand;
@@ -96,6 +98,12 @@ impl Log {
         let bounds = |outcome: &LogOutcome| if let LogOutcome::Bounds(bounds) = outcome { Some(*bounds) } else { None };
         let bounds = self.retry(Operation::Bounds, &Arc::default(), self.deadline(), bounds).await?;
         if self.binding.bind(bounds.uid) { Ok(bounds) } else { Err(LogError::NotFound) }
+    }
+
+    /// The read is linearizable, so the group forgets nothing from its index on for a whole lifetime of ids.
+    pub(crate) async fn new_request_id(self) -> Result<RequestId, Error> {
+        let bounds = self.bounds().await?;
+        Ok(RequestId::dated(bounds.uid, bounds.next_index, random_u128() as u64))
     }
 
     /// Opens a *shared* writer: other writers and write calls may append between its entries. It has a session, which

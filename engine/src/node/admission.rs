@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
 use synod_transport::hello::{
-    ClusterFacts, Extension, Founders, Hello, HelloReply, HelloStatus, Identity, Refusal, ReplicaRule, Role, judge,
-    judge_release,
+    ClusterFacts, Extension, Founders, Hello, HelloReply, HelloStatus, Identity, PROTOCOL_VERSION_MAX, Refusal,
+    ReplicaRule, Role, judge, judge_release,
 };
 use synod_transport::net::listen::reply;
 use synod_transport::net::socket::Socket;
@@ -26,6 +26,7 @@ use crate::shard::peers::peer::PeerHello;
 
 /// The fields of a peer's handshake message that describe its shard.
 pub(super) struct PeerHandshake<'a> {
+    pub(super) version: u16,
     pub(super) boot: u64,
     pub(super) log: u128,
     pub(super) rules: &'a [ReplicaRule],
@@ -58,7 +59,7 @@ impl Shared {
 
     /// Converts a peer's handshake for the shard, including the highest sequence number it saw of this node's WAL.
     pub(super) fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerHandshake<'_>) -> PeerHello {
-        let PeerHandshake { boot, log, rules, seen_log, seen } = said;
+        let PeerHandshake { version, boot, log, rules, seen_log, seen } = said;
         let names = ReplicaIds::of_shard((peer.shard, peer.shards), log, rules);
         // If the peer saw more of a former WAL than resharding copied from it, this node has lost votes.
         let lost = match self.directory.past_end(seen_log) {
@@ -66,7 +67,7 @@ impl Shared {
             _ => None,
         };
         let seen = if seen_log == self.directory.log_id(shard) { seen } else { 0 };
-        PeerHello { shard: peer, boot, log, replica_ids: names, seen, lost }
+        PeerHello { shard: peer, version, boot, log, replica_ids: names, seen, lost }
     }
 
     pub(super) fn members(&self) -> Vec<Member> {
@@ -119,6 +120,7 @@ impl Shared {
                 self.presence.on_handshake(hello.node, &stream);
                 if answered.is_ok() && !greet {
                     let said = PeerHandshake {
+                        version: hello.version_max,
                         boot: hello.boot,
                         log: hello.replica,
                         rules: &hello.rules,
@@ -202,6 +204,7 @@ impl Shared {
         let (seen_replica, wal_sequence_seen) = self.seen[shard].of(node, peer).unwrap_or_default();
         HelloReply {
             status: verdict.status,
+            version_max: PROTOCOL_VERSION_MAX,
             node: self.config.node,
             incarnation: self.directory.incarnation(),
             boot: self.directory.boot(),

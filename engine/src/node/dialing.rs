@@ -372,6 +372,7 @@ impl Shared {
             if let Some(stream) = stream {
                 self.presence.on_handshake(node, &stream);
                 let said = PeerHandshake {
+                    version: answer.version_max,
                     boot: answer.boot,
                     log: answer.replica,
                     rules: &answer.rules,

@@ -8,7 +8,7 @@ use super::submissions::{BUNDLE, SubmitRequest};
 use crate::api::batch::{Batch, Entries};
 use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::GroupId;
-use crate::api::submit::RequestId;
+use crate::api::request_id::RequestId;
 use crate::bytes::Reader;
 
 pub(crate) const SUBMISSIONS_MAX: usize = 1024;

@@ -7,7 +7,7 @@ use super::v1::{RejectionV1, ReplyV1};
 use crate::api::batch::{Batch, Entries};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
-use crate::api::submit::RequestId;
+use crate::api::request_id::RequestId;
 use crate::bytes::Reader;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::state::varint;
@@ -36,6 +36,7 @@ const ID_OUTDATED: u64 = 13;
 const PART: u64 = 14;
 const REPLY_UID: u64 = 32;
 const LOG_OUTCOME: u64 = 33;
+const ID_EXPIRED: u64 = 34;
 
 /// The rejections by a closed log. `leader` tells them apart from a refusal by the state machine.
 pub(crate) const FENCED: ReplyV1 = ReplyV1::Rejected { rejection: RejectionV1::Refused, leader: 1 };
@@ -114,6 +115,8 @@ pub(crate) enum SubmitResponse {
     NeedsUpgrade(NodeId),
     IdReused,
     IdOutdated,
+    /// Only for ids that clients of release 0.1.3 do not make.
+    IdExpired,
     Log(LogOutcome),
     /// A chunk of a long response. Chunks of different responses are never interleaved.
     Part {
@@ -316,6 +319,7 @@ impl SubmitResponse {
             Self::NeedsUpgrade(node) => put(&mut out, &[NEEDS_UPGRADE, *node]),
             Self::IdReused => put(&mut out, &[ID_REUSED]),
             Self::IdOutdated => put(&mut out, &[ID_OUTDATED]),
+            Self::IdExpired => put(&mut out, &[ID_EXPIRED]),
             Self::Log(outcome) => {
                 put(&mut out, &[LOG_OUTCOME]);
                 out.extend(varint::encode(outcome));
@@ -346,6 +350,7 @@ impl SubmitResponse {
             NEEDS_UPGRADE => Self::NeedsUpgrade(reader.u64()?),
             ID_REUSED => Self::IdReused,
             ID_OUTDATED => Self::IdOutdated,
+            ID_EXPIRED => Self::IdExpired,
             LOG_OUTCOME => Self::Log(varint::decode(reader.rest())?),
             PART => {
                 let is_last = match reader.u64()? {
@@ -453,6 +458,7 @@ mod tests {
             (SubmitResponse::NeedsUpgrade(2), bytes(&[11, 2], b"")),
             (SubmitResponse::IdReused, bytes(&[12], b"")),
             (SubmitResponse::IdOutdated, bytes(&[13], b"")),
+            (SubmitResponse::IdExpired, bytes(&[34], b"")),
             (SubmitResponse::Part { is_last: true, bytes: b"hi".to_vec() }, bytes(&[14, 1], b"hi")),
         ] {
             let golden = [b"SYNODLOG", &golden[..]].concat();

@@ -123,6 +123,7 @@ fn assembled(groups: u64) -> Shard {
 fn hello(log: u128) -> PeerHello {
     PeerHello {
         shard: ShardOf { shard: 0, shards: 1 },
+        version: synod_transport::hello::PROTOCOL_VERSION_MAX,
         boot: 1,
         log,
         replica_ids: ReplicaIds::all(log),

@@ -7,7 +7,7 @@ use super::writers::{SimCall, SimOutcome, SimWriter};
 use crate::api::backup::{Beginning, CheckpointFile, Claim, GroupState, LastRequest, Opening};
 use crate::api::batch::Entries;
 use crate::api::log::Bounds;
-use crate::api::submit::RequestId;
+use crate::api::request_id::RequestId;
 use crate::checkpoint::format::{Chunker, Decoder};
 use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation};
 use crate::state::backup::{BackupCommand, RESTORER};

@@ -6,8 +6,9 @@ use crate::api::binding::Binding;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::{Executed, GroupId, Outcome, ProposeError};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
+use crate::api::request_id::RequestId;
 use crate::api::responses::{Responder, Responses};
-use crate::api::submit::{RequestId, SubmitError};
+use crate::api::submit::SubmitError;
 use crate::shard::apply::delivery::ApplyScheduler;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::clients::replies::ReplyTo;
@@ -100,6 +101,16 @@ impl Default for SimBinding {
 }
 
 impl SimShard {
+    /// The id that `new_request_id` returns when the log of a group ends at `next_index`.
+    ///
+    /// # Panics
+    /// If the node knows no such group.
+    pub fn new_request_id(&self, group: GroupId, next_index: u64, random: u64) -> RequestId {
+        let probe = self.shard.probe();
+        let uid = probe.groups.current_uid(group, probe.cx).expect("the node knows the group");
+        RequestId::dated(uid, next_index, random)
+    }
+
     /// Like [`SimShard::submit`], for a client that may repeat the request at another node.
     pub fn submit_bound(
         &mut self,
@@ -111,7 +122,10 @@ impl SimShard {
     ) {
         let deadline_ns = self.shard.probe().cx.now_ns + timeout_ns;
         let submission = Submission::new(entries, deadline_ns, SubmitReply::One(Box::new(reply)));
-        self.shard.on_request(group, ShardRequest::Submit(submission.with_id(id).with_binding(binding.0.clone())));
+        self.shard.on_request(
+            group,
+            ShardRequest::Submit(submission.with_id(id.map(RequestId::marked)).with_binding(binding.0.clone())),
+        );
     }
 
     /// One call of `propose` for each entry, which the mailbox has merged into one request.

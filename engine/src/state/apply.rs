@@ -23,7 +23,7 @@ use crate::state::kind::{BatchKind, KindFields, is_session};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::requests::lone::LoneRequests;
-use crate::state::requests::{Remembered, RequestKey, RequestStatus};
+use crate::state::requests::{Horizon, Remembered, RequestKey, RequestStatus};
 use crate::state::sessions::command::Command;
 use crate::state::sessions::ids::{SequenceNumber, SessionId};
 use crate::state::sessions::{NUMBER_MAX, SequenceCheck, Sessions};
@@ -50,6 +50,8 @@ pub(crate) struct ApplyState {
     pub(crate) keep: Option<Retention>,
     /// See [`Self::request_span`]. `None` before the group's first request that shared a slot.
     request_span: Option<Range<u64>>,
+    /// See [`Self::request_horizon`].
+    horizon: Horizon,
     /// The list of dynamic groups, if this is a catalog group. Other groups store only their placement version here.
     pub(crate) catalog: CatalogState,
     /// The last slot applied.
@@ -141,6 +143,7 @@ impl Default for ApplyState {
             sessions: Sessions::default(),
             lone_requests: None,
             request_span: None,
+            horizon: Horizon::START,
             control: None,
             backup: None,
             configuration: None,
@@ -390,12 +393,13 @@ impl ApplyState {
                 match command {
                     Command::ForgetRequests { through } => {
                         if let Some(requests) = &mut self.lone_requests {
-                            requests.forget_through(through);
+                            requests.forget_through(through, &mut self.horizon);
                         }
                     }
                     Command::ForgetRequestsBefore { index } => {
                         if let Some(span) = &mut self.request_span {
                             span.start = index.clamp(span.start, span.end);
+                            self.horizon.raise(span.start);
                         }
                     }
                     Command::Keep(keep) => self.keep = Some(keep),
@@ -481,6 +485,12 @@ impl ApplyState {
     pub(crate) fn first_request_index(&self) -> Option<u64> {
         let lone = self.lone_requests().next().map(|oldest| oldest.first_index);
         lone.into_iter().chain(self.request_span().next()).min()
+    }
+
+    /// The group remembers each client's last request if that is at this index or later. An archive does not say which
+    /// requests were forgotten before it, so any may have been.
+    pub(crate) fn request_horizon(&self) -> u64 {
+        self.horizon.index().max(self.backup().restored_end(self.next_index))
     }
 
     /// The remembered requests that were alone in their slot, in log order.
@@ -576,6 +586,14 @@ impl ApplyState {
         if request_span.as_ref().is_some_and(|span| span.start > span.end || span.end > next_index) {
             return None;
         }
+        // Any request before the oldest remembered one of its kind may have been forgotten.
+        let mut horizon = Horizon::START;
+        if let Some(span) = &request_span {
+            horizon.raise(span.start);
+        }
+        if let Some(requests) = &lone_requests {
+            horizon.raise(requests.iter().next().map_or(next_index, |oldest| oldest.first_index));
+        }
         Some(Self {
             slot,
             next_index,
@@ -586,6 +604,7 @@ impl ApplyState {
             sessions,
             lone_requests,
             request_span,
+            horizon,
             control,
             backup,
             configuration,

@@ -21,12 +21,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::api::backup::LastRequest;
 use crate::api::batch::Entries;
-use crate::api::submit::RequestId;
+use crate::api::request_id::{HASH_BITS, RequestId};
 use crate::state::kind::KindFields;
 
 /// Marks a header's `client` field as a request's client id, in its top two bits. Sessions are lower, commands higher.
 const REQUEST_TAG: u64 = 0b10;
-const CLIENT_BITS: u32 = 62;
 
 /// A request id as stored in the log, with a checksum of the submitted entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -39,9 +38,7 @@ pub(crate) struct RequestKey {
 
 impl RequestKey {
     pub(crate) fn new(id: RequestId, entries: &Entries) -> Self {
-        // Client ids that differ only in their low bits, such as counters, never collide.
-        let high = mix(mix((id.client >> 64) as u64).wrapping_add(id.client as u64 >> CLIENT_BITS));
-        let client = REQUEST_TAG << CLIENT_BITS | (id.client as u64 ^ high) & ((1 << CLIENT_BITS) - 1);
+        let client = REQUEST_TAG << HASH_BITS | id.client_hash();
         Self { client, sequence: id.sequence, checksum: 0 }.with_digest(entries)
     }
 
@@ -68,7 +65,7 @@ impl RequestKey {
     }
 
     pub(crate) fn is_valid(self) -> bool {
-        self.client >> CLIENT_BITS == REQUEST_TAG
+        self.client >> HASH_BITS == REQUEST_TAG
     }
 
     /// The hash of the client's id.
@@ -82,11 +79,30 @@ impl RequestKey {
     }
 }
 
-/// The finalizer of SplitMix64, which hashes client ids. It is part of the on-disk format.
-fn mix(number: u64) -> u64 {
-    let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ number >> 31
+/// An index from which on a group has forgotten no request.
+///
+/// It is not stored, and not replicated: a replica follows it exactly while it applies slots, and derives a bound when it
+/// reads an apply state. A bound that is too high only makes its leader refuse more ids.
+#[derive(Clone, Copy, Eq, Debug)]
+pub(crate) struct Horizon(u64);
+
+impl Horizon {
+    pub(super) const START: Self = Self(1);
+
+    pub(super) fn index(self) -> u64 {
+        self.0
+    }
+
+    pub(super) fn raise(&mut self, index: u64) {
+        self.0 = self.0.max(index);
+    }
+}
+
+/// Apply states are equal whatever their replicas know of the horizon.
+impl PartialEq for Horizon {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 /// A request that has taken effect.

@@ -9,6 +9,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use synod::error::{ProposeError, Rejection};
 use synod::placement::PlacementCommand;
@@ -156,7 +157,8 @@ impl Calls {
     pub(super) fn submit(&mut self, cluster: &mut Cluster, nodes: &[usize], id: GroupId, has_request_id: bool) -> Row {
         let (row, is_repeated, binding) = (self.next_number(), nodes.len() > 1, SimBinding::default());
         let write = Write { row, is_repeated, expects_group: !is_repeated && self.created.contains(&id) };
-        let request_id = has_request_id.then_some(RequestId { client: row.into(), sequence: 1 });
+        let request_id =
+            has_request_id.then(|| RequestId { client: row.into(), sequence: 1 }.remembered_for(Duration::ZERO));
         let copies = if row % 32 == 1 && cluster.allows(Feature::LargeEntries) {
             PART_BYTES / 2
         } else if cluster.allows(Feature::Compression) && row % 2 == 0 {

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::sync::mpsc::Receiver;
+use std::time::Duration;
 
 use synod::backup::{Beginning, Opening};
 use synod::log::LogError;
@@ -109,7 +110,8 @@ impl Backup {
 
     fn requests(self) -> impl Iterator<Item = (u64, RequestId, Entries)> {
         [1, self.opening.next_index - 1].into_iter().map(move |index| {
-            let id = RequestId { client: (self.rows + index).into(), sequence: 1 };
+            // A key, since the horizon would refuse any other id that the restore has lost.
+            let id = RequestId { client: (self.rows + index).into(), sequence: 1 }.remembered_for(Duration::ZERO);
             (index, id, Entries::one(&self.entry(index)).expect("it is small"))
         })
     }

@@ -106,6 +106,7 @@ static HELLOS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
 static REPLIES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let reply = |status, text: &str| HelloReply {
         status,
+        version_max: 0,
         node: 1,
         incarnation: 11,
         boot: 4,

@@ -1,6 +1,7 @@
 //! Deduplication of requests that clients retry under the same id.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use synod::error::{Overload, Rejection};
 use synod::{Entries, RequestId, SubmitError};
@@ -83,15 +84,93 @@ fn request_ids_outlive_the_log_and_come_with_a_checkpoint() {
     assert!(matches!(error_of(&mut world, 2, (7, 1), b"x"), SubmitError::AnswerLost(Some(at)) if at.first_index == 2));
 }
 
-fn a_request_id_is_remembered_for_its_time_and_then_forgotten() {
-    let setup = Setup { machines: Some(Kind::OnDisk), ..Setup::default() };
-    let mut world = Shards::new(setup).configured(|config| config.request_id_seconds = 4).led();
+/// The `client` of an id from `new_request_id`.
+fn new_client(world: &mut Shards, at: usize, random: u64) -> u128 {
+    let next_index = world.info(at).next_index;
+    world.shard(at).new_request_id(1, next_index, random).client
+}
+
+fn key(client: u128, seconds: u64) -> u128 {
+    RequestId { client, sequence: 0 }.remembered_for(Duration::from_secs(seconds)).client
+}
+
+/// Ids live for 4 s, and entries above 100 bytes have their slots to themselves.
+fn with_short_memory() -> Shards {
+    let setup = Setup { machines: Some(Kind::OnDisk), part_bytes: 100, ..Setup::default() };
+    Shards::new(setup).configured(|config| config.request_id_seconds = 4).led()
+}
+
+fn a_late_retry_is_refused_by_every_leader_and_after_restarts() {
+    for entry in [&b"x"[..], &[7; 1000]] {
+        let mut world = with_short_memory();
+        let clients = [new_client(&mut world, 0, 1), 7];
+        for wait_ms in [3500, 2000] {
+            for (client, index) in clients.into_iter().zip(1..) {
+                let told = request(&mut world, 1, (client, 1), entry);
+                check_answer(&mut world, &told, index, entry);
+            }
+            world.run(wait_ms);
+        }
+        let check_refused = |world: &mut Shards| {
+            for (at, client) in [1, 2].into_iter().flat_map(|at| clients.map(|client| (at, client))) {
+                assert_eq!(error_of(world, at, (client, 1), entry), SubmitError::IdExpired);
+            }
+        };
+        check_refused(&mut world);
+        world.kill(0);
+        check_refused(&mut world);
+        // The second restart reads the apply state that the first one has stored.
+        for _ in 0..2 {
+            (1..3).for_each(|at| world.kill(at));
+            (1..3).for_each(|at| world.start(at));
+            check_refused(&mut world);
+        }
+        let client = new_client(&mut world, 1, 2);
+        check_request(&mut world, 1, (client, 1), 3);
+    }
+}
+
+fn a_leader_that_has_skipped_the_expiry_refuses_a_late_retry() {
+    let mut world = with_short_logs();
+    world.kill(2);
+    let client = new_client(&mut world, 0, 1);
+    check_request(&mut world, 0, (client, 1), 1);
+    world.run(70_000);
+    write_until_trimmed(&mut world, 0..2, 1);
+    world.start(2);
     world.run(3000);
-    check_request(&mut world, 1, (7, 1), 1);
+    let transferred = world.transfer(0, 3, 3000);
+    assert_eq!(outcome(&mut world, &transferred), Ok(()));
+    assert_eq!(error_of(&mut world, 2, (client, 1), b"x"), SubmitError::IdExpired);
+}
+
+fn an_id_lives_while_it_is_young_or_in_use() {
+    let mut world = with_short_memory();
+    let busy = new_client(&mut world, 0, 1);
+    for sequence in 1..5 {
+        // Other entries and expiries come between the making of an id and its use.
+        let young = new_client(&mut world, 0, 2);
+        world.propose_in(1, 0, b"x");
+        world.run(100);
+        check_request(&mut world, 1, (busy, sequence), u64::from(3 * sequence - 1));
+        world.run(3500);
+        check_request(&mut world, 1, (young, 0), u64::from(3 * sequence));
+    }
+    world.run(5000);
+    assert_eq!(error_of(&mut world, 1, (busy, 5), b"x"), SubmitError::IdExpired);
+    // It would take effect before its own index, and be forgotten unnoticed.
+    let early = world.shard(0).new_request_id(1, 100, 3).client;
+    assert_eq!(error_of(&mut world, 1, (early, 0), b"x"), SubmitError::IdExpired);
+}
+
+fn a_key_is_remembered_for_its_stated_time_and_then_forgotten() {
+    let mut world = with_short_memory();
+    assert_eq!(error_of(&mut world, 1, (key(7, 3), 1), b"x"), SubmitError::IdLifetimeTooShort { seconds: 3 });
+    check_request(&mut world, 1, (key(7, 2), 1), 1);
     world.run(3900);
-    check_request(&mut world, 1, (7, 1), 1);
+    check_request(&mut world, 1, (key(7, 1), 1), 1);
     world.run(4200);
-    check_request(&mut world, 1, (7, 1), 2);
+    check_request(&mut world, 1, (key(7, 2), 1), 2);
 }
 
 fn a_groups_first_request_id_needs_only_a_quorum() {
@@ -204,10 +283,11 @@ fn a_leader_that_lacks_request_ids_takes_no_request_until_they_come_or_expire() 
         if returns {
             world.nodes[2].misses_forwarding = false;
             world.run(3000);
+            assert_eq!(index_of(&mut world, 2, (7, 1)), 1);
         } else {
             world.run(70_000);
+            assert_eq!(error_of(&mut world, 2, (7, 1), b"x"), SubmitError::IdExpired);
         }
-        assert_eq!(index_of(&mut world, 2, (7, 1)) == 1, returns);
     }
 }
 
@@ -231,7 +311,7 @@ fn a_full_table_rejects_only_the_ids_of_new_clients() {
     let of_a_plain_submission = 0x5379_6e6f_6443_6c69 << 64;
     check_request(&mut world, 1, (of_a_plain_submission, 1), committed + 2);
     world.run(25_000);
-    check_request(&mut world, 1, (20_000, 1), committed + 3);
+    check_request(&mut world, 1, (key(20_000, 1), 1), committed + 3);
 }
 
 fn the_largest_entry_of_a_slot_has_room_for_its_id() {
@@ -252,7 +332,10 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     an_attempt_in_flight_keeps_others_with_its_id_out shows RequestsInFlightAreOverlooked,
     request_ids_outlive_restarts_and_answers_are_made_again_or_reported_lost,
     request_ids_outlive_the_log_and_come_with_a_checkpoint,
-    a_request_id_is_remembered_for_its_time_and_then_forgotten,
+    a_late_retry_is_refused_by_every_leader_and_after_restarts shows ExpiredIdsCountAsNew,
+    a_leader_that_has_skipped_the_expiry_refuses_a_late_retry shows StoredStatesHideExpiries,
+    an_id_lives_while_it_is_young_or_in_use,
+    a_key_is_remembered_for_its_stated_time_and_then_forgotten,
     a_groups_first_request_id_needs_only_a_quorum,
     a_witness_gets_the_answer_to_a_request_from_the_leader,
     requests_share_slots,

@@ -22,7 +22,7 @@ pub(super) const PARTS: usize = 12;
 /// The client's request timeout.
 const TIMEOUT_NS: u64 = 3 * S;
 
-/// How long a client retries a request id: much shorter than the group's deduplication window.
+/// How long a client retries a request id, which may be much longer than the group remembers it.
 const RETRY_NS: u64 = 10 * S;
 
 /// How a client proposes.
@@ -56,6 +56,15 @@ struct Proposal {
     committed_at: Option<u64>,
     /// Set if it has a request id: the time of the first attempt.
     identified_ns: Option<u64>,
+    request_id: Option<RequestId>,
+}
+
+impl Proposal {
+    /// Whether a request is retried now. Where ids expire soon, every other one waits until the group may have forgotten it.
+    fn is_due(&self, plan: &Plan, now_ns: u64) -> bool {
+        let is_late = plan.id_seconds * S < RETRY_NS && payload(&self.entry).is_multiple_of(2);
+        !is_late || self.since_ns + plan.id_seconds * S * 5 / 4 <= now_ns
+    }
 }
 
 /// The state of a client's session.
@@ -221,7 +230,8 @@ impl Load {
         for late in client.requests.extract_if(.., |of| of.identified_ns.is_some_and(|ns| ns + RETRY_NS < now_ns)) {
             late.append.into_iter().for_each(|of| observer.appended(late.group, now_ns, of, history::Outcome::Unknown));
         }
-        let repeated_in = client.requests.last().filter(|_| submits).map(|request| request.group);
+        let repeated = client.requests.iter().rposition(|request| submits && request.is_due(plan, now_ns));
+        let repeated_in = repeated.map(|at| client.requests[at].group);
         let group = match (probe.or(repeated_in), mode) {
             (Some(group), _) => group,
             (None, Mode::Plain | Mode::Submitted) => 1 + dice.below(plan.groups as usize) as u64,
@@ -267,7 +277,7 @@ impl Load {
         let repeats =
             mode == Mode::Session && client.retry.is_none() && !client.settled.is_empty() && dice.below(12) == 0;
         let proposal =
-            match client.retry.take_if(|_| mode == Mode::Session).or_else(|| client.requests.pop_if(|_| submits)) {
+            match client.retry.take_if(|_| mode == Mode::Session).or_else(|| Some(client.requests.remove(repeated?))) {
                 Some(proposal) => Proposal { node, ticket: self.next_ticket, since_ns: now_ns, ..proposal },
                 None if repeats => {
                     let (sequence, index, entry) = client.settled[dice.below(client.settled.len())].clone();
@@ -283,6 +293,7 @@ impl Load {
                         sequence,
                         committed_at,
                         identified_ns: None,
+                        request_id: None,
                     }
                 }
                 None => {
@@ -314,6 +325,7 @@ impl Load {
                         sequence,
                         committed_at: None,
                         identified_ns,
+                        request_id: has_id.then(|| shard.new_request_id(group, observer.log_len(group) + 1, payload)),
                     }
                 }
             };
@@ -325,7 +337,7 @@ impl Load {
         let respond = move |outcome| responses.lock().expect("no holder panics").push((ticket, outcome));
         if submits {
             let (entry, timeout_ns) = (proposal.entry.clone(), pick(dice, &[20 * MS, S, 2 * S]));
-            let id = proposal.identified_ns.map(|_| RequestId { client: payload(&entry).into(), sequence: 0 });
+            let id = proposal.request_id;
             shard.submit(group, id, entries, timeout_ns, move |submitted| respond(as_outcome(&entry, submitted)));
         } else {
             shard.propose(group, entries, session, handle, respond);
@@ -524,7 +536,9 @@ impl Load {
         let expired = outcome == Err(ProposeError::SessionExpired);
         let is_open = !matches!(outcome, Ok(_) | Err(ProposeError::Duplicate));
         let is_repeated = proposal.identified_ns.is_some_and(|first_ns| first_ns < proposal.since_ns);
-        if proposal.identified_ns.is_some() && proposal.append.is_some() && is_open {
+        if proposal.identified_ns.is_some() && outcome == Err(ProposeError::OutOfSession) {
+            // The id has expired. An earlier attempt may have taken effect, so the outcome stays unknown.
+        } else if proposal.identified_ns.is_some() && proposal.append.is_some() && is_open {
             // A rejection applies to one attempt only, so it is final only for the first attempt.
             if is_repeated || outcome == Err(ProposeError::Unknown) {
                 return client.requests.push(proposal);
@@ -578,7 +592,7 @@ fn as_outcome(entry: &[u8], submitted: Result<Executed, SubmitError>) -> Outcome
         }
         Err(SubmitError::Rejected(rejection)) => Err(rejection.into()),
         Err(SubmitError::AnswerLost(_)) => Err(ProposeError::Duplicate),
-        // A group's first request id needs all replicas to be reachable.
+        Err(SubmitError::IdExpired) => Err(ProposeError::OutOfSession),
         Err(SubmitError::Unknown) => Err(ProposeError::Unknown),
         Err(error) => panic!("{error}"),
     }

@@ -379,7 +379,7 @@ impl Plan {
             self.machines = 3;
         }
         if self.id_percent > 0 {
-            self.id_seconds = pick(d, &[0, 24]);
+            self.id_seconds = pick(d, &[0, 2, 24]);
         }
         self
     }

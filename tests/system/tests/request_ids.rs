@@ -1,8 +1,9 @@
-//! A group's request ids go wherever its log goes, also when their entries are trimmed.
+//! A group's request ids go wherever its log goes, also when their entries are trimmed. A late retry is refused.
 
 use synod::admin::repair::{Repair, RepairNote, RepairOptions};
+use synod::client::AsyncClient;
 use synod::config::new_cluster_id;
-use synod::{Config, GroupId, Handle, Node, Options, RequestId, SubmitError};
+use synod::{Config, Error, GroupId, Handle, Node, Options, RequestId, SubmitError};
 use synod_sim::{Cluster, PATIENCE, orders};
 
 use crate::archiver::TestArchive;
@@ -82,10 +83,34 @@ fn request_ids_survive_a_restore() {
     let (old, archive) = (start(1), TestArchive::default());
     let indexes = submit_all(&old.leader(GROUP));
     trim_the_requests(&old.node(1));
+    let unused = old.node(1).new_request_id(GROUP, PATIENCE).wait().unwrap();
     archive.start(&old.configs[0], |_| ()).catch_up();
 
     let new = start(1);
     new.leader(GROUP);
     archive.restore(&new.configs[0], |_| ()).unwrap();
     assert!(submit_all(&new.node(1)) == indexes);
+    // The old group may have forgotten either.
+    for id in [unused, RequestId { client: CLIENTS, sequence: 0 }] {
+        assert_eq!(new.node(1).submit_once(GROUP, id, b"entry", PATIENCE).wait(), Err(SubmitError::IdExpired));
+    }
+    let id = new.node(1).new_request_id(GROUP, PATIENCE).wait().unwrap();
+    new.node(1).submit_once(GROUP, id, b"entry", PATIENCE).wait().unwrap();
+}
+
+#[tokio::test]
+async fn a_late_retry_is_refused_at_a_handle_and_at_a_client() {
+    let cluster = Cluster::start(3, |config| (config.groups, config.request_id_seconds) = (1, 2));
+    let follower = cluster.node(cluster.leader(1).node() % 3 + 1);
+    let client = AsyncClient::new(cluster.configs[0].cluster()).unwrap().with_timeout(PATIENCE);
+    let ids = [client.new_request_id(1).await.unwrap(), RequestId { client: 7, sequence: 1 }];
+    synod_sim::wait_until("the expiry", || {
+        ids.map(|id| follower.submit_once(1, id, b"pay", PATIENCE).wait()) == [const { Err(SubmitError::IdExpired) }; 2]
+    });
+    for id in ids {
+        let error = Error::from(client.submit_once(1, id, b"pay").await.unwrap_err());
+        assert!(error.may_have_taken_effect() && error.to_string().contains("too old"), "{error}");
+    }
+    let id = follower.new_request_id(1, PATIENCE).wait().unwrap();
+    assert_eq!(client.submit_once(1, id, b"next").await.unwrap().committed.first_index, 3);
 }

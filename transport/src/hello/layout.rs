@@ -70,7 +70,7 @@ pub(super) struct ReplyLayout {
     pub(super) founding: U32,
     pub(super) first_shards: U32,
     pub(super) registrations_len: U16,
-    _unused: [u8; 2],
+    pub(super) version_max: U16,
 }
 
 /// One replica rule.

@@ -87,6 +87,7 @@ fn a_hello_bears_an_address_that_earlier_releases_pass_over() {
 fn golden_bytes_of_a_reply() {
     let reply = HelloReply {
         status: HelloStatus::WrongNode,
+        version_max: 0,
         node: 3,
         incarnation: 0x33,
         boot: 8,
@@ -188,6 +189,7 @@ fn a_text_is_cut_between_characters_and_read_lossily() {
 fn reply_of(status: HelloStatus, text: String) -> HelloReply {
     HelloReply {
         status,
+        version_max: 0,
         node: 1,
         incarnation: 2,
         boot: 3,
@@ -270,6 +272,7 @@ proptest! {
     ) {
         let reply = HelloReply {
             status: HelloStatus::of_code(code).unwrap(),
+            version_max: 0,
             node: ids.0,
             incarnation: ids.1,
             boot: ids.2,

@@ -36,6 +36,7 @@ fn hello() -> Hello {
 fn answer(status: HelloStatus, text: &str) -> HelloReply {
     HelloReply {
         status,
+        version_max: 0,
         node: 5,
         incarnation: 6,
         boot: 8,

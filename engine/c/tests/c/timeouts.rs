@@ -7,7 +7,7 @@ const PROGRAM: &str = include_str!("../timeouts.c");
 
 /// They do not wait for a shard or a node.
 const IMMEDIATE: &str = "version error_new error_free result_free then wait may_block config_new config_set config_free \
-    client_open respond writer_opened_at writer_free subscribe subscription_free catalog_group set_logger";
+    client_open respond writer_opened_at writer_free subscribe subscription_free catalog_group set_logger remembered_for";
 /// They take no timeout, and wait until they are done.
 const UNLIMITED: &str = "node_init node_start stop handle_free take_checkpoint";
 

@@ -47,7 +47,7 @@ int main(int, char **argv) {
     options.open_machine = [](uint64_t) { return std::make_unique<Echo>(); };
     auto node = synod::Handle::start_node(config, options);
 
-    assert(node.submit_once(1, {{1}, 1}, "a", 1h).get().response == "a!");
+    assert(node.submit_once(1, node.new_request_id(1).get().request_id, "a", 1h).get().response == "a!");
     assert(!node.query(1, "").get().response && node.read_index(1).get().index == 1);
     THROWS(REFUSED, "", node.submit(1, "refused").get());
     THROWS(REFUSED, "unknown exception", node.query(1, "?").get());

@@ -145,13 +145,7 @@ fn free_addresses(host: Ipv4Addr, count: u64) -> Result<Vec<SocketAddr>, Cluster
 impl Cluster {
     /// Opens the cluster that [`create`] made in `dir`, without starting any node. `program` is this package's binary.
     pub fn new(program: impl Into<PathBuf>, dir: impl Into<PathBuf>) -> Self {
-        Self {
-            program: program.into(),
-            dir: dir.into(),
-            running: BTreeMap::new(),
-            client: new_cluster_id(),
-            sequence: 0,
-        }
+        Self { program: program.into(), dir: dir.into(), running: BTreeMap::new(), client: 0, sequence: 0 }
     }
 
     /// The running nodes.
@@ -250,7 +244,13 @@ impl Cluster {
     /// # Errors
     /// If the outcome is still unknown at the timeout.
     pub fn execute(&mut self, transaction: &Transaction) -> Result<Outcome, ClusterError> {
+        // A client that is never idle for `request_id_seconds` could keep its id, and only increase `sequence`.
         self.sequence += 1;
+        let node = self.node_in_turn();
+        self.client = match self.request_with_retry(node, &Request::NewClient)? {
+            Reply::Client(client) => client,
+            reply => return Err(unexpected(node, reply)),
+        };
         self.repeat(transaction)
     }
 
@@ -259,13 +259,17 @@ impl Cluster {
     /// # Errors
     /// If the outcome is still unknown at the timeout.
     pub fn repeat(&mut self, transaction: &Transaction) -> Result<Outcome, ClusterError> {
-        let node = self.running().into_iter().cycle().nth(self.sequence as usize % 6).unwrap_or(0);
+        let node = self.node_in_turn();
         let request =
             Request::Submit { client: self.client, sequence: self.sequence, transaction: transaction.clone() };
         match self.request_with_retry(node, &request)? {
             Reply::Outcome(outcome) => Ok(outcome),
             reply => Err(unexpected(node, reply)),
         }
+    }
+
+    fn node_in_turn(&self) -> u64 {
+        self.running().into_iter().cycle().nth(self.sequence as usize % 6).unwrap_or(0)
     }
 
     /// Retries a request while the node replies [`Reply::Again`].

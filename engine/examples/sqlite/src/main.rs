@@ -46,14 +46,16 @@ enum Command {
     /// Run one node: reads JSON requests from standard input and writes replies to standard output, one per line
     #[command(after_help = "Requests, one per line:\n  \
         \"status\"\n  \
-        {\"submit\":{\"client\":7,\"sequence\":1,\"transaction\":{\"statements\":[{\"sql\":\"CREATE TABLE t (a)\"}]}}}\n  \
+        \"new_client\"\n  \
+        {\"submit\":{\"client\":CLIENT,\"sequence\":1,\"transaction\":{\"statements\":[{\"sql\":\"CREATE TABLE t (a)\"}]}}}\n  \
         {\"query\":{\"statement\":{\"sql\":\"SELECT * FROM t WHERE a = ?1\",\"parameters\":[7]},\"fresh\":\"linearizable\"}}\n  \
         {\"content\":{\"fresh\":{\"at_least\":1}}}\n  \
         \"checkpoint\"\n  \
         \"stop\"\n\n\
         \"fresh\" is the consistency level: \"linearizable\", \"quorum\", {\"at_least\":INDEX} or \"stale\". \
-        Any node accepts transactions. Give each a higher sequence number; a retry with the same client and sequence \
-        within a minute takes effect only once. The node stops when its input ends.")]
+        Any node accepts transactions. CLIENT is the reply to \"new_client\", and expires after a minute without a \
+        transaction. Give each transaction a higher sequence number; a retry with the same client and sequence never \
+        takes effect again. The node stops when its input ends.")]
     Serve {
         /// The node's config file, as created by `init`
         #[arg(long)]

@@ -35,9 +35,11 @@ impl From<Fresh> for Consistency {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
+    /// Make a client id for `Submit`. It expires after `request_id_seconds` without a transaction.
+    NewClient,
     /// Execute a transaction. Any node accepts this request.
     Submit {
-        /// A unique client id.
+        /// From `NewClient`.
         client: u128,
         /// Increases with each of the client's transactions. A retry uses the same number.
         sequence: u32,
@@ -100,6 +102,8 @@ pub struct Status {
 pub enum Reply {
     /// The first line: the node has started.
     Started(u64),
+    /// The new client id.
+    Client(u128),
     /// The id of the new session.
     Session(u64),
     /// The outcome of a transaction.

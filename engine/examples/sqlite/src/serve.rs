@@ -67,6 +67,10 @@ pub fn serve(config: Config, input: impl BufRead, mut output: impl Write) -> Res
 
 fn handle_request(node: &Node, database: &Database, request: Request) -> Reply {
     match request {
+        Request::NewClient => match node.handle().new_request_id(GROUP, TIMEOUT).wait() {
+            Ok(id) => Reply::Client(id.client),
+            Err(error) => Reply::Again(error.to_string()),
+        },
         Request::Submit { client, sequence, transaction } => {
             reply_with(database.execute(RequestId { client, sequence }, &transaction))
         }
@@ -102,12 +106,12 @@ fn handle_request(node: &Node, database: &Database, request: Request) -> Reply {
 }
 
 pub(crate) fn reply_with(outcome: Result<Outcome, ExecuteError>) -> Reply {
-    use SubmitError::{IdOutdated, IdReused, Rejected};
+    use SubmitError::{IdExpired, IdOutdated, IdReused, Rejected};
     match outcome {
         Ok(outcome) => Reply::Outcome(outcome),
         Err(
             error @ (ExecuteError::Forgotten(_)
-            | ExecuteError::Submit(IdReused | IdOutdated | Rejected(Rejection::TooLarge))),
+            | ExecuteError::Submit(IdReused | IdOutdated | IdExpired | Rejected(Rejection::TooLarge))),
         ) => Reply::Failed(error.to_string()),
         Err(error) => Reply::Again(error.to_string()),
     }

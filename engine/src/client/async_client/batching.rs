@@ -13,7 +13,7 @@ use super::CallError;
 use super::call::Call;
 use super::request::{Request, Sender};
 use crate::api::outcome::GroupId;
-use crate::api::submit::{OWN_CLIENT_PREFIX, RequestId};
+use crate::api::request_id::{OWN_CLIENT_PREFIX, RequestId};
 use crate::client::flow::{Depth, MERGED_BYTES_MAX};
 use crate::protocol::bundles::SUBMISSIONS_MAX;
 use crate::protocol::submissions::Answer;

@@ -8,8 +8,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::CallError;
 use crate::api::batch::Entries;
 use crate::api::outcome::Committed;
+use crate::api::request_id::RequestId;
 use crate::api::responses::Responder;
-use crate::api::submit::RequestId;
 use crate::protocol::submissions::Answer;
 
 pub(super) type Outcome = Result<Answered, CallError>;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -83,6 +83,7 @@ pub(super) struct Connection {
     pub(super) window: Arc<Window>,
     is_silent: watch::Receiver<bool>,
     state: watch::Receiver<State>,
+    version: Arc<OnceLock<u16>>,
 }
 
 impl Connection {
@@ -106,6 +107,8 @@ impl Connection {
             state: publish,
             report: Box::new(report),
         };
+        let version = Arc::<OnceLock<u16>>::default();
+        let said_version = Arc::clone(&version);
         tokio::spawn(async move {
             let mut dialing = pin!(dial(connector, member, group, purpose));
             let early = tokio::time::timeout(SILENCE, &mut dialing).await;
@@ -115,7 +118,8 @@ impl Connection {
                 Err(_) => dialing.await,
             };
             let end = match dialled {
-                Ok(socket) => {
+                Ok((version, socket)) => {
+                    said_version.get_or_init(|| version);
                     let mut task = Task::new(member, socket, group, purpose, &mut callers);
                     poll_fn(|context| task.poll(context)).await
                 }
@@ -130,7 +134,13 @@ impl Connection {
             };
             callers.fail(error).await;
         });
-        Self { member, requests, window, is_silent, responses: Arc::new(Semaphore::new(RESPONSES_BYTES_MAX)), state }
+        let responses = Arc::new(Semaphore::new(RESPONSES_BYTES_MAX));
+        Self { member, requests, window, is_silent, responses, state, version }
+    }
+
+    /// The node's highest protocol version; 0 before the connection is open.
+    pub(super) fn version(&self) -> u16 {
+        self.version.get().copied().unwrap_or(0)
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
@@ -250,16 +260,16 @@ impl Connection {
     }
 }
 
-/// DNS lookups and handshakes block, so they run on a blocking thread.
+/// Returns the node's protocol version too. DNS lookups and handshakes block, so they run on a blocking thread.
 async fn dial(
     connector: Arc<Connector>,
     member: Member,
     group: GroupId,
     purpose: Purpose,
-) -> Result<AsyncSocket, CallError> {
-    let dialled = tokio::task::spawn_blocking(move || connector.dial(member, group, CONNECT_TIMEOUT)).await;
+) -> Result<(u16, AsyncSocket), CallError> {
+    let dialled = tokio::task::spawn_blocking(move || connector.shake_hands(member, group, CONNECT_TIMEOUT)).await;
     match dialled.map_err(|error| lost(member, error))?? {
-        Ok(socket) => Ok(AsyncSocket::new(socket).map_err(|error| lost(member, error))?),
+        Ok((reply, socket)) => Ok((reply.version_max, AsyncSocket::new(socket).map_err(|error| lost(member, error))?)),
         // `Denied` is final for a submission, so report it only for lookups, which go on to try the other nodes.
         Err(error) if purpose == Purpose::Reads && refusal_in(&error).is_some() => {
             Err(CallError::new(ErrorKind::Denied, lost(member, error)))

@@ -23,7 +23,8 @@ use super::routing::Attempted;
 use super::waiter::{Bodies, Lost};
 use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, GroupId, Rejection};
-use crate::api::submit::{RequestId, SubmitError};
+use crate::api::request_id::{DATED_IDS_VERSION, RequestId};
+use crate::api::submit::SubmitError;
 use crate::client::ErrorKind;
 use crate::client::flow::{ATTEMPT_TIMEOUT, backoff, is_too_late};
 use crate::client::retry::Failure;
@@ -156,6 +157,7 @@ impl Request {
         let Clearance { terms: Terms { clock_ns, repeat_ns }, now_ns, transit, .. } = *clearance;
         self.expire(group, now_ns)?;
         self.shed_late_calls(clearance);
+        self.shed_unsafe_ids(clearance);
         // With an earlier deadline, one call's timeout would put the others in doubt, or cost them their responses.
         let deadline_ns = self.deadlines_ns().max()?;
         let Some(window_ns) = repeat_ns.checked_sub(now_ns - self.in_doubt_since_ns.unwrap_or(now_ns)) else {
@@ -205,6 +207,20 @@ impl Request {
         self.fail_if(is_late, CallError::overloaded);
     }
 
+    /// Fails the calls whose ids this node could take for new a second time.
+    fn shed_unsafe_ids(&mut self, clearance: &Clearance) {
+        let obstacle = |call: &Call| {
+            let kind = call.id?.kind();
+            if kind.is_dated() && clearance.connection.version() < DATED_IDS_VERSION {
+                return Some(SubmitError::NeedsUpgrade(clearance.connection.member.node));
+            }
+            kind.check_lifetime(clearance.terms.repeat_ns).err()
+        };
+        while let Some(error) = self.calls.iter().filter(|call| call.is_open()).find_map(obstacle) {
+            self.fail_if(|call| obstacle(call) == Some(error), || call_error(error));
+        }
+    }
+
     pub(super) fn on_response(
         &mut self,
         group: GroupId,
@@ -235,6 +251,7 @@ impl Request {
             }
             Response::Submit(SubmitResponse::IdReused) => call_error(SubmitError::IdReused).into(),
             Response::Submit(SubmitResponse::IdOutdated) => call_error(SubmitError::IdOutdated).into(),
+            Response::Submit(SubmitResponse::IdExpired) => call_error(SubmitError::IdExpired).into(),
             Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. }) if self.may_rebind() => {
                 self.uid = None;
                 Failure::Transient(CallError::no_group(group), Duration::ZERO)

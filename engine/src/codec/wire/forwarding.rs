@@ -61,6 +61,8 @@ pub(crate) enum ForwardMessage {
     WantPage { indexes: Range<u64> },
     /// The page of these indexes follows, as one entry.
     Page { indexes: Range<u64> },
+    /// Like `ProposeRequests`, with each request's [`since`](ForwardedRequest::since). From protocol version 12.
+    ProposeDatedRequests { attempt: u64, epoch: u64, requests: Vec<(ForwardedRequest, Option<u64>)> },
 }
 
 /// One of the requests in an attempt.
@@ -70,6 +72,9 @@ pub(crate) struct ForwardedRequest {
     pub(crate) entries: u32,
     /// The id is one that an `AsyncClient` has made for its own retries.
     pub(crate) is_clients_own: bool,
+    /// The request takes effect only at this index or later, and only if the group has forgotten nothing since.
+    #[serde(skip)]
+    pub(crate) since: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -136,6 +141,8 @@ pub(crate) enum Verdict {
     IdOutdated,
     /// This attempt has no effect, but another one may.
     Busy(Obstacle),
+    /// The group may have forgotten the request. Only for one with a [`since`](ForwardedRequest::since).
+    IdExpired,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -235,17 +242,22 @@ impl ForwardMessage {
                 is_session(client) && sequence > 0 && tail.is_proposable()
             }
             Self::Call { call, .. } => call.is_valid_with(tail),
-            Self::ProposeRequests { ref requests, .. } => {
-                let entries: u64 = requests.iter().map(|request| u64::from(request.entries)).sum();
-                requests.iter().all(|request| request.key.is_valid() && request.entries > 0)
-                    && entries == tail.len() as u64
-                    && tail.is_proposable()
+            Self::ProposeRequests { ref requests, .. } => are_requests_of(requests.iter(), tail),
+            Self::ProposeDatedRequests { ref requests, .. } => {
+                are_requests_of(requests.iter().map(|(request, _)| request), tail)
             }
             Self::Fragment { .. } | Self::Page { .. } => tail.len() == 1,
             Self::Applied { .. } | Self::Return { .. } | Self::RequestsApplied { .. } | Self::Responses { .. } => true,
             _ => tail.is_empty(),
         }
     }
+}
+
+fn are_requests_of<'a>(mut requests: impl Iterator<Item = &'a ForwardedRequest> + Clone, tail: &Entries) -> bool {
+    let entries: u64 = requests.clone().map(|request| u64::from(request.entries)).sum();
+    requests.all(|request| request.key.is_valid() && request.entries > 0)
+        && entries == tail.len() as u64
+        && tail.is_proposable()
 }
 
 /// Encodes responses as entries, each prefixed with a presence byte.
@@ -309,6 +321,7 @@ mod tests {
             (rejected(Obstacle::UnseenReplica(7)), &[4, 1, 4, 5, 7]),
             (outcome(Verdict::IdReused), &[4, 1, 5]),
             (outcome(Verdict::IdOutdated), &[4, 1, 6]),
+            (outcome(Verdict::IdExpired), &[4, 1, 8]),
             (ForwardMessage::Watch { session: SessionId(3) }, &[5, 3]),
             (
                 ForwardMessage::Applied {
@@ -331,7 +344,7 @@ mod tests {
     fn messages_about_requests_keep_their_bytes() {
         let key = RequestKey::of(1 << 63, 2 << 32 | 3).unwrap();
         let key_bytes = [&[0x80; 9][..], &[1, 2, 3]].concat();
-        let forwarded = ForwardedRequest { key, entries: 1, is_clients_own: true };
+        let forwarded = ForwardedRequest { key, entries: 1, is_clients_own: true, since: None };
         let applied = AppliedRequest { key, position: CommitPosition { slot: 5, first_index: 6 }, responses: 1 };
         let (none, one) = (Entries::new(), Entries::one(b"x").unwrap());
         let busy = Verdict::Busy(Obstacle::TooLarge);
@@ -359,6 +372,11 @@ mod tests {
             ),
             (ForwardMessage::WantPage { indexes: 1..2 }, &none, vec![14, 1, 2]),
             (ForwardMessage::Page { indexes: 1..2 }, &one, vec![15, 1, 2]),
+            (
+                ForwardMessage::ProposeDatedRequests { attempt: 1, epoch: 2, requests: vec![(forwarded, Some(9))] },
+                &one,
+                [&[16, 1, 2, 1], &key_bytes[..], &[1, 1, 1, 9]].concat(),
+            ),
         ] {
             let body = encoded(&message, tail);
             assert!(

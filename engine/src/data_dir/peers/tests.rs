@@ -268,6 +268,7 @@ impl Directory {
             self.table.contact(&self.owner, &self.me(), &hello.into(), |known| judge(hello, &identity, known))?;
         let answer = HelloReply {
             status: if met.greet { HelloStatus::Greeted } else { HelloStatus::Ok },
+            version_max: 0,
             node: self.owner.node,
             incarnation: self.owner.incarnation,
             boot: self.boot,

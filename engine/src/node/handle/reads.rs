@@ -128,9 +128,18 @@ impl Handle {
         timeout: Duration,
         request: &[u8],
     ) -> Pending<Result<Vec<u8>, Error>> {
-        let query = self.open_log(group).with_timeout(timeout).query(consistency, request);
+        self.call_log(group, timeout, self.open_log(group).with_timeout(timeout).query(consistency, request))
+    }
+
+    /// Runs a read of the group's [log](Handle::open_log) on the writers' thread.
+    pub(super) fn call_log<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        timeout: Duration,
+        call: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Pending<Result<T, Error>> {
         let (completer, response) = pending(Err(Error::new(ErrorKind::Stopping, ReadError::Stopping)));
-        WRITERS.get().spawn(async { completer.complete(query.await) });
+        WRITERS.get().spawn(async { completer.complete(call.await) });
         response
             .served_by(self.sender(group).shard())
             .or_after(timeout, || Err(Error::new(ErrorKind::Unavailable, ReadError::TimedOut)))

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use super::{Handle, Pending, answered, nanoseconds};
 use crate::api::batch::{Entries, TooLarge};
+use crate::api::error::Error;
 use crate::api::limits::MAIL_BYTES_UNCOUNTED;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Rejection};
+use crate::api::request_id::RequestId;
 use crate::api::shard_map::Target;
-use crate::api::submit::{RequestId, SubmitError};
+use crate::api::submit::SubmitError;
 use crate::clock::now_ns;
 use crate::node::mailbox::ShortCall;
 use crate::protocol::submissions::fits;
@@ -43,14 +45,27 @@ impl Handle {
         self.submit_with(group, None, entries, timeout, SubmitReply::Batch)
     }
 
-    /// Like [`Handle::submit`], with an idempotency key, for a request that your own client may retry on any node. The
-    /// entry takes effect at most once, and every call with the same id gets the original position and response.
+    /// Returns an id for [`Handle::submit_once`], at any node. It takes a linearizable read: the id carries the log's
+    /// end, by which the group later tells its age without a clock.
+    ///
+    /// Use the id within [`request_id_seconds`](crate::Config::request_id_seconds). For the next request, get a new one,
+    /// or increase its `sequence` within that time after the last request.
+    ///
+    /// # Errors
+    /// If there is no such group, or no leader responds in time.
+    pub fn new_request_id(&self, group: GroupId, timeout: Duration) -> Pending<Result<RequestId, Error>> {
+        self.call_log(group, timeout, self.open_log(group).with_timeout(timeout).new_request_id())
+    }
+
+    /// Like [`Handle::submit`], for a request that your own client may retry on any node. With an id from
+    /// [`Handle::new_request_id`], the entry takes effect at most once, however late the retry.
     ///
     /// A group remembers each client's last request for [`request_id_seconds`](crate::Config::request_id_seconds),
-    /// across restarts and leader changes; after that the id counts as new. So `timeout` is capped at half of that
-    /// time. Once the ids of a shard's groups take [`request_id_mib`](crate::Config::request_id_mib), those of new
-    /// clients are rejected as overloaded. Responses are cached in memory, [4 MiB](crate::limits::KEPT_ANSWERS_BYTES_MAX) per group; a cache
-    /// miss fails with [`SubmitError::AnswerLost`].
+    /// across restarts and leader changes. In that time a retry gets the original position and response, and afterwards
+    /// [`SubmitError::IdExpired`]. `timeout` is capped at half of that time. Once the ids of a shard's groups take
+    /// [`request_id_mib`](crate::Config::request_id_mib), those of new clients are rejected as overloaded. Responses are
+    /// cached in memory, [4 MiB](crate::limits::KEPT_ANSWERS_BYTES_MAX) per group; a cache miss fails with
+    /// [`SubmitError::AnswerLost`].
     ///
     /// [`SubmitError::Rejected`] applies only to this call: an earlier call with the same id may have taken effect.
     pub fn submit_once(
@@ -60,7 +75,7 @@ impl Handle {
         entry: &[u8],
         timeout: Duration,
     ) -> Pending<Result<Executed, SubmitError>> {
-        self.submit_one(group, Some(id), entry, timeout)
+        self.submit_one(group, Some(id.marked()), entry, timeout)
     }
 
     /// Like [`Handle::submit_once`], for a [batch](Handle::submit_batch).
@@ -71,7 +86,7 @@ impl Handle {
         entries: Entries,
         timeout: Duration,
     ) -> Pending<Result<ExecutedBatch, SubmitError>> {
-        self.submit_with(group, Some(id), entries, timeout, SubmitReply::Batch)
+        self.submit_with(group, Some(id.marked()), entries, timeout, SubmitReply::Batch)
     }
 
     #[inline]

@@ -46,11 +46,12 @@ fn response_within(answers_bytes_max: usize, outcome: Result<ExecutedBatch, Subm
         Err(SubmitError::NeedsUpgrade(node)) => SubmitResponse::NeedsUpgrade(node),
         Err(SubmitError::Fenced) => return Response::V1(FENCED),
         Err(SubmitError::Sealed) => return Response::V1(SEALED),
-        Err(error @ (SubmitError::EmptyBatch | SubmitError::ZeroTimeout)) => {
+        Err(error @ (SubmitError::EmptyBatch | SubmitError::ZeroTimeout | SubmitError::IdLifetimeTooShort { .. })) => {
             return Response::V1(ReplyV1::Failed { text: error.to_string() });
         }
         Err(SubmitError::IdReused) => SubmitResponse::IdReused,
         Err(SubmitError::IdOutdated) => SubmitResponse::IdOutdated,
+        Err(SubmitError::IdExpired) => SubmitResponse::IdExpired,
     })
 }
 

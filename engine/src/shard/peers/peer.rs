@@ -120,6 +120,8 @@ pub(crate) struct Peer {
     /// The peer reports a full disk.
     pub(crate) disk_full: bool,
     pub(crate) connection: Option<u64>,
+    /// The highest protocol version of the process at the other end of `connection`.
+    pub(crate) version: u16,
     pub(crate) outbox: PeerOutbox,
     /// The UDP heartbeat channel, if both ends support one.
     pub(crate) udp: Option<UdpChannel>,
@@ -144,6 +146,8 @@ pub(crate) struct Peer {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PeerHello {
     pub(crate) shard: ShardOf,
+    /// The peer's highest protocol version.
+    pub(crate) version: u16,
     /// Identifies the peer's process: changes when the peer restarts.
     pub(crate) boot: u64,
     /// The id of the peer's WAL.
@@ -180,6 +184,7 @@ impl Peer {
             need: ConnectionNeed::default(),
             disk_full: false,
             connection: None,
+            version: 0,
             outbox: PeerOutbox::with_limits(CONTROL_BYTES_MAX, PEER_OUTBOX_BYTES_MAX),
             udp: None,
             liveness: Liveness::default(),

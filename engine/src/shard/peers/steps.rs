@@ -198,7 +198,7 @@ impl Shard {
 
     /// Handles a completed handshake with a peer.
     pub(crate) fn peer_connected(&mut self, node: u64, connection: u64, hello: PeerHello) {
-        let PeerHello { shard, boot, log, replica_ids, seen, lost } = hello;
+        let PeerHello { shard, version, boot, log, replica_ids, seen, lost } = hello;
         let Some(peer) = self.peer_for(node, shard) else {
             self.cx.notices.push(Notice::Close(connection));
             return;
@@ -219,6 +219,7 @@ impl Shard {
         }
         state.disconnect();
         state.connection = Some(connection);
+        state.version = version;
         state.process.on_handshake(boot, log);
         state.liveness.has_connected = true;
         let now_ns = self.cx.now_ns;

@@ -51,9 +51,7 @@ impl Shard {
             }
             Some(ClientRequest::Submit(SubmitRequest::Bundle(bundle))) => self.on_bundle(address, &bundle),
             Some(ClientRequest::Submit(SubmitRequest::Terms { .. })) => {
-                // Retries get half of a request id's lifetime: clocks drift, and an attempt takes time to reach the
-                // leader.
-                let repeat_ns = self.cx.config.request_id_seconds.saturating_mul(500_000_000);
+                let repeat_ns = self.cx.config.request_retry_ns();
                 let terms = SubmitResponse::Terms(Terms { clock_ns: self.cx.now_ns, repeat_ns });
                 self.clients.send_reply(address, &terms.encode(), &mut self.cx);
             }

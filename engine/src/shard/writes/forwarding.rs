@@ -318,11 +318,12 @@ impl Writes {
         }
         let config = &cx.config;
         let idle_ns = config.session_idle_seconds.saturating_mul(1_000_000_000);
-        if submission.id.is_some() {
-            // A retry must not arrive after the group has expired the request id, so retries end after half its
-            // lifetime.
-            let last_ns = cx.now_ns.saturating_add(config.request_id_seconds.saturating_mul(500_000_000));
-            submission.deadline_ns = submission.deadline_ns.min(last_ns);
+        if let Some(submitted) = submission.id {
+            let retry_ns = config.request_retry_ns();
+            if let Err(error) = submitted.kind.check_lifetime(retry_ns) {
+                return submission.fail(error);
+            }
+            submission.deadline_ns = submission.deadline_ns.min(cx.now_ns.saturating_add(retry_ns));
         }
         let bytes = self.forwarding.submitters.bytes();
         self.forwarding.submitters.update(group, |submitters| {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use synod_core::Slot;
 
-use super::{Remembered, RequestKey, RequestStatus};
+use super::{Horizon, Remembered, RequestKey, RequestStatus};
 use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::state::kind::KindFields;
 
@@ -63,9 +63,11 @@ impl LoneRequests {
     }
 
     /// Evicts the clients whose last request is at or before `slot`.
-    pub(crate) fn forget_through(&mut self, slot: Slot) {
+    pub(crate) fn forget_through(&mut self, slot: Slot, horizon: &mut Horizon) {
         while let Some(oldest) = self.by_slot.first_entry().filter(|oldest| *oldest.key() <= slot) {
-            self.slots.remove(&oldest.remove().key.client);
+            let request = oldest.remove();
+            self.slots.remove(&request.key.client);
+            horizon.raise(request.first_index + 1);
         }
     }
 
@@ -102,7 +104,7 @@ impl LoneRequests {
 mod tests {
     use super::*;
     use crate::api::batch::Entries;
-    use crate::api::submit::RequestId;
+    use crate::api::request_id::RequestId;
 
     fn key(client: u128, sequence: u32, entry: &[u8]) -> RequestKey {
         let entries = Entries::one(entry).unwrap();
@@ -118,7 +120,7 @@ mod tests {
         assert_eq!(requests.append(key(1, 4, b"a"), Slot(5), 2), Err(RequestStatus::Outdated));
         assert_eq!(requests.append(key(2, 0, b"a"), Slot(6), 2), Ok(()));
         assert_eq!(requests.append(key(1, 9, b"a"), Slot(7), 3), Ok(()));
-        requests.forget_through(Slot(6));
+        requests.forget_through(Slot(6), &mut { Horizon::START });
         assert_eq!((requests.len(), requests.status(key(2, 0, b"a"))), (1, RequestStatus::First));
     }
 

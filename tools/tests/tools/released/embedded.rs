@@ -5,10 +5,12 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use synod::machine::{CheckpointFiles, ReceivedFiles};
 use synod::{
-    Checkpoint, CommittedBatch, Config, Consistency, MachineError, Node, Options, RequestId, StateMachine, SubmitError,
+    Checkpoint, CommittedBatch, Config, Consistency, ErrorKind, MachineError, Node, Options, RequestId, StateMachine,
+    SubmitError,
 };
 
 use super::{last_release, this_release};
@@ -94,7 +96,10 @@ fn requests_take_effect_once_across_an_upgrade_and_a_rollback() {
     let new = this_release();
     let steps = [(new, 1), (new, 2), (released, 1), (released, 2), (new, 1), (new, 2), (new, 3), (new, 1)];
     cluster.wait_whole();
+    let dated = block_on(client.new_request_id(4)).unwrap();
+    assert_eq!(block_on(client.submit_once(4, dated, b"dated")).unwrap_err().kind(), ErrorKind::NeedsUpgrade);
     for ((program, node), (id, entry)) in steps.into_iter().zip((1..).map(request)) {
+        let id = id.remembered_for(Duration::from_secs(30));
         let submit = || block_on(client.submit_once(4, id, &entry)).unwrap().committed.first_index;
         let index = submit();
         cluster.stop(node);
@@ -103,5 +108,8 @@ fn requests_take_effect_once_across_an_upgrade_and_a_rollback() {
         assert_eq!(submit(), index);
         expected.extend(entry);
     }
+    let dated = block_on(client.new_request_id(4)).unwrap();
+    block_on(client.submit_once(4, dated, b"dated\n")).unwrap();
+    expected.extend(b"dated\n");
     cluster.check_tails(4, &expected);
 }

@@ -136,6 +136,7 @@ fn a_hello_of_version_11_must_name_its_founders() {
 fn an_answer_is_judged_like_a_hello() {
     let answer = HelloReply {
         status: HelloStatus::Ok,
+        version_max: 0,
         node: 2,
         incarnation: INCARNATION,
         boot: BOOT,

@@ -16,7 +16,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::outcome::{Epoch, GroupId, Rejection};
 use crate::codec::wire::Malformed;
-use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Verdict, unpack_answers};
+use crate::codec::wire::forwarding::{Attempt, ForwardMessage, ForwardedRequest, Verdict, unpack_answers};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationBody;
 use crate::shard::context::request_address::RequestAddress;
@@ -251,11 +251,13 @@ impl Shard {
                 self.on_attempt(SubmitterOrigin::Peer(connection), group, uid, attempt, tail);
             }
             ForwardMessage::ProposeRequests { attempt: number, epoch, requests } => {
-                if let Some(idx) = idx {
-                    self.reads.add_hint_subscriber(idx, peer, &self.cx);
-                }
                 let attempt = RequestAttempt { number, epoch, requests, entries: tail };
-                self.on_requests(SubmitterOrigin::Peer(connection), group, uid, attempt);
+                self.on_peer_requests(PeerConnection { peer, connection }, (group, uid), attempt);
+            }
+            ForwardMessage::ProposeDatedRequests { attempt: number, epoch, requests } => {
+                let requests = requests.into_iter().map(|(request, since)| ForwardedRequest { since, ..request });
+                let attempt = RequestAttempt { number, epoch, requests: requests.collect(), entries: tail };
+                self.on_peer_requests(PeerConnection { peer, connection }, (group, uid), attempt);
             }
             ForwardMessage::RequestVerdicts { attempt, verdicts } => {
                 if verdicts.iter().any(|(_, verdict)| *verdict == Verdict::NotLeader) {

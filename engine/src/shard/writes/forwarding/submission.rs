@@ -5,8 +5,9 @@ use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch};
+use crate::api::request_id::{IdKind, RequestId};
 use crate::api::responses::Responder;
-use crate::api::submit::{RequestId, SubmitError};
+use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::ForwardedRequest;
 use crate::shard::clients::ready_responses::BundleReply;
 use crate::shard::clients::replies::Callback;
@@ -52,8 +53,8 @@ impl SubmitReply {
 
 #[derive(Clone, Copy)]
 pub(super) struct SubmittedId {
+    pub(super) kind: IdKind,
     key: RequestKey,
-    is_clients_own: bool,
 }
 
 /// The entries of one submit call, which commit atomically; or of several calls with one entry each.
@@ -89,14 +90,15 @@ impl Submission {
     }
 
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
-        let id =
-            id.map(|id| SubmittedId { key: RequestKey::new(id, &self.entries), is_clients_own: id.is_clients_own() });
+        let id = id.map(|id| SubmittedId { kind: id.kind(), key: RequestKey::new(id, &self.entries) });
         Self { id, ..self }
     }
 
+    /// The request for any group, and so without its `since`.
     pub(super) fn request(&self) -> Option<ForwardedRequest> {
-        let SubmittedId { key, is_clients_own } = self.id?;
-        Some(ForwardedRequest { key, entries: self.entries.len() as u32, is_clients_own })
+        let SubmittedId { kind, key } = self.id?;
+        let entries = self.entries.len() as u32;
+        Some(ForwardedRequest { key, entries, is_clients_own: kind == IdKind::ClientsOwn, since: None })
     }
 
     pub(crate) fn with_permit(self, permit: Option<LargePermit>) -> Self {

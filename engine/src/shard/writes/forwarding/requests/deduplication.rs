@@ -2,6 +2,7 @@
 //!
 //! The decision is final, since replicas apply a shared slot without looking at its ids. It is sound because:
 //! - the leader has applied every slot of earlier epochs, and knows all their requests;
+//! - a request that the group may have forgotten is refused, unless its caller has bounded its retries;
 //! - a client has at most one request between this decision and its outcome, so none of this epoch is overlooked;
 //! - a slot takes effect only if all slots since the epoch's start are this leader's, and queued batches fail when the
 //!   epoch ends.
@@ -44,6 +45,12 @@ impl Group {
     pub(crate) fn knows_all_requests(&self) -> bool {
         let is_current = self.replica.epoch() == Some(self.apply.epoch());
         is_current && self.missing_requests().is_none()
+    }
+
+    /// Whether a request that takes effect only from this index on would be remembered if it had. It must not take
+    /// effect before that index, or it could be forgotten without this turning false.
+    pub(super) fn has_forgotten_nothing_since(&self, index: u64) -> bool {
+        (self.apply.request_horizon()..=self.apply.next_index).contains(&index)
     }
 
     /// Looks a request up among all that the group remembers.

@@ -14,13 +14,15 @@ use super::upkeep::serve_page;
 use crate::api::batch::Entries;
 use crate::api::limits::BATCH_BYTES_MAX;
 use crate::api::outcome::{Committed, Epoch, GroupId, Overload, Rejection};
+use crate::api::request_id::DATED_IDS_VERSION;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{
-    AppliedRequest, ForwardMessage, ForwardedRequest, Obstacle, Verdict, unpack_answers,
+    AppliedRequest, ForwardMessage, ForwardedRequest, GroupName, Obstacle, Verdict, unpack_answers,
 };
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::group::Group;
+use crate::shard::peers::PeerConnection;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::deferred::awaits_rewrite_hook;
 use crate::state::group_idx::GroupIdx;
@@ -106,7 +108,9 @@ impl Shard {
         route: Route,
         submitter: &mut RequestSubmitter,
     ) {
-        let sending = Sending { route, timeout_ns: self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS) };
+        let leader = route.peer.map(|leader| &self.peers[leader.peer]);
+        let old_leader = leader.filter(|leader| leader.version < DATED_IDS_VERSION).map(|leader| leader.node);
+        let sending = Sending { route, uid, old_leader, timeout_ns: self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS) };
         while self.has_room_for_attempt(route)
             && let Some(attempt) = submitter.next_attempt(sending, self.writes.forwarding.number + 1, self.cx.now_ns)
         {
@@ -114,7 +118,12 @@ impl Shard {
             match route.peer {
                 Some(to) => {
                     let RequestAttempt { number, epoch, requests, entries } = attempt;
-                    let message = ForwardMessage::ProposeRequests { attempt: number, epoch, requests };
+                    let message = if old_leader.is_some() {
+                        ForwardMessage::ProposeRequests { attempt: number, epoch, requests }
+                    } else {
+                        let requests = requests.into_iter().map(|request| (request, request.since)).collect();
+                        ForwardMessage::ProposeDatedRequests { attempt: number, epoch, requests }
+                    };
                     self.send_attempt(to, group, uid, &message, &entries);
                 }
                 None => self.on_requests(SubmitterOrigin::Here, group, Some(uid), attempt),
@@ -122,14 +131,20 @@ impl Shard {
         }
     }
 
-    /// Takes an attempt on the leader.
-    pub(in crate::shard::writes) fn on_requests(
+    pub(in crate::shard::writes) fn on_peer_requests(
         &mut self,
-        origin: SubmitterOrigin,
-        group: GroupId,
-        uid: Option<u128>,
+        PeerConnection { peer, connection }: PeerConnection,
+        (group, uid): GroupName,
         attempt: RequestAttempt,
     ) {
+        if let Some(idx) = self.groups.find(group) {
+            self.reads.add_hint_subscriber(idx, peer, &self.cx);
+        }
+        self.on_requests(SubmitterOrigin::Peer(connection), group, uid, attempt);
+    }
+
+    /// Takes an attempt on the leader.
+    fn on_requests(&mut self, origin: SubmitterOrigin, group: GroupId, uid: Option<u128>, attempt: RequestAttempt) {
         let sender = Sender { origin, group, uid, attempt: attempt.number, epoch: attempt.epoch };
         let calls = if origin == SubmitterOrigin::Here { 1 } else { attempt.requests.len() as u32 };
         self.writes.scheduler.on_proposals(calls);
@@ -233,18 +248,22 @@ impl Shard {
         let Self { cx, groups, storage, writes, .. } = self;
         let idx = deciding.idx;
         let key = request.key;
-        let is_first = match groups[idx].request_status(key, &entries) {
+        let last_index = match groups[idx].request_status(key, &entries) {
             RequestStatus::Repeated(slot, first_index) => {
                 return Decision::Repeated(Committed { slot: slot.0, first_index, count: request.entries });
             }
             RequestStatus::Reused => return Decision::Decline(Verdict::IdReused),
             RequestStatus::Outdated => return Decision::Decline(Verdict::IdOutdated),
-            RequestStatus::Follows(_) => false,
-            RequestStatus::First => true,
+            RequestStatus::Follows(index) => Some(index),
+            RequestStatus::First => None,
         };
         // The table has only applied requests. The client's queued or proposed request may be this very one.
         if writes.forwarding.deduplication.is_undecided(idx, key) {
             return Decision::Decline(busy(Overload::Wait));
+        }
+        if request.since.is_some_and(|since| !groups[idx].has_forgotten_nothing_since(last_index.unwrap_or(since))) {
+            mark(Mark::RequestExpired);
+            return Decision::Decline(Verdict::IdExpired);
         }
         let rewritten = match deciding.rejection {
             Some(rejection) => Err(rejection),
@@ -259,7 +278,7 @@ impl Shard {
         };
         let admitted = if writes.large.split_limits.splits(&entries) {
             admit_lone(idx, key, cx, groups, storage).map(|()| Decision::Alone(entries))
-        } else if is_first {
+        } else if last_index.is_none() {
             writes
                 .forwarding
                 .deduplication

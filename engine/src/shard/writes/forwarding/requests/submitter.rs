@@ -17,7 +17,7 @@ use super::RequestAttempt;
 use crate::api::answers::RequestResponses;
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, WINDOW_BYTES};
-use crate::api::outcome::{Committed, Overload};
+use crate::api::outcome::{Committed, NodeId, Overload};
 use crate::api::submit::SubmitError;
 use crate::client::flow::{MERGED_BYTES_MAX, RETRY_NS, is_too_late};
 use crate::codec::wire::forwarding::{CommitPosition, ForwardedRequest, Verdict};
@@ -137,6 +137,9 @@ impl Progress {
 #[derive(Clone, Copy)]
 pub(crate) struct Sending {
     pub(crate) route: Route,
+    pub(crate) uid: u128,
+    /// The leader, if its release does not check the age of ids.
+    pub(crate) old_leader: Option<NodeId>,
     /// A request without a reply is resent after this time.
     pub(crate) timeout_ns: u64,
 }
@@ -278,6 +281,14 @@ impl RequestSubmitter {
                 break;
             }
             self.queued.pop_front();
+            let kind = call.submission.id.expect("the submission has an id").kind;
+            if let Some(leader) = sending.old_leader
+                && kind.is_dated()
+            {
+                let error = call.error(SubmitError::NeedsUpgrade(leader));
+                self.fail(client, error);
+                continue;
+            }
             let waited_ns = now_ns.saturating_sub(*queued_ns);
             let left_ns = deadline_ns.saturating_sub(now_ns);
             if call.open_attempts > 0 {
@@ -287,7 +298,7 @@ impl RequestSubmitter {
                 self.fail(client, self.timeout_error(obstacle));
                 continue;
             }
-            attempt.requests.push(call.request);
+            attempt.requests.push(ForwardedRequest { since: kind.since(sending.uid), ..call.request });
             attempt.entries.append(entries);
             let due_ns = now_ns + sending.timeout_ns + entries.transfer_time().as_nanos() as u64;
             self.search_ns = self.search_ns.min(due_ns);
@@ -309,6 +320,7 @@ impl RequestSubmitter {
         let obstacle = match verdict {
             Verdict::IdReused => return self.fail(client, SubmitError::IdReused),
             Verdict::IdOutdated => return self.fail(client, SubmitError::IdOutdated),
+            Verdict::IdExpired => return self.fail(client, SubmitError::IdExpired),
             // No attempt can take effect any more.
             Verdict::Rejected(obstacle) if is_trusted || obstacle.closes_log() => {
                 call.open_attempts = 0;
@@ -471,7 +483,7 @@ mod tests {
     use super::super::super::submission::SubmitReply;
     use super::*;
     use crate::api::outcome::{Executed, Rejection};
-    use crate::api::submit::RequestId;
+    use crate::api::request_id::RequestId;
     use crate::codec::wire::forwarding::Obstacle;
 
     type Outcome = Result<Executed, SubmitError>;
@@ -491,16 +503,35 @@ mod tests {
         }
 
         fn push(&mut self, client: u64, sequence: u32, now_ns: u64) {
+            self.push_id(RequestId { client: client.into(), sequence }, now_ns);
+        }
+
+        fn push_id(&mut self, id: RequestId, now_ns: u64) {
             let sender = self.1.clone();
             let reply = SubmitReply::One(Box::new(move |outcome| drop(sender.send(outcome))));
             let submission = Submission::new(Entries::one(self.3).unwrap(), now_ns + 20 * ROUND_NS, reply);
-            self.0.push(submission.with_id(Some(RequestId { client: client.into(), sequence })), now_ns);
+            self.0.push(submission.with_id(Some(id)), now_ns);
         }
 
         fn send(&mut self, epoch: u64, number: u64, now_ns: u64) -> Option<RequestAttempt> {
-            let sending = Sending { route: Route { peer: None, epoch }, timeout_ns: RESPONSE_TIMEOUT_NS };
-            self.0.next_attempt(sending, number, now_ns)
+            self.0.next_attempt(sending(epoch), number, now_ns)
         }
+    }
+
+    fn sending(epoch: u64) -> Sending {
+        Sending { route: Route { peer: None, epoch }, uid: 1, old_leader: None, timeout_ns: RESPONSE_TIMEOUT_NS }
+    }
+
+    #[test]
+    fn a_dated_id_is_not_sent_to_a_leader_that_would_not_check_it() {
+        let mut calls = Calls::new(b"x");
+        calls.push_id(RequestId::dated(1, 1, 1), 0);
+        calls.send(1, 1, 0).unwrap();
+        calls.push_id(RequestId::dated(1, 1, 2), 0);
+        calls.push(7, 1, 0);
+        let attempt = calls.0.next_attempt(Sending { old_leader: Some(3), ..sending(2) }, 2, 0).unwrap();
+        assert_eq!(attempt.requests.len(), 1);
+        assert_eq!(Vec::from_iter(calls.2.try_iter()), [Err(SubmitError::Unknown), Err(SubmitError::NeedsUpgrade(3))]);
     }
 
     #[test]
