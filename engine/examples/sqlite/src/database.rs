@@ -7,8 +7,8 @@
 //!
 //! Both are written in the same transaction as the entries themselves, so they are equal on all nodes at the same index.
 
-use std::fs::{DirBuilder, File};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{DirBuilder, File, Permissions};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rusqlite::limits::Limit;
@@ -86,6 +86,8 @@ pub(crate) fn open_writer(dir: &Path) -> Result<Connection, DatabaseError> {
     let path = file_in(dir);
     let io = |error| DatabaseError::Io { path: dir.to_owned(), error };
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io)?;
+    // An earlier version has left it readable. It may belong to another user, if it is a volume's root.
+    let _ = std::fs::set_permissions(dir, Permissions::from_mode(0o700));
     // SQLite would let other users read a new file, and gives its journals the same permissions. An existing file is not
     // opened here: closing it would release SQLite's locks.
     match File::options().write(true).create_new(true).mode(0o600).open(&path) {
