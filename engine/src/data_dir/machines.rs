@@ -4,11 +4,10 @@
 //! persisted, and skip missing entries without their checkpoint.
 //!
 //! The file is text, with a static group's id on each line. Dynamic groups, whose ids can be reused, share the id 0.
-//! Earlier releases ignore the file. Their data directories lack it, as do repaired ones; there, only a checkpoint shows
-//! a state machine.
+//! Earlier releases ignore the file. In their data directories, only a checkpoint shows a state machine.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
@@ -97,6 +96,19 @@ impl MachinesFile {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no holder panics")
     }
+}
+
+/// Gives a repaired data directory the groups that any of the old ones lists.
+pub(crate) fn merge<'a>(old: impl Iterator<Item = &'a Path>, new: &Path) -> io::Result<()> {
+    let mut all = Vec::new();
+    for dir in old {
+        match sealed::read(&dir.join(MACHINES)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            text => all.extend(text?),
+        }
+    }
+    // An empty file would deny the state machines that checkpoints show.
+    if all.is_empty() { Ok(()) } else { sealed::create(new, MACHINES, &all) }
 }
 
 #[cfg(test)]

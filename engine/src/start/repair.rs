@@ -48,7 +48,7 @@ use crate::checkpoint::format::{Encoder, Head};
 use crate::config::{Config, ConfigError};
 use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, MetaV8, NewDataDir};
-use crate::data_dir::{cursors, disks, founders, peers, sealed, volume};
+use crate::data_dir::{cursors, disks, founders, machines, peers, sealed, volume};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::cursors::SharedCursors;
 use crate::state::payload::Payload;
@@ -498,6 +498,7 @@ impl Repair {
         if !self.readers.is_empty() {
             cursors::write(dir, &readers.collect()).map_err(at(dir))?;
         }
+        machines::merge(self.survivors.iter().map(|survivor| &*survivor.path), dir).map_err(at(dir))?;
         record::write(&self.config.dir, dir, &self.lines(into, note)).map_err(at(dir))?;
         sealed::sync_dir(dir).map_err(at(dir))
     }

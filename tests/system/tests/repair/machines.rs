@@ -63,6 +63,8 @@ fn a_group_collected_without_its_state_says_so_and_serves_once_the_state_is_copi
     assert_eq!(repair.missing_state(1), None);
     repair.carry_out(&new, &RepairNote { seconds: 0, command: "test".into() }).unwrap();
 
+    let bare = Node::start(new.clone(), Options::default()).map(drop).unwrap_err().to_string();
+    assert!(bare.contains("was written with a state machine"), "{bare}");
     let node = Node::start(new.clone(), options(&storages[0])).unwrap();
     let (handle, timeout) = (node.handle(), Duration::from_millis(300));
     commit(&handle, "other groups serve");
