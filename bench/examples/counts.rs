@@ -167,6 +167,7 @@ fn start_nodes(case: &Case, dir: &Path, io: IoDriver) -> Result<Vec<Node>> {
             (case.shards * case.groups, case.shards as usize, io, Some(1));
         (config.segment_mib, config.scrub_mib_per_second) = (16, 0);
         (config.leader_timeout_ms, config.queue_ms_max) = (10_000, 60_000);
+        config.allow_tmpfs = true;
         Node::init(&config)?;
         Ok(Node::start(config, Options::default())?)
     };

@@ -63,7 +63,8 @@ impl Disk for CountingDisk {
 pub fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = std::env::temp_dir().join(format!("synod-example-log-store-{}", std::process::id()));
     let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    let config = Config::new(new_cluster_id(), 1, &dir, vec![Member { node: 1, address }]);
+    let mut config = Config::new(new_cluster_id(), 1, &dir, vec![Member { node: 1, address }]);
+    config.allow_tmpfs = true; // only because this example's data is thrown away
     Node::init(&config)?;
     let store = Arc::new(CountingStore::default());
     let node = Node::start(config, Options { log_store: Some(store.clone()), ..Options::default() })?;

@@ -33,7 +33,8 @@ impl StateMachine for Counter {
 pub fn main() -> Result<(), Box<dyn Error>> {
     let dir = std::env::temp_dir().join(format!("synod-example-machine-{}", std::process::id()));
     let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    let config = Config::new(new_cluster_id(), 1, &dir, vec![Member { node: 1, address }]);
+    let mut config = Config::new(new_cluster_id(), 1, &dir, vec![Member { node: 1, address }]);
+    config.allow_tmpfs = true; // only because this example's data is thrown away
     Node::init(&config)?;
     let total = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&total);

@@ -55,6 +55,9 @@ pub struct Config {
     /// Like `wal_dirs`, for the checkpoints of all shards. By default a shard's checkpoints are with its WAL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint_dir: Option<PathBuf>,
+    /// Allow these directories on tmpfs or ramfs, where a reboot loses all data. For throwaway clusters.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_tmpfs: bool,
     /// The number of static groups. They are numbered from 1, and the initial members vote in each. Must be the same on
     /// all nodes, and cannot change once the data directory is initialized. To add dynamic groups at run time, use
     /// [`Handle::create_group`](crate::Handle::create_group).
@@ -244,6 +247,7 @@ impl Config {
             dir: dir.into(),
             wal_dirs: Vec::new(),
             checkpoint_dir: None,
+            allow_tmpfs: false,
             compression: false,
             buffer_mib: defaults::buffer_mib(),
             groups: defaults::groups(),
@@ -308,6 +312,15 @@ impl Config {
         }
         config.validate()?;
         Ok(config)
+    }
+
+    /// The first of the node's directories that is on tmpfs or ramfs, or would be created there. It needs `allow_tmpfs`.
+    pub fn dir_on_tmpfs(&self) -> Option<&Path> {
+        let is_in_memory = |dir: &&PathBuf| {
+            let dir = std::path::absolute(dir).unwrap_or_default();
+            dir.ancestors().find_map(|existing| synod_wal::disk::is_in_memory(existing).ok()).unwrap_or(false)
+        };
+        [&self.dir].into_iter().chain(&self.wal_dirs).chain(&self.checkpoint_dir).find(is_in_memory).map(|dir| &**dir)
     }
 
     /// The program may change its working directory while the node runs.

@@ -174,6 +174,7 @@ classify!(DataDirError {
     Self::NotInitialised(_) => ErrorKind::NotFound,
     Self::NotEmpty(_) => ErrorKind::Exists,
     Self::InUse(_) => ErrorKind::Busy,
+    Self::InMemory(_) => ErrorKind::Invalid,
     Self::Foreign { .. } | Self::Groups { .. } | Self::Quorum { .. } | Self::Kind { .. } => ErrorKind::Invalid,
     Self::Damaged(_) | Self::IntroducedDamaged(_) | Self::MixedUp(_) => ErrorKind::Damaged,
     Self::Format(_) => ErrorKind::NeedsUpgrade,

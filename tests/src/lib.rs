@@ -194,6 +194,7 @@ impl Cluster {
             (config.spare_segments, config.segment_mib) = (1, SEGMENT_MIB);
             config.io = mixed_driver(node);
             change(&mut config);
+            config.allow_tmpfs = config.dir_on_tmpfs().is_some();
             Node::init(&config).expect("a new directory is initialised");
             config
         };

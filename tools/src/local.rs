@@ -39,6 +39,8 @@ While it runs, in another shell:
 
 Ctrl-C stops all nodes that this command started. A node that exits earlier is not restarted.
 
+A new cluster in a DIR on tmpfs, as /tmp often is, gets `allow_tmpfs = true`: a reboot deletes it.
+
 Files in DIR:
   cluster.toml   the cluster file, for tools and clients
   certs          with --tls: a CA, and certificates for nodes and clients

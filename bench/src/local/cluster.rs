@@ -548,7 +548,9 @@ pub(crate) fn default_configs(dir: &RunDir, nodes: u16) -> Result<Vec<Config>, C
     let ports = free_ports(nodes.into()).ok_or(ClusterError::NoPort)?;
     let member = |(node, port)| Member { node, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) };
     let (members, cluster) = (Vec::from_iter((1..).zip(ports).map(member)), synod::config::new_cluster_id());
-    Ok((1..=nodes.into()).map(|node| Config::new(cluster, node, dir.replica(node), members.clone())).collect())
+    // The data is thrown away, and the report says if it was in memory.
+    let config = |node| Config { allow_tmpfs: true, ..Config::new(cluster, node, dir.replica(node), members.clone()) };
+    Ok((1..=nodes.into()).map(config).collect())
 }
 
 fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, ClusterError> {

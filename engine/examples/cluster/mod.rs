@@ -36,6 +36,7 @@ impl Cluster {
             let mut config = Config::new(id, node, dir, members.clone());
             // WAL segments are zero-filled before use. The examples write little, so keep the segments small.
             (config.segment_mib, config.spare_segments) = (4, 0);
+            config.allow_tmpfs = true; // only because this example's data is thrown away
             Node::init(&config)?;
             cluster.configs.insert(node, config);
             cluster.start_node(node)?;

@@ -223,12 +223,11 @@ fn discard(path: &Path) -> io::Result<()> {
     fs::remove_dir_all(path)
 }
 
-/// Such a node forgets its votes when its host or container restarts.
-pub(crate) fn warn_if_in_memory(config: &Config) {
-    for dir in [&config.dir].into_iter().chain(&config.wal_dirs).chain(&config.checkpoint_dir) {
-        if synod_wal::disk::is_in_memory(dir).unwrap_or(false) {
-            tracing::warn!(dir = %dir.display(), "this directory is in memory (tmpfs): a reboot loses its data");
-        }
+/// Fails if a restart of the host or container would lose the node's files, unless the config allows that.
+pub(crate) fn check_durable(config: &Config) -> Result<(), DataDirError> {
+    match config.dir_on_tmpfs() {
+        Some(dir) if !config.allow_tmpfs => Err(DataDirError::InMemory(dir.to_owned())),
+        _ => Ok(()),
     }
 }
 

@@ -22,6 +22,12 @@ pub enum DataDirError {
          holds a node already: keep it"
     )]
     NotEmpty(PathBuf),
+    /// A directory of the node is on tmpfs or ramfs, and the config does not allow that.
+    #[error(
+        "{0} is in memory (tmpfs or ramfs), so a reboot would lose acknowledged entries: use a directory on a disk. For \
+         a throwaway cluster, set `allow_tmpfs = true`, or SYNOD_ALLOW_TMPFS=true with `synod start`"
+    )]
+    InMemory(PathBuf),
     /// Another process is using the data directory.
     #[error("{0} is in use by another process: two nodes must never share a directory")]
     InUse(PathBuf),

@@ -14,6 +14,7 @@ use super::{DNS_TIMEOUT, Node, StartError, descriptors};
 use crate::api::error::{Error, ErrorKind};
 use crate::config::{Config, ConfigError, Member, hosts};
 use crate::data_dir::bootstrap::{Answer, Inquirer, Origin, Undecided, decide, registrations_in};
+use crate::data_dir::disks;
 use crate::data_dir::volume::EmptyVolume;
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, Report};
@@ -63,7 +64,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// When the config is invalid or disagrees with the running cluster, the port is in use, or `dir` is missing,
-    /// read-only, or holds other files.
+    /// read-only, in memory, or holds other files.
     pub fn run(self, config: &Config, on_wait: impl FnMut(&str)) -> Result<Option<Origin>, StartError> {
         self.run_until(config, Deadline(None), on_wait).map(|outcome| outcome.expect("there is no deadline"))
     }
@@ -91,6 +92,7 @@ impl Bootstrap {
     ) -> Result<Result<Option<Origin>, String>, StartError> {
         config.validate()?;
         let Some(volume) = EmptyVolume::claim(&config.dir, self.allow_root_disk)? else { return Ok(Ok(None)) };
+        disks::check_durable(config)?;
         let survey = Survey::start(config, deadline)?;
         let reason = Arc::new(Mutex::new("asking the peers".to_owned()));
         let _health = serve_health(config, Arc::clone(&reason));

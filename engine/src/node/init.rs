@@ -5,7 +5,7 @@ use crate::api::outcome::NodeId;
 use crate::config::{Config, ConfigError};
 use crate::data_dir::bootstrap::Origin;
 use crate::data_dir::meta::{MetaV8, NewDataDir};
-use crate::data_dir::volume;
+use crate::data_dir::{disks, volume};
 use crate::start::reshard;
 
 impl Node {
@@ -66,6 +66,7 @@ impl Node {
 
     fn create_data_dir(config: &Config, origin: Origin) -> Result<(), StartError> {
         let (meta, founding) = Self::new_identity(config, origin)?;
+        disks::check_durable(config)?;
         Ok(volume::init(&config.dir, &meta, founding)?)
     }
 

@@ -127,12 +127,12 @@ fn open_data_dir(mut config: Config, options: &Options) -> Result<OpenDataDir, S
     let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
     config.io = config.io.resolve(config.shards)?;
     let witness = config.is_witness(config.node);
+    disks::check_durable(&config)?;
     // Lock the data directory before binding, so that a second process with the same config fails on the lock.
     let (directory, mut lock) =
         DataDir::open(&config.dir, cluster, config.node, config.groups, config.phase_2, witness)?;
     lock.claim_disks(&config, &directory)?;
     repair::warn_of_repairs(directory.path());
-    disks::warn_if_in_memory(&config);
     let peers = open_peers(&mut config, &directory)?;
     config.check_initial_voters(&peers.initial_members())?;
     let introduced = IntroductionsFile::open(&config.dir, directory.incarnation())?;

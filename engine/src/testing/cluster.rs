@@ -170,6 +170,7 @@ impl TestCluster {
         let mut config = Config::new(self.id, node, self.directory.0.join(format!("node-{node}")), members);
         // Keep segments small: they are in memory, and tests run in parallel.
         config.segment_mib = 4;
+        config.allow_tmpfs = true;
         config.retain_mib = 64;
         config.pin = Some(false);
         let mut options = (self.setup)(&mut config);

@@ -40,6 +40,7 @@ pub(super) fn environment(mut configs: Vec<Config>, dir: &Path) -> Result<Result
     };
     let config = &mut configs[NODE as usize - 1];
     config.dir = disk.path().join(format!("node-{NODE}"));
+    config.allow_tmpfs = true;
     // The retained log must fit on the small disk.
     (config.keep, config.segment_mib, config.retain_mib) = (synod::config::Retention::Window, 4, 16);
     Ok(Ok(Environment { disk: Some(disk), ..Environment::plain(configs) }))

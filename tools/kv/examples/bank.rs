@@ -47,6 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config =
         Config::new(7, 1, dir.path().join("node-1"), vec![Member { node: 1, address: "127.0.0.1:7301".parse()? }]);
     config.groups = GROUPS;
+    config.allow_tmpfs = true; // only because this example's data is thrown away
     Node::init(&config)?;
     let machines = Arc::new(|_| Ok(Some(Box::new(Machine::new(1 << 30)) as Box<dyn StateMachine>)));
     let node = Node::start(config, Options { machines: Some(machines), ..Options::default() })?;

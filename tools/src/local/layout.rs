@@ -14,6 +14,7 @@ use synod::{Config, Node, NodeId};
 use synod_wal::disk::private;
 
 use crate::error::{ToolError, at};
+use crate::terminal::complain;
 
 const LOCK: &str = "lock";
 const CERTS: &str = "certs";
@@ -95,11 +96,16 @@ fn create(dir: &Path, wanted: &ClusterFlags) -> Result<Cluster, ToolError> {
     let (id, mut members) = (new_cluster_id(), random_members(2 * nodes)?);
     let for_metrics = members.split_off(nodes as usize);
     let tls = |principal| wanted.tls.then(|| TlsConfig::dev(CERTS.as_ref(), principal));
+    // The README's trial is in /tmp, which many systems keep in memory.
+    let is_in_memory = Config::new(id, 1, dir, Vec::new()).dir_on_tmpfs().is_some();
+    if is_in_memory {
+        complain(format_args!("{} is in memory, so this is a throwaway cluster: a reboot deletes it", dir.display()));
+    }
     let config = |node: NodeId| {
         // The data directory is relative to the config file, so that the whole cluster directory can be moved.
         let mut config = Config::new(id, node, format!("node-{node}"), members.clone());
         (config.groups, config.shards) = (groups, wanted.shards.unwrap_or(super::SHARDS));
-        // A trial cluster should not silently delete appended entries.
+        config.allow_tmpfs = is_in_memory;
         config.tls = tls(Principal::Node(node));
         config.metrics = Some(MetricsConfig::new(for_metrics[node as usize - 1].address));
         config

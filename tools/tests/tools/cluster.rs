@@ -50,6 +50,7 @@ impl TestCluster {
             (config.groups, config.shards) = (groups, shards);
             (config.spare_segments, config.segment_mib) = (1, SEGMENT_MIB);
             change(&mut config);
+            config.allow_tmpfs = config.dir_on_tmpfs().is_some();
             config
         };
         let cluster = config(1).cluster();

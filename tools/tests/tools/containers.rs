@@ -77,7 +77,7 @@ impl Deployment {
     fn new(Manifest { nodes: containers, secrets, client_volume }: Manifest) -> Self {
         let network = Namespaces::make_for(containers.len() as u64).unwrap();
         let dir = temporary();
-        let volumes = SmallDisk::tmpfs(dir.path().join("volumes"), 2048);
+        let volumes = SmallDisk::ext4(dir.path().join("volumes"), 2048);
         fs::write(volumes.path().join("nsswitch.conf"), "hosts: files\n").unwrap();
         fs::write(volumes.path().join("hosts"), "").unwrap();
         Self { containers, secrets, client_volume, network, volumes, _dir: dir }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::cluster::{TestCluster, input};
-use crate::process::{arg, run};
+use crate::process::{Running, arg, run};
 
 fn entries(dir: &Path) -> usize {
     fs::read_dir(dir).unwrap().count()
@@ -35,13 +35,37 @@ fn a_node_moves_to_other_disks_reshards_there_and_moves_back() {
         log.extend(more);
         cluster.kill(1);
         cluster.configure(1, |config| {
-            (config.wal_dirs, config.checkpoint_dir, config.shards) = (wal_dirs, checkpoint_dir, shards)
+            (config.wal_dirs, config.checkpoint_dir, config.shards) = (wal_dirs, checkpoint_dir, shards);
+            config.allow_tmpfs = true;
         });
         cluster.serve(1);
         (1..=3).for_each(|group| cluster.check_tails(group, &log));
         assert_eq!([&a, other.path(), &c].map(entries), expected);
         run(&["wal", "verify", arg(&cluster.node_dir(1))]).success();
     }
+}
+
+#[test]
+fn only_a_throwaway_cluster_runs_in_memory() {
+    let (cluster, memory) = (TestCluster::prepare(3, 1, 1, |_| ()), tempfile::tempdir_in("/dev/shm").unwrap());
+    let file = cluster.config_file(1);
+    let check_refused = |command: &str| {
+        let process = Running::start(&[command, "--config", arg(&file)]);
+        process.finish_refused().check_failure(&[arg(memory.path()), "allow_tmpfs"]);
+        assert_eq!(entries(memory.path()), 0);
+    };
+    cluster.configure(1, |config| config.wal_dirs = vec![memory.path().into()]);
+    check_refused("serve");
+    cluster.configure(1, |config| config.checkpoint_dir = config.wal_dirs.pop());
+    check_refused("serve");
+    cluster.configure(1, |config| config.dir = config.checkpoint_dir.take().unwrap());
+    check_refused("start");
+    cluster.configure(1, |config| config.dir.push("new/node"));
+    check_refused("init");
+
+    let mut local = Running::start(&["local", "--nodes", "1", "--dir", arg(memory.path())]);
+    local.wait_stderr("throwaway");
+    local.wait_stdout("every group has a leader");
 }
 
 #[test]

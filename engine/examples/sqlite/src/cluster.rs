@@ -108,6 +108,7 @@ pub fn create(dir: &Path, nodes: u64, host: Ipv4Addr) -> Result<(), ClusterError
         // Small limits, so that the demo gets to trim the log. A real database should keep the defaults.
         (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 64);
         (config.spare_segments, config.cache_mib) = (1, 4);
+        config.allow_tmpfs = true; // only because this example's data is thrown away
         let path = config_file(dir, node);
         let text = toml::to_string(&config).expect("a config always serializes");
         std::fs::write(&path, text).map_err(io(path.display().to_string()))?;

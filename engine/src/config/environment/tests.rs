@@ -29,6 +29,7 @@ fn every_key_comes_from_its_variable() {
         scrub_mib_per_second: 5,
         wal_dirs: vec!["/a".into(), "/b".into()],
         checkpoint_dir: Some("/c".into()),
+        allow_tmpfs: true,
         compression: true,
         buffer_mib: 100,
         zone: Some("1".into()),

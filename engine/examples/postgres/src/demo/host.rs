@@ -84,6 +84,7 @@ impl Host {
         let members = (1..=3).map(member).collect::<Result<Vec<_>>>()?;
         let mut config = Config::new(id, 1, "", members);
         (config.groups, config.segment_mib, config.preferred_leader) = (1, 8, Some(1));
+        config.allow_tmpfs = true; // only because this example's data is thrown away
         (self.configure)(&mut config);
         let cluster = config.cluster();
         fs::write(self.path("cluster.toml"), toml::to_string(&cluster).map_err(invalid)?)?;
