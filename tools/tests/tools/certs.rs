@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use synod::config::{Cluster, TlsConfig};
+use synod::config::{Cluster, Retention, TlsConfig};
 
 use crate::cluster::TestCluster;
 use crate::process::{Running, SYNOD, arg, check, check_refused, output, run, temporary, wait_for};
@@ -56,6 +56,7 @@ fn a_deployment_gets_the_secrets_that_it_lacks_and_keeps_its_ca() {
 fn the_certificates_of_the_page_work_and_weak_or_revoked_ones_do_not() {
     let mut cluster = TestCluster::prepare(1, 1, 1, |config| {
         config.tls.insert(TlsConfig::new("node-1.pem", "node-1.key", "ca.pem")).revoked = Some("revoked".into());
+        config.keep = Retention::Window;
     });
     let file = cluster.cluster_file();
     let shell = |script: &str| {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::IoDriver;
+use crate::config::{IoDriver, Retention};
 
 const REQUIRED: [(&str, &str); 4] = [
     ("SYNOD_CLUSTER", "00000000000000000000000000000007"),
@@ -23,6 +23,7 @@ fn every_key_comes_from_its_variable() {
         witnesses: vec![3],
         io: IoDriver::Portable,
         preferred_leader: Some(2),
+        keep: Retention::Window,
         leader_timeout_ms: 700,
         request_id_seconds: 5,
         request_id_mib: 7,
