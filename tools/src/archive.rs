@@ -23,7 +23,7 @@ Examples:
     --time 2026-12-31T09:30:00Z
   synod archive restore --cluster demo/cluster.toml --from s3://backups/demo \\
     --group 1 --index 500 --as 9
-  synod archive verify s3://backups/demo
+  synod archive verify s3://backups/demo --cluster demo/cluster.toml
   synod archive prune s3://backups/demo --older-than 30days --dry-run
 
 An archive is a directory, or s3://BUCKET/PREFIX. S3 uses the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
@@ -59,10 +59,7 @@ enum Action {
         url: String,
     },
     /// Read and check a whole archive; fail if it is damaged or has a gap
-    Verify {
-        /// The archive
-        url: String,
-    },
+    Verify(VerifyArgs),
     /// Delete what only old points need
     Prune(prune::Args),
     /// End a cluster's archive, so that the cluster no longer retains entries for it
@@ -86,6 +83,17 @@ struct RunArgs {
     /// Exit as soon as the archive has caught up
     #[arg(long)]
     once: bool,
+    #[command(flatten)]
+    cluster: ClusterFile,
+}
+
+#[derive(clap::Args)]
+#[command(mut_arg("cluster", |cluster| {
+    cluster.required(false).help("Also check that the archive has all entries that this cluster counts as archived")
+}))]
+struct VerifyArgs {
+    /// The archive
+    url: String,
     #[command(flatten)]
     cluster: ClusterFile,
 }
@@ -165,7 +173,7 @@ pub(crate) fn run(Args { action }: &Args) -> Result<(), ToolError> {
             Action::Run(args) => follow(args, &args.cluster.read()?).await?,
             Action::Restore(args) => restore(args).await?,
             Action::List { url } => list(&Archive::open(url)?.list().await?),
-            Action::Verify { url } => verify(&Archive::open(url)?).await?,
+            Action::Verify(args) => verify(&Archive::open(&args.url)?, args.cluster.read_if_named()?).await?,
             Action::Prune(args) => prune::run(args).await?,
             Action::Release(cluster) => {
                 say(format_args!("released {}\n", groups(synod_archive::release(&cluster.read()?).await?)))
@@ -292,10 +300,13 @@ fn gaps(contents: &Contents) -> impl Iterator<Item = String> {
     })
 }
 
-async fn verify(archive: &Archive) -> Result<(), ToolError> {
+async fn verify(archive: &Archive, cluster: Option<Connector>) -> Result<(), ToolError> {
     let mut line = Progress::new();
     let totals = archive.verify(move |totals| line.update(|| format!("verified {}", mib(totals.bytes)))).await?;
     say(format_args!("{} data objects are intact, {}\n", totals.objects, mib(totals.bytes)));
+    if let Some(cluster) = &cluster {
+        archive.verify_against(cluster).await?;
+    }
     let contents = archive.list().await?;
     warn_if_behind(&contents);
     let unrestorable = contents.groups.iter().filter(|group| !group.is_restorable);

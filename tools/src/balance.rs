@@ -84,6 +84,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
+    if let Some(node) = args.drain.iter().find(|node| args.undrain.contains(node)) {
+        return Err(ToolError::Usage(format!("node {node} is in both --drain and --undrain: choose one")));
+    }
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
     let mut waiting = Waiting::new(&cluster, WaitFor::Leader(catalog_group(0)), "to report the placement");

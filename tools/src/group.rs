@@ -1,15 +1,19 @@
 //! `synod group`: dynamic groups, replica moves, migration between shards, and log retention.
 
-use synod::GroupId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use synod::admin::catalog_group;
 use synod::client::protocol::MadeGroupV1;
 use synod::client::{Client, ErrorKind};
 use synod::placement::{GroupLayout, PlacementCommand, Policy, Replicas};
+use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::placement::{self, Where};
 use crate::retry::retry_unknown;
 use crate::sole_copies::SoleCopies;
-use crate::target::{ClusterFile, Target, dynamic_groups};
+use crate::target::{ClusterFile, Target, check_node};
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
 
@@ -52,8 +56,8 @@ damaged replica.
 `synod status` shows each group's shard. The default is the group number modulo the shard count. A dynamic group's \
 number is first reduced modulo the cluster's initial shard count.
 
-Creating, dropping and moving a group requires a quorum of its catalog, the replicated list of groups. `synod help \
-member` explains catalogs and --phase-2.";
+Creating, listing, dropping and moving groups requires a quorum of their catalog, the replicated list of groups. \
+`synod help member` explains catalogs and --phase-2.";
 
 /// Create, drop, list and move groups, and set their log retention
 #[derive(clap::Args)]
@@ -145,6 +149,12 @@ struct Place {
 struct List {
     #[command(flatten)]
     cluster: ClusterFile,
+    /// Show this node's copy of the list, which needs no quorum but may be outdated
+    #[arg(long)]
+    node: Option<NodeId>,
+    /// Timeout in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    timeout: u32,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
@@ -190,9 +200,34 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             retry_unknown(target.timeout(), None, || client.migrate_group(target.group, *to_shard))?;
             say(format_args!("group {} goes to shard {to_shard} on every node\n", target.group));
         }
-        Action::List(list) => show(&dynamic_groups(&list.cluster.read()?)?),
+        Action::List(args) => show(&list(args)?),
     }
     Ok(())
+}
+
+/// The dynamic groups, from the confirmed leader of each catalog, or from `--node`.
+fn list(List { cluster, node, timeout }: &List) -> Result<Vec<MadeGroupV1>, ToolError> {
+    let (cluster, timeout) = (cluster.read()?, Duration::from_secs((*timeout).into()));
+    let mut client = cluster.client();
+    client.set_timeout(timeout);
+    let party = node.map_or(WaitFor::Leader(catalog_group(0)), WaitFor::Node);
+    let _waiting = Waiting::new(&cluster, party, "to list the dynamic groups");
+    if let Some(node) = *node {
+        check_node(&cluster, node)?;
+        return Ok(client.dynamic_groups(node, timeout)?);
+    }
+    let unconfirmed = |error| ToolError::Failed(format!("{error}; `--node N` shows one node's copy of the list"));
+    let mut leaders = vec![client.confirmed_leader(catalog_group(0)).map_err(unconfirmed)?];
+    for number in 1..client.layout(leaders[0], timeout)?.directories {
+        leaders.push(client.confirmed_leader(catalog_group(number)).map_err(unconfirmed)?);
+    }
+    let mut groups = Vec::new();
+    for &leader in BTreeSet::from_iter(&leaders) {
+        let is_led = |made: &MadeGroupV1| leaders[(made.group % leaders.len() as u64) as usize] == leader;
+        groups.extend(client.dynamic_groups(leader, timeout)?.into_iter().filter(is_led));
+    }
+    groups.sort_by_key(|made| made.group);
+    Ok(groups)
 }
 
 /// Creates a group. Only if this command created it, sets its retention, by unique id (group numbers can be reused).

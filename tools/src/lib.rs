@@ -143,7 +143,7 @@ pub fn main() -> ExitCode {
         Command::Certs(args) => certs::run(&args),
         Command::Generate(args) => generate::run(&args, Cli::command()),
     };
-    let status = match result {
+    let status = match result.and_then(|()| terminal::check_stdout()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             terminal::complain(&error);

@@ -4,7 +4,7 @@
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use tracing_subscriber::fmt::MakeWriter;
@@ -19,10 +19,12 @@ pub(crate) static STDOUT: Stream =
     Stream::new(|bytes| io::stdout().write_all(bytes).and_then(|()| io::stdout().flush()));
 pub(crate) static STDERR: Stream = Stream::new(|bytes| io::stderr().write_all(bytes));
 
-/// An output stream. It writes directly until [`detach`] is called, and ignores write errors.
+/// An output stream. It writes directly until [`detach`] is called. A write error stops nothing.
 pub(crate) struct Stream {
     write: fn(&[u8]) -> io::Result<()>,
     is_detached: AtomicBool,
+    /// The first error of a direct write.
+    failure: OnceLock<io::Error>,
     queue: Mutex<Queue>,
     changed: Condvar,
 }
@@ -36,7 +38,7 @@ struct Queue {
 impl Stream {
     const fn new(write: fn(&[u8]) -> io::Result<()>) -> Self {
         let queue = Mutex::new(Queue { bytes: Vec::new(), dropped_lines: 0, is_writing: false });
-        Self { write, is_detached: AtomicBool::new(false), queue, changed: Condvar::new() }
+        Self { write, is_detached: AtomicBool::new(false), failure: OnceLock::new(), queue, changed: Condvar::new() }
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -45,7 +47,10 @@ impl Stream {
 
     pub(crate) fn print(&self, text: &[u8]) {
         if !self.is_detached.load(Ordering::Relaxed) {
-            return drop((self.write)(text));
+            if let Err(error) = (self.write)(text) {
+                let _ = self.failure.set(error);
+            }
+            return;
         }
         let mut queue = self.queue();
         if queue.bytes.len() < QUEUED_BYTES_MAX {
@@ -54,6 +59,10 @@ impl Stream {
         } else {
             queue.dropped_lines += 1;
         }
+    }
+
+    pub(crate) fn failure(&self) -> Option<&io::Error> {
+        self.failure.get()
     }
 
     fn detach(&'static self) -> io::Result<()> {

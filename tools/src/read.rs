@@ -38,7 +38,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// The consistency level
-    #[arg(long, value_enum, default_value = "linearizable")]
+    #[arg(long, value_enum, default_value = "quorum")]
     consistency: Freshness,
     /// With `at-least`: the index of an entry that must be in the output
     #[arg(long, required_if_eq("consistency", "at-least"))]
@@ -52,14 +52,18 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
+    if args.index.is_some() && args.consistency != Freshness::AtLeast {
+        let text = "--index needs `--consistency at-least`; to begin at an index, use --from";
+        return Err(ToolError::Usage(text.into()));
+    }
     let consistency = match args.consistency {
         Freshness::Linearizable => Consistency::Linearizable,
         Freshness::Quorum => Consistency::Quorum,
         Freshness::AtLeast => Consistency::AtLeast(args.index.unwrap_or(0)),
         Freshness::Stale => Consistency::Stale,
     };
-    let (mut client, node) = args.source.open()?;
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
+    let (mut client, node) = args.source.open(wait)?;
     let waiting = Waiting::new(client.connector(), WaitFor::Node(node), "to reach the read index");
     let last = client.read_index(node, args.source.group, consistency, wait)?;
     drop(waiting);

@@ -3,29 +3,29 @@
 //! A cursor is stored on every reachable replica, so that all of them retain the log. The highest cursor applies,
 //! because a node that was down has a stale one. The nodes pass it on to the replicas that join later.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use synod::client::log_requests::{Cursor, check_reader_name};
+use synod::admin::Membership;
+use synod::client::log_requests::{Cursor, LogInfo, check_reader_name};
 use synod::client::{Client, ClientError, Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
 use crate::clients::Clients;
 use crate::error::ToolError;
-use crate::placement::{holders, placed};
+use crate::placement::{holders, list, placed};
 use crate::survey::Survey;
-use crate::tail::Output;
+use crate::tail::Consumer;
 use crate::target::{ClusterFile, check_group};
-use crate::terminal::{complain, say};
+use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
-  synod tail --cluster demo/cluster.toml --node 2 --group 1 --reader billing |
-    ./billing
+  synod tail --cluster demo/cluster.toml --group 1 --reader billing -- ./bill
   synod reader list --cluster demo/cluster.toml
   synod reader list --cluster demo/cluster.toml --group 1
   synod reader drop --cluster demo/cluster.toml --group 1 billing
@@ -36,7 +36,8 @@ Examples:
 
 `synod tail --reader NAME` creates a reader: a named, durable cursor. `place` is the first index that the reader has \
 not consumed. Every node retains its log from that index on, indefinitely. `behind` is the number of unconsumed \
-entries. If the nodes show different cursors, the highest one applies.
+entries. If the nodes show different cursors, the highest one applies. Both commands fail if a node does not \
+answer.
 
 Drop readers that are no longer used, or the logs grow until proposals are rejected. Stop the reader's `synod tail` \
 first, or it creates the reader again.";
@@ -47,6 +48,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between cursor updates.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// The polling interval while the voters disagree on a reader.
+const AGREEMENT_POLL: Duration = Duration::from_millis(100);
 /// The retry interval for a node that cannot store cursors, such as a witness.
 const UNSUPPORTED_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -106,20 +109,20 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
     let mut clients = Clients::new(cluster);
     let _waiting = Waiting::new(cluster, WaitFor::All, "to list the readers");
     let (mut cursors, mut failures) = (Vec::new(), Vec::new());
-    let nodes = Survey::take(&mut clients, cluster).nodes;
-    let asked = nodes.len();
-    for (node, response) in nodes {
+    let survey = Survey::take(&mut clients, cluster);
+    let holders = group.map(|group| Vec::from_iter(survey.holders(group)));
+    let is_asked = |node: &NodeId| holders.as_ref().is_none_or(|holders| holders.contains(node));
+    for (node, response) in survey.nodes.into_iter().filter(|(node, _)| is_asked(node)) {
         match response.and_then(|_| clients.of(node).cursors(node, group, TIMEOUT)) {
             Ok(readers) => cursors.extend(readers.into_iter().map(|reader| (node, reader))),
-            Err(error) => failures.push(error),
+            Err(error) => failures.push(error.to_string()),
         }
     }
     say(table(cursors));
-    failures.iter().for_each(complain);
-    if failures.len() == asked {
-        return Err(ToolError::Failed("no node can list its readers".into()));
+    if failures.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    Err(ToolError::Failed(format!("the list may be incomplete or outdated: {}", failures.join("; "))))
 }
 
 /// Formats the readers as a table. The name comes last, since it may contain spaces.
@@ -176,69 +179,113 @@ fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(),
     let (nodes, reasons): (Vec<_>, Vec<_>) =
         failures.iter().map(|(node, error)| (node.to_string(), error.to_string())).unzip();
     Err(ToolError::Failed(format!(
-        "node {} may still have the cursor of reader {name:?}: run this again when it answers, and give new readers \
-         other names until then ({})",
+        "node {} may still have the cursor of reader {name:?}: run this again when it answers ({})",
         nodes.join(", "),
         reasons.join("; ")
     )))
 }
 
-/// Returns the index at which a reader resumes, and pins `node`'s log there. A new reader starts at `from`, or at the
-/// first retained entry.
-/// Returns the group's uid too.
-pub(crate) fn find_cursor(
-    client: &mut Client,
-    node: NodeId,
+/// A named reader, as the replicas know it when `synod tail` starts.
+#[derive(Clone)]
+pub(crate) struct Reader {
     group: GroupId,
-    name: &str,
-    from: Option<u64>,
-) -> Result<(u128, u64), ClientError> {
-    let Some(log) = client.log(node, group, TIMEOUT)? else {
-        return Err(ClientError::Unknown(format!("group {group}, as far as node {node} knows")));
-    };
-    let mut first = log.first_index;
-    let nodes = holders(client.connector(), group);
-    // An unreachable node has no higher cursor, unless the reader last ran while only such nodes were up.
-    let (mut known, mut failures) = (Vec::new(), Vec::new());
-    for node in &nodes {
-        match client.cursors(*node, Some(group), TIMEOUT) {
-            Ok(cursors) => known.extend(cursors),
-            Err(error) => failures.push(error),
+    uid: u128,
+    name: String,
+    /// `None` for a new reader.
+    cursor: Option<u64>,
+}
+
+impl Reader {
+    /// Looks a reader up in the group that `node` has, and changes nothing. Waits up to `timeout` for a quorum, and for
+    /// the voters to agree that the reader exists.
+    pub(crate) fn find(
+        client: &mut Client,
+        node: NodeId,
+        group: GroupId,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
+        let mut reader = Self { group, uid: log_of(client, node, group)?.uid, name: name.to_owned(), cursor: None };
+        let cluster = client.connector();
+        let _waiting = Waiting::new(cluster, WaitFor::Leader(group), format!("to agree on reader {name:?}"));
+        let start = Instant::now();
+        let mut clients = Clients::new(cluster);
+        clients.of(node).set_timeout(timeout);
+        // This needs a quorum. Fewer voters may all have missed the reader's creation, or its drop.
+        let Membership { voters, witnesses, .. } = clients.of(node).membership(group)?;
+        let mut nodes = BTreeSet::from_iter(holders(cluster, group).into_iter().chain(voters.iter().copied()));
+        nodes.retain(|node| !witnesses.contains(node));
+        let mut known = BTreeMap::new();
+        loop {
+            let responses = clients.ask(nodes, |client, node| reader.cursor_on(client, node));
+            known.extend(responses.into_iter().filter_map(|(node, response)| Some((node, response.ok()?))));
+            let newest = known.values().flatten().max_by_key(|cursor| (cursor.generation, cursor.index));
+            // Nodes do not list dropped readers. So a voter without the cursor has either not got it yet, or knows of a
+            // drop that the others have missed. Their next exchange settles that.
+            let lacking = Vec::from_iter(voters.iter().copied().filter(|node| matches!(known.get(node), Some(None))));
+            if newest.is_none() || lacking.is_empty() {
+                reader.cursor = newest.map(|cursor| cursor.index);
+                return Ok(reader);
+            }
+            if timeout <= start.elapsed() {
+                return Err(ClientError::Failed(format!(
+                    "some nodes have a cursor of reader {name:?}, but node {} has none: if you have dropped the reader, \
+                     run `synod reader drop` again; otherwise see `synod status` for nodes that cannot reach each other",
+                    list(&lacking)
+                )));
+            }
+            nodes = known.keys().copied().collect();
+            std::thread::sleep(AGREEMENT_POLL);
         }
     }
-    // Compare the groups' unique ids: a node that was down may still have a dropped group with the same number.
-    let known = known.into_iter().filter(|reader| reader.name == name && reader.uid == log.uid);
-    let cursor = known.max_by_key(|reader| (reader.generation, reader.index)).map(|reader| reader.index);
-    failures.retain(|error| matches!(error, ClientError::Connection { .. }));
-    let is_minority = 2 * failures.len() > nodes.len();
-    if let Some(cursor) = cursor {
-        if is_minority {
-            complain(format_args!(
-                "most nodes do not respond, so reader {name:?} continues at index {cursor}, where the others last saw it"
-            ));
+
+    /// Fails if the node has no replica of the group. A node that was down may have a dropped group with the same id.
+    fn cursor_on(&self, client: &mut Client, node: NodeId) -> Result<Option<Cursor>, ClientError> {
+        if log_of(client, node, self.group)?.uid != self.uid {
+            return Err(unknown_group(node, self.group));
         }
-        client.set_cursor_by_uid(node, (group, log.uid), name, cursor, TIMEOUT)?;
-        return Ok((log.uid, cursor));
+        let cursors = client.cursors(node, Some(self.group), TIMEOUT)?;
+        Ok(cursors.into_iter().find(|cursor| cursor.name == self.name && cursor.uid == self.uid))
     }
-    // A reader that only the silent nodes know would begin anew, and skip the entries that are trimmed here.
-    if from.is_none() && is_minority {
-        return Err(ClientError::Unknown(format!(
-            "reader {name:?} on the nodes that respond, but most do not: start them, or create it with `--from {first}`"
-        )));
+
+    pub(crate) fn cursor(&self) -> Option<u64> {
+        self.cursor
     }
-    loop {
-        let begin = from.unwrap_or(first);
-        if begin < first {
-            client.drop_cursor(node, group, name, TIMEOUT)?;
-            return Err(ClientError::Trimmed { group, first_index: first });
+
+    /// Returns the index at which the reader resumes, and pins `node`'s log there. A new reader starts at `from`, or at
+    /// the first retained entry.
+    pub(crate) fn begin(&self, client: &mut Client, node: NodeId, from: Option<u64>) -> Result<u64, ClientError> {
+        let group = self.group;
+        if let Some(cursor) = self.cursor {
+            return self.store(client, node, cursor, TIMEOUT).map(|()| cursor);
         }
-        client.set_cursor_by_uid(node, (group, log.uid), name, begin, TIMEOUT)?;
-        // The log may have been trimmed before the pin took effect.
-        first = client.log(node, group, TIMEOUT)?.map_or(first, |log| log.first_index);
-        if first <= begin {
-            return Ok((log.uid, begin));
+        let mut first_index = log_of(client, node, group)?.first_index;
+        loop {
+            let begin = from.unwrap_or(first_index);
+            if begin < first_index {
+                client.drop_cursor(node, group, &self.name, TIMEOUT)?;
+                return Err(ClientError::Trimmed { group, first_index });
+            }
+            self.store(client, node, begin, TIMEOUT)?;
+            // The log may have been trimmed before the pin took effect.
+            first_index = log_of(client, node, group)?.first_index;
+            if first_index <= begin {
+                return Ok(begin);
+            }
         }
     }
+
+    fn store(&self, client: &mut Client, node: NodeId, cursor: u64, timeout: Duration) -> Result<(), ClientError> {
+        client.set_cursor_by_uid(node, (self.group, self.uid), &self.name, cursor, timeout)
+    }
+}
+
+fn log_of(client: &mut Client, node: NodeId, group: GroupId) -> Result<LogInfo, ClientError> {
+    client.log(node, group, TIMEOUT)?.ok_or_else(|| unknown_group(node, group))
+}
+
+fn unknown_group(node: NodeId, group: GroupId) -> ClientError {
+    ClientError::Unknown(format!("group {group}, as far as node {node} knows"))
 }
 
 /// Stores a reader's cursor periodically on every replica, in the background.
@@ -251,17 +298,16 @@ pub(crate) struct CursorUpdater {
 }
 
 impl CursorUpdater {
-    pub(crate) fn keep(cluster: &Connector, (group, uid): (GroupId, u128), name: &str, output: &Arc<Output>) -> Self {
-        let (cluster, reader, output) = (cluster.clone(), name.to_owned(), Arc::clone(output));
+    pub(crate) fn keep(cluster: &Connector, reader: &Reader, consumer: &Arc<dyn Consumer>) -> Self {
+        let (group, name) = (reader.group, reader.name.clone());
+        let (cluster, reader, consumer) = (cluster.clone(), reader.clone(), Arc::clone(consumer));
         let (stop, ends) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             // One thread per node, so that a hung node does not delay the others.
             let start = |node| {
                 let (stop, ends) = mpsc::channel();
-                let (note, client) = (
-                    NodeUpdater { node, group, uid, name: reader.clone(), output: Arc::clone(&output) },
-                    cluster.client(),
-                );
+                let (note, client) =
+                    (NodeUpdater { node, reader: reader.clone(), consumer: Arc::clone(&consumer) }, cluster.client());
                 (std::thread::spawn(move || note.keep(client, &ends)), stop)
             };
             let mut threads: BTreeMap<_, _> =
@@ -278,7 +324,7 @@ impl CursorUpdater {
             let ends = threads.into_iter().filter_map(|thread| thread.join().ok());
             ends.map(|end| end.map_err(|error| error.to_string())).collect()
         });
-        Self { name: name.to_owned(), thread, stop }
+        Self { name, thread, stop }
     }
 
     /// Stores the final cursor. Succeeds if at least one node has it.
@@ -300,10 +346,8 @@ impl CursorUpdater {
 /// Updates a reader's cursor on one node.
 struct NodeUpdater {
     node: NodeId,
-    group: GroupId,
-    uid: u128,
-    name: String,
-    output: Arc<Output>,
+    reader: Reader,
+    consumer: Arc<dyn Consumer>,
 }
 
 impl NodeUpdater {
@@ -311,11 +355,11 @@ impl NodeUpdater {
         let (mut stored, mut reachable, mut rest) = (None, true, Duration::ZERO);
         loop {
             let is_last = stop.recv_timeout(rest) != Err(RecvTimeoutError::Timeout);
-            let cursor = self.output.cursor();
+            let cursor = self.consumer.cursor();
             rest = UPDATE_INTERVAL;
             let timeout = if is_last && !reachable { SHORT_TIMEOUT } else { TIMEOUT };
             if stored != Some(cursor) {
-                match client.set_cursor_by_uid(self.node, (self.group, self.uid), &self.name, cursor, timeout) {
+                match self.reader.store(&mut client, self.node, cursor, timeout) {
                     Ok(()) => (stored, reachable) = (Some(cursor), true),
                     Err(error) if is_last => return Err(error),
                     Err(ClientError::Connection { .. }) => reachable = false,

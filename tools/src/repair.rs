@@ -116,6 +116,7 @@ pub(crate) struct Args {
     continue_after_damage: bool,
     /// Restore intact WALs that an older release set aside as "cut short"; creates no new cluster
     #[arg(long, conflicts_with_all = ["with", "group", "target", "damaged_too", "without_vote_too"])]
+    #[arg(conflicts_with_all = ["new_dir", "accept_data_loss", "yes", "end_at_damage", "continue_after_damage"])]
     bring_back: bool,
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 use synod::admin::catalog_group;
 use synod::backup::BackupStatus;
 use synod::client::log_requests::PeerInfo;
+use synod::client::{ClientError, ErrorKind};
 use synod::clock::time_text;
 use synod::config::{Cluster, Retention};
 use synod::error::Overload;
@@ -22,6 +23,7 @@ use synod::{GroupId, NodeId};
 
 use crate::clients::Clients;
 use crate::error::ToolError;
+use crate::output::STDOUT;
 use crate::sole_copies;
 use crate::survey::Survey;
 use crate::target::ClusterFile;
@@ -71,7 +73,7 @@ nodes and voters are up and caught up; each voter can vote, receives heartbeats 
 disk space; no group is moving; and no quorum needs every voter. A cluster or placed group configured with one or two \
 replicas cannot tolerate a failure: --wait then only waits for those replicas, and prints a notice.
 
-The exit status is 1 if a group has no leader, or if --wait times out.";
+The exit status is 1 if a group has no leader that a quorum follows, or if --wait times out.";
 
 /// Show each group's leader and each replica's progress
 #[derive(clap::Args)]
@@ -120,8 +122,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
                 table(&cluster, &report.survey, &report.logs)
             }
         };
-        let is_read = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes()).is_ok();
-        let Some(seconds) = args.watch.filter(|_| is_read) else {
+        say(text);
+        let Some(seconds) = args.watch.filter(|_| STDOUT.failure().is_none()) else {
             return report.failure.map_or(Ok(()), |why| Err(ToolError::Failed(why)));
         };
         report.failure.iter().for_each(complain);
@@ -156,6 +158,10 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
         return format!(
             "a new cluster starts once all its initial members have connected, and is waiting for {waited}"
         );
+    }
+    let is_too_old = |error: &&ClientError| error.kind() == ErrorKind::NeedsUpgrade;
+    if let Some(error) = survey.nodes.iter().filter_map(|(_, answer)| answer.as_ref().err()).find(is_too_old) {
+        return error.to_string();
     }
     let down: Vec<String> =
         survey.nodes.iter().filter(|entry| entry.1.is_err()).map(|entry| format!("node {}", entry.0)).collect();
@@ -298,8 +304,8 @@ fn index(index: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use synod::client::NodeInfo;
     use synod::client::protocol::GroupInfoV1;
-    use synod::client::{ClientError, NodeInfo};
     use synod::config::Member;
 
     use super::*;
@@ -391,6 +397,13 @@ mod tests {
         );
         assert_eq!(words[5], ["2", "4002", "missing"]);
         assert_eq!(survey.leaderless(&cluster()), Some(2));
+    }
+
+    #[test]
+    fn nodes_that_are_too_old_are_the_reason_for_a_missing_leader() {
+        let refusal = crate::waiting::tests::too_old();
+        let survey = Survey { layout: Default::default(), nodes: vec![(1, Err(refusal))] };
+        assert!(why_leaderless(&survey, &BTreeMap::new()).contains("upgrade it to 0.1.3"));
     }
 
     #[test]

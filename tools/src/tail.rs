@@ -1,46 +1,47 @@
 //! `synod tail`: streams a group's committed entries to stdout, verbatim.
 //!
-//! Tolerates transient problems, such as a node restart or a slow consumer. Invariant: an entry counts as consumed only
-//! when it is completely written and, if stdout is a pipe, has been read from the pipe.
+//! Tolerates transient problems, such as a node restart or a slow consumer. Invariant: a reader's cursor passes an entry
+//! only once its [`Consumer`] has it safe.
 
-use std::collections::VecDeque;
-use std::fs::File;
-use std::io::{IsTerminal, Write};
-use std::os::fd::AsFd;
+mod consumer;
+mod output;
+
+use std::ffi::OsString;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{FileType, fstat};
-use rustix::io::ioctl_fionread;
 use synod::client::log_requests::check_reader_name;
 use synod::client::{Client, ClientError, ErrorKind};
 use synod::clock::time_text;
-use synod::{CommittedEntries, GroupId, NodeId};
+use synod::{Consistency, GroupId, NodeId};
 use synod_archive::Archive;
 
+pub(crate) use self::consumer::Consumer;
+use self::consumer::{Advance, Destination};
+use self::output::Output;
 use crate::archive::block_on;
 use crate::error::ToolError;
 use crate::placement::{holders, list, placed};
-use crate::reader::{self, CursorUpdater};
+use crate::reader::{CursorUpdater, Reader};
 use crate::signals;
 use crate::target::Source;
 use crate::terminal::complain;
-use crate::waiting::{REPORT_AFTER, report_wait};
+use crate::waiting::{REPORT_AFTER, WaitFor, Waiting, report_wait};
 
 const EXAMPLES: &str = "\
 Examples:
   synod tail --cluster demo/cluster.toml --node 2 --group 1 --until-end > copy
   synod tail --cluster demo/cluster.toml --node 3 --group 1 --from 1001
-  synod tail --cluster demo/cluster.toml --node 2 --group 1 --reader billing |
-    ./billing
+  synod tail --cluster demo/cluster.toml --group 1 --reader audit >> audit.log
+  synod tail --cluster demo/cluster.toml --group 1 --reader billing -- ./bill
   synod tail --cluster demo/cluster.toml --group 1 --archive s3://backups/demo
 
 Entries are written verbatim, without separators, so lines appended with `synod append` come out unchanged.
 
-With --until-end, the command exits after the last entry that was committed when it started. Otherwise it follows the \
-log until you stop it, its output is closed, or the log is sealed.
+With --until-end, the command exits after the last entry that was committed when it started, as a quorum confirms. For \
+one node's copy without a quorum, use `synod read --node N --consistency stale`. Without --until-end, the command \
+follows the log until you stop it, its output is closed, or the log is sealed.
 
 Without --node, the command follows the group when it moves to other nodes.
 
@@ -49,12 +50,15 @@ the node is a witness or belongs to another cluster, or the entries were trimmed
 after --patience seconds without progress. Without --until-end, it also fails if the node is unreachable at the start.
 
 With --reader, the cluster stores a named cursor and retains the entries after it. The next command with the same name \
-resumes from the cursor, on any node; --from applies only to a new name. Run only one command per name at a time. An \
-unused reader pins the log until you drop it: see `synod help reader`.
+resumes from the cursor, on any node, once a quorum is up; --from is only for a new name. Run only one command per \
+name at a time. An unused reader pins the log until you drop it: see `synod help reader`.
 
-The cursor passes an entry once the consumer has read it from the pipe, and the command waits for that before it \
-exits. After SIGKILL, up to a second of entries may be delivered again. After SIGINT, SIGTERM or a normal exit, none \
-is.";
+The cursor passes an entry only once it is safe:
+  >> FILE     when the file is synced
+  -- COMMAND  when the command has read its stdin and exited with 0; it runs
+              once per batch, and $FIRST_INDEX is the batch's first index
+A pipe or a terminal cannot confirm entries, and so needs --advance. A batch whose command fails is delivered again, \
+and after SIGKILL so is up to a second of entries.";
 
 /// The long-poll duration of a read. Between reads, the command checks whether stdout is still open.
 const LONG_POLL: Duration = Duration::from_secs(1);
@@ -64,15 +68,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
 /// The default of `--patience`.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for finding the leader, as in the other commands.
+/// The timeout for finding the leader without `--patience`, as in the other commands.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// `PIPE_BUF`: a write of this size to a writable pipe never blocks. Files and `/dev/null` get larger writes.
-const PIPE_WRITE_BYTES: usize = 4096;
-const FILE_WRITE_BYTES: usize = 256 << 10;
-/// The polling interval for a full pipe.
-const PIPE_POLL: Duration = Duration::from_millis(100);
-/// After a signal, how long to wait for the consumer to drain the pipe.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause before the group's end is requested again.
+const END_PAUSE: Duration = Duration::from_millis(50);
 
 /// Write a group's committed entries to stdout, and follow the log
 #[derive(clap::Args)]
@@ -92,9 +91,21 @@ pub(crate) struct Args {
     /// Resume from this named cursor, and keep it up to date
     #[arg(long, value_name = "NAME")]
     reader: Option<String>,
+    /// With --reader, for a pipe or a terminal: when the cursor moves
+    #[arg(long, value_name = "WHEN", requires = "reader", conflicts_with_all = ["command", "archive"])]
+    advance: Option<Advance>,
     /// Begin in this archive, and pass over to the live log; without a cluster, end with the archive
     #[arg(long, value_name = "URL", conflicts_with_all = ["reader", "node", "zone", "patience"])]
     archive: Option<String>,
+    /// With --reader: run this command for each batch of entries, instead of writing them to stdout
+    #[arg(last = true, requires = "reader", conflicts_with = "archive")]
+    command: Vec<OsString>,
+}
+
+impl Args {
+    fn patience(&self, default: Duration) -> Duration {
+        self.patience.map_or(default, |seconds| Duration::from_secs(seconds.into()))
+    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
@@ -104,30 +115,50 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     if let Some(name) = &args.reader {
         check_reader_name(name).map_err(ToolError::Usage)?;
     }
-    let ((mut client, node), group) = (args.source.open()?, args.source.group);
-    let timeout = args.patience.map_or(STALL_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
-    let timeout = args.until_end.then_some(timeout);
-    let end = match timeout {
-        Some(timeout) => find_end(&mut client, (node, group), timeout)?,
-        None => u64::MAX,
+    let group = args.source.group;
+    let (mut client, node) = args.source.open(args.patience(LEADER_TIMEOUT))?;
+    let end = if args.until_end {
+        find_end(&mut client, group, Some(node), args.patience(LEADER_TIMEOUT))?
+    } else {
+        u64::MAX
     };
     // A new reader begins at the node's first entry, and so gets no error.
     if args.reader.is_some() && args.from.is_none() {
         never_copied(&mut client, (node, group), 1).iter().for_each(complain);
     }
-    let mut output = Output::new()?;
-    let mut copier = Copier::new(&mut client, (node, group), end, timeout);
+    let mut copier = Copier::new(&mut client, (node, group), end, args.until_end.then(|| args.patience(STALL_TIMEOUT)));
     copier.follows = args.source.node.is_none();
-    let Some(name) = &args.reader else { return copier.copy(args.from.unwrap_or(1), &output) };
+    match &args.reader {
+        Some(name) => copy_to_reader(args, name, copier),
+        None => copier.copy(args.from.unwrap_or(1), &Output::new()?),
+    }
+}
 
-    let (uid, from) = copier.find_cursor(name, args.from)?;
-    output.begin_at(from);
-    output.end_with_signals()?;
-    let output = Arc::new(output);
-    let updater = CursorUpdater::keep(copier.client.connector(), (group, uid), name, &output);
-    let copied = copier.copy(from, &output);
-    output.drain();
-    copied.and(updater.finish())
+fn copy_to_reader(args: &Args, name: &str, mut copier: Copier<'_>) -> Result<(), ToolError> {
+    let group = copier.group;
+    copier.reader = Some(name.to_owned());
+    let reader = copier.retry(|client, node| Reader::find(client, node, group, name, args.patience(LEADER_TIMEOUT)))?;
+    if let Some((from, cursor)) = args.from.zip(reader.cursor()).filter(|(from, cursor)| from != cursor) {
+        return Err(ToolError::Failed(format!(
+            "reader {name:?} exists, and is at index {cursor}: leave out --from to resume there, or run `synod reader \
+             drop` first to begin at index {from}"
+        )));
+    }
+    let interrupted = Arc::<AtomicBool>::default();
+    // Before the reader is created, since a refused command must not leave one that pins the log.
+    let destination = Destination::choose(&args.command, args.advance)?;
+    let from = copier.retry(|client, node| reader.begin(client, node, args.from))?;
+    let consumer = destination.open(from, &interrupted)?;
+    signals::interrupt_once(&interrupted)
+        .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;
+    let updater = CursorUpdater::keep(copier.client.connector(), &reader, &consumer);
+    let copied = copier.copy(from, &*consumer);
+    let finished = consumer.finish();
+    copied.and(finished).and(updater.finish())?;
+    if args.until_end && interrupted.load(Ordering::Relaxed) && consumer.cursor() < copier.end {
+        return Err(ToolError::Failed(format!("a signal came before the end: {}", copier.resume_hint(from))));
+    }
+    Ok(())
 }
 
 /// Says why a node lacks an entry that nobody trimmed: its log began after another node's damage.
@@ -161,10 +192,10 @@ async fn copy_from_archive(args: &Args, url: &str) -> Result<(), ToolError> {
         archive.list().await.iter().for_each(crate::archive::warn_if_behind);
     }
     let end = match cluster.filter(|_| args.until_end) {
-        Some(cluster) => cluster.client().leader(group)?.1.next_index,
+        Some(cluster) => tokio::task::block_in_place(|| find_end(&mut cluster.client(), group, None, LEADER_TIMEOUT))?,
         None => u64::MAX,
     };
-    while next < end && !output.should_stop() {
+    while next < end && !output.has_stopped() {
         let Ok(read) = tokio::time::timeout(LONG_POLL, reader.next()).await else { continue };
         let Some(read) = read? else { break };
         next = output.write(&read, end)?;
@@ -177,22 +208,42 @@ pub(crate) fn copy(client: &mut Client, node: NodeId, group: GroupId, from: u64,
     Copier::new(client, (node, group), end, Some(STALL_TIMEOUT)).copy(from, &Output::new()?)
 }
 
-/// The group's next index, according to its leader.
-fn find_end(client: &mut Client, (node, group): (NodeId, GroupId), timeout: Duration) -> Result<u64, ToolError> {
-    let timeout = timeout.min(LEADER_TIMEOUT);
-    client.set_timeout(timeout.min(REPORT_AFTER));
-    let found = match client.leader(group) {
-        Err(error @ ClientError::NoLeader { .. }) if REPORT_AFTER < timeout => {
-            if let Some(reason) = client.refusal(node) {
-                return Err(ToolError::Failed(format!("node {node}: {reason}")));
-            }
-            report_wait(error);
-            client.set_timeout(timeout - REPORT_AFTER);
-            client.leader(group)
+/// The group's next index, as a quorum confirms it. A leader that was just cut off would report too little by itself.
+fn find_end(client: &mut Client, group: GroupId, source: Option<NodeId>, timeout: Duration) -> Result<u64, ToolError> {
+    let start = Instant::now();
+    let left = || timeout.saturating_sub(start.elapsed());
+    let _waiting = Waiting::new(client.connector(), WaitFor::Leader(group), "to confirm the log's end");
+    // The first attempts are short, since the node may be deposed, or refuse this client.
+    let mut wait = REPORT_AFTER.min(timeout);
+    client.set_timeout(wait);
+    loop {
+        let leader = client.leader(group);
+        let last =
+            leader.and_then(|(leader, _)| client.read_index(leader, group, Consistency::Quorum, wait.min(left())));
+        let error = match last {
+            Ok(last) => return Ok(last + 1),
+            Err(error @ ClientError::Unknown(_)) => return Err(error.into()),
+            Err(error) if error.kind() == ErrorKind::Denied => return Err(error.into()),
+            Err(error) => error,
+        };
+        if let Some(node) = source
+            && matches!(error, ClientError::NoLeader { .. })
+            && !left().is_zero()
+            && let Some(reason) = client.refusal(node)
+        {
+            return Err(ToolError::Failed(format!("node {node}: {reason}")));
         }
-        found => found,
-    };
-    Ok(found?.1.next_index)
+        std::thread::sleep(END_PAUSE);
+        if left().is_zero() {
+            return Err(ToolError::Failed(format!(
+                "no quorum has confirmed the log's end within {}: {error}; see `synod status`, or take one node's copy \
+                 with `synod read --node N --consistency stale`",
+                time_text(timeout)
+            )));
+        }
+        wait = (2 * wait).min(timeout);
+        client.set_timeout(left());
+    }
 }
 
 /// Why no entries arrive.
@@ -207,7 +258,7 @@ enum Stall {
     Lags(bool),
 }
 
-/// Copies a node's entries to stdout, retrying on transient errors.
+/// Copies a node's entries to a consumer, retrying on transient errors.
 struct Copier<'a> {
     client: &'a mut Client,
     node: NodeId,
@@ -238,6 +289,8 @@ impl<'a> Copier<'a> {
     fn new(client: &'a mut Client, (node, group): (NodeId, GroupId), end: u64, timeout: Option<Duration>) -> Self {
         let now = Instant::now();
         client.set_read_ahead(true);
+        // The copier repeats its searches for the leader, and has a timeout of its own.
+        client.set_timeout(REPORT_AFTER);
         Self {
             client,
             node,
@@ -257,13 +310,12 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// The group's uid, and the index at which a reader resumes or starts.
-    fn find_cursor(&mut self, name: &str, from: Option<u64>) -> Result<(u128, u64), ToolError> {
-        self.reader = Some(name.to_owned());
+    /// Repeats a step of a reader's start while the node is unreachable.
+    fn retry<T>(&mut self, step: impl Fn(&mut Client, NodeId) -> Result<T, ClientError>) -> Result<T, ToolError> {
         loop {
-            match reader::find_cursor(self.client, self.node, self.group, name, from) {
-                Ok(cursor) => return Ok(cursor),
-                Err(error @ ClientError::Connection { .. }) => self.back_off(error, from.unwrap_or(1))?,
+            match step(self.client, self.node) {
+                Ok(done) => return Ok(done),
+                Err(error @ ClientError::Connection { .. }) => self.back_off(error, 1)?,
                 Err(error @ ClientError::Trimmed { first_index, .. }) => {
                     return Err(ToolError::Failed(format!("{error}; begin with `--from {first_index}`")));
                 }
@@ -272,9 +324,9 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Writes entries from index `next` on, until `end`, a signal, or a closed stdout.
-    fn copy(&mut self, mut next: u64, output: &Output) -> Result<(), ToolError> {
-        while next < self.end && !output.should_stop() {
+    /// Writes entries from index `next` on, until `end`, or until the consumer stops.
+    fn copy(&mut self, mut next: u64, consumer: &dyn Consumer) -> Result<(), ToolError> {
+        while next < self.end && !consumer.has_stopped() {
             match self.client.read_within(self.node, self.group, next, LONG_POLL, self.response_timeout) {
                 Ok(read) => {
                     // Shrink the response timeout gradually, to avoid reconnecting to a slow node repeatedly.
@@ -295,8 +347,8 @@ impl<'a> Copier<'a> {
                             self.node
                         )));
                     }
-                    next = output.write(&read, self.end)?;
-                    // Time spent blocked on stdout does not count towards the timeout.
+                    next = consumer.write(&read, self.end)?;
+                    // Time spent waiting for the consumer does not count towards the timeout.
                     self.last_entries = Instant::now();
                     (self.last_progress, self.reported) = (self.last_entries, None);
                 }
@@ -328,6 +380,9 @@ impl<'a> Copier<'a> {
         if progresses {
             self.last_progress = Instant::now();
         }
+        if info.leader == 0 && self.switch_to_leader() {
+            return Ok(());
+        }
         let Self { node, group, end, .. } = *self;
         let (why, text) = if info.leader == 0 {
             let text = format!(
@@ -347,12 +402,7 @@ impl<'a> Copier<'a> {
         if error.kind() == ErrorKind::Denied {
             return Err(error.into());
         }
-        if self.follows
-            && matches!(error, ClientError::Connection { .. } | ClientError::Failed(_))
-            && let Ok((leader, _)) = self.client.leader(self.group)
-            && leader != self.node
-        {
-            self.node = leader;
+        if matches!(error, ClientError::Connection { .. } | ClientError::Failed(_)) && self.switch_to_leader() {
             return Ok(());
         }
         let why = match &error {
@@ -405,6 +455,16 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
+    /// Without `--node`, continues at the leader. Returns whether that is another node.
+    fn switch_to_leader(&mut self) -> bool {
+        if self.follows
+            && let Ok((leader, _)) = self.client.leader(self.group)
+        {
+            return std::mem::replace(&mut self.node, leader) != leader;
+        }
+        false
+    }
+
     /// Whether any node has the group. A new group does not exist on every node yet.
     fn group_exists_anywhere(&mut self) -> bool {
         let nodes = holders(self.client.connector(), self.group);
@@ -434,164 +494,5 @@ impl<'a> Copier<'a> {
             None => format!("resume with `--from {next}`"),
             Some(name) => format!("reader {name:?} resumes with the same command"),
         }
-    }
-}
-
-/// Stdout, and the consumer's position in it.
-pub(crate) struct Output {
-    out: File,
-    is_pipe: bool,
-    piece_bytes: usize,
-    /// Whether a write may block. Otherwise a poll precedes each write, so that signals and cursor updates are handled.
-    may_block: bool,
-    consumed: Mutex<Consumed>,
-    /// Set by SIGINT or SIGTERM, to stop writing.
-    interrupted: Arc<AtomicBool>,
-}
-
-/// The progress of the process that reads stdout.
-#[derive(Default)]
-struct Consumed {
-    /// Bytes written.
-    written: u64,
-    /// For each entry that may still be in the pipe: its end offset in the output, and the next index.
-    in_pipe: VecDeque<(u64, u64)>,
-    /// The index of the first entry that the consumer has not read.
-    next: u64,
-}
-
-impl Output {
-    fn new() -> Result<Self, ToolError> {
-        let failed = |error| ToolError::Io { what: "cannot use stdout".into(), error };
-        // Bypass the standard library's buffer, which would accept entries that never reach the consumer.
-        let out = File::from(std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
-        let kind = fstat(&out).map(|stat| FileType::from_raw_mode(stat.st_mode));
-        let is_file = kind == Ok(FileType::RegularFile) || kind == Ok(FileType::CharacterDevice) && !out.is_terminal();
-        let piece_bytes = if is_file { FILE_WRITE_BYTES } else { PIPE_WRITE_BYTES };
-        let is_pipe = kind == Ok(FileType::Fifo);
-        Ok(Self { out, is_pipe, piece_bytes, may_block: true, consumed: Mutex::default(), interrupted: Arc::default() })
-    }
-
-    /// Sets the first index that will be written.
-    fn begin_at(&self, index: u64) {
-        self.consumed().next = index;
-    }
-
-    /// Makes the first SIGINT or SIGTERM stop the output. A second signal terminates the process.
-    fn end_with_signals(&mut self) -> Result<(), ToolError> {
-        self.may_block = false;
-        signals::interrupt_once(&self.interrupted)
-            .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })
-    }
-
-    /// Whether a signal has arrived or the pipe is closed.
-    fn should_stop(&self) -> bool {
-        self.interrupted.load(Ordering::Relaxed) || self.has_no_reader()
-    }
-
-    /// Whether stdout is a broken pipe. This needs polling, because an idle log causes no failing write.
-    fn has_no_reader(&self) -> bool {
-        // `poll` reports errors and hang-ups even with no flags.
-        self.poll(PollFlags::empty(), Duration::ZERO).contains(PollFlags::ERR)
-    }
-
-    fn poll(&self, wanted: PollFlags, wait: Duration) -> PollFlags {
-        let mut polled = [PollFd::new(&self.out, wanted)];
-        let wait = Timespec::try_from(wait).expect("it is short");
-        // A signal may interrupt the poll.
-        if poll(&mut polled, Some(&wait)).is_ok() { polled[0].revents() } else { PollFlags::empty() }
-    }
-
-    /// Writes the entries below index `end`, and returns the next index. Stops early on a signal or a closed pipe.
-    fn write(&self, read: &CommittedEntries, end: u64) -> Result<u64, ToolError> {
-        let wanted = usize::try_from(end - read.first_index).unwrap_or(usize::MAX);
-        let mut entries = read.entries.iter().take(wanted).peekable();
-        let (mut next, mut whole) = (read.first_index, read.first_index);
-        let (mut rest, mut piece_bytes, mut ends) = (read.entries.concatenated(), 0, Vec::new());
-        while let Some(entry) = entries.next() {
-            piece_bytes += entry.len();
-            next += 1;
-            ends.push((piece_bytes as u64, next));
-            if entries.peek().is_some_and(|more| piece_bytes + more.len() <= self.piece_bytes) {
-                continue;
-            }
-            let failed = |error| ToolError::Io { what: format!("cannot write index {whole} to stdout"), error };
-            if !self.write_piece(&rest[..piece_bytes], &ends).map_err(failed)? {
-                break;
-            }
-            whole = next;
-            (rest, piece_bytes) = (&rest[piece_bytes..], 0);
-            ends.clear();
-        }
-        // Prunes the list of entries in the pipe.
-        self.cursor();
-        Ok(whole)
-    }
-
-    /// Writes entries; `ends` has each one's end offset and the next index. Returns false on a signal or a closed pipe,
-    /// possibly after a partial entry.
-    fn write_piece(&self, mut piece: &[u8], ends: &[(u64, u64)]) -> std::io::Result<bool> {
-        {
-            let mut consumed = self.consumed();
-            let before = consumed.written;
-            consumed.in_pipe.extend(ends.iter().map(|(end, next)| (before + end, *next)));
-        }
-        let mut polls = !self.may_block;
-        while !piece.is_empty() {
-            // After a signal, finish the current entry unless that would block.
-            if polls && self.poll(PollFlags::OUT, PIPE_POLL).is_empty() {
-                if self.interrupted.load(Ordering::Relaxed) {
-                    return Ok(false);
-                }
-                continue;
-            }
-            let mut consumed = self.consumed();
-            match (&self.out).write(&piece[..piece.len().min(self.piece_bytes)]) {
-                Ok(bytes) => {
-                    consumed.written += bytes as u64;
-                    piece = &piece[bytes..];
-                }
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                // The parent process has made stdout non-blocking.
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => polls = true,
-                Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(false),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(!self.interrupted.load(Ordering::Relaxed))
-    }
-
-    /// The first index that the consumer has not read.
-    pub(crate) fn cursor(&self) -> u64 {
-        let mut consumed = self.consumed();
-        let read = consumed.written.saturating_sub(self.unread());
-        while let Some((end, next)) = consumed.in_pipe.front().copied()
-            && end <= read
-        {
-            consumed.next = next;
-            consumed.in_pipe.pop_front();
-        }
-        consumed.next
-    }
-
-    /// Bytes that are still in the pipe, if it is one.
-    fn unread(&self) -> u64 {
-        if self.is_pipe { ioctl_fionread(&self.out).unwrap_or(0) } else { 0 }
-    }
-
-    /// Waits until the consumer has drained or closed the pipe.
-    fn drain(&self) {
-        let begun = Instant::now();
-        while self.unread() > 0 && !self.has_no_reader() {
-            if self.interrupted.load(Ordering::Relaxed) && DRAIN_TIMEOUT <= begun.elapsed() {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
-
-    fn consumed(&self) -> MutexGuard<'_, Consumed> {
-        // Each change is a single step, so a panicking thread leaves consistent data.
-        self.consumed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

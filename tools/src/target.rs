@@ -36,6 +36,17 @@ pub(crate) struct ClusterFile {
 }
 
 impl ClusterFile {
+    /// For a command that also works without a cluster: the cluster that `--cluster` names.
+    pub(crate) fn read_if_named(&self) -> Result<Option<Connector>, ToolError> {
+        if self.cluster.is_some() {
+            return self.read().map(Some);
+        }
+        if self.tls_certificate.is_some() || self.tls_ca.is_some() {
+            return Err(ToolError::Usage("the --tls flags are for a cluster: add --cluster, or leave them out".into()));
+        }
+        Ok(None)
+    }
+
     pub(crate) fn read(&self) -> Result<Connector, ToolError> {
         let in_file = |error| match &self.cluster {
             Some(file) => ToolError::in_file(file, error),
@@ -176,14 +187,15 @@ pub(crate) struct Source {
 impl Source {
     /// The cluster, if a file or the environment names one.
     pub(crate) fn optional_cluster(&self) -> Result<Option<Connector>, ToolError> {
-        (self.cluster.cluster.is_some() || has_variables()).then(|| self.cluster.read()).transpose()
+        if has_variables() { self.cluster.read().map(Some) } else { self.cluster.read_if_named() }
     }
 
-    /// Creates a client, and chooses the node to read from.
-    pub(crate) fn open(&self) -> Result<(Client, NodeId), ToolError> {
+    /// Creates a client, and chooses the node to read from. Waits up to `timeout` for a leader.
+    pub(crate) fn open(&self, timeout: Duration) -> Result<(Client, NodeId), ToolError> {
         let cluster = self.cluster.read()?;
         check_group(&cluster, self.group)?;
         let mut client = cluster.client();
+        client.set_timeout(timeout);
         if let Some(node) = self.node {
             return check_node(&cluster, node).map(|()| (client, node));
         }
@@ -228,24 +240,6 @@ fn query_all(cluster: &Connector) -> Vec<Result<Vec<MadeGroupV1>, ClientError>> 
     let mut client = cluster.client();
     let _waiting = Waiting::new(cluster, WaitFor::All, "to list the dynamic groups");
     cluster.members.iter().map(|member| client.dynamic_groups(member.node, LIST_TIMEOUT)).collect()
-}
-
-/// The list of dynamic groups that most nodes report, or the longest in a tie. Lists differ while a node lags.
-pub(crate) fn dynamic_groups(cluster: &Connector) -> Result<Vec<MadeGroupV1>, ToolError> {
-    let mut made = Vec::new();
-    let mut failure = None;
-    for answer in query_all(cluster) {
-        match answer {
-            Ok(groups) => made.push(groups),
-            Err(error) => failure = Some(error),
-        }
-    }
-    let votes = |list: &Vec<MadeGroupV1>| (made.iter().filter(|other| *other == list).count(), list.len());
-    match (made.iter().max_by_key(|list| votes(list)), failure) {
-        (Some(list), _) => Ok(list.clone()),
-        (None, Some(error)) => Err(error.into()),
-        (None, None) => Ok(Vec::new()),
-    }
 }
 
 /// Fails unless the cluster has the node.

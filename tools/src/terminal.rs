@@ -1,9 +1,12 @@
-//! Terminal output. Write errors are ignored: a closed terminal must not fail a command.
+//! Terminal output. A write error does not interrupt a command.
 
 use std::fmt::Display;
-use std::io::{IsTerminal, Write};
+use std::io::{ErrorKind, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use rustix::fs::{FileType, fstat};
+
+use crate::error::ToolError;
 use crate::output::{STDERR, STDOUT};
 
 /// Prints a line on stderr, prefixed with the command's name.
@@ -14,6 +17,17 @@ pub(crate) fn complain(text: impl Display) {
 /// Prints text on stdout, and flushes it.
 pub(crate) fn say(text: impl Display) {
     STDOUT.print(text.to_string().as_bytes());
+}
+
+/// Fails if a file lacks some of the text that was [said](say). A closed pipe or terminal has lost only its reader.
+pub(crate) fn check_stdout() -> Result<(), ToolError> {
+    let is_file = || fstat(std::io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file());
+    match STDOUT.failure() {
+        Some(error) if error.kind() == ErrorKind::StorageFull || is_file() => {
+            Err(ToolError::Failed(format!("the command has run, but cannot write to stdout: {error}")))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// A progress line on stderr, updated in place. Prints nothing if stderr is not a terminal.

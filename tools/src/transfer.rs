@@ -42,7 +42,14 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     check_node(&cluster, args.to)?;
     let _waiting =
         Waiting::new(&cluster, WaitFor::Leader(args.group), format!("to transfer leadership to node {}", args.to));
-    cluster.client().transfer_leadership(args.group, args.to, Duration::from_millis(u64::from(args.timeout_ms)))?;
+    let (mut client, timeout) = (cluster.client(), Duration::from_millis(u64::from(args.timeout_ms)));
+    client.set_timeout(timeout);
+    client.transfer_leadership(args.group, args.to, timeout)?;
+    // A leader that was just cut off would report a transfer to itself as done.
+    let leader = client.confirmed_leader(args.group)?;
+    if leader != args.to {
+        return Err(ToolError::Failed(format!("node {leader} was elected meanwhile: try again")));
+    }
     say(format_args!("node {} leads group {}\n", args.to, args.group));
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! `synod trim`: deletes a prefix of a group's log on one node.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use synod::client::Client;
 
@@ -10,6 +10,8 @@ use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause in which a lagging node may catch up.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,14 +46,18 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let mut client = args.replica.client()?;
     let _waiting = Waiting::new(client.connector(), WaitFor::Node(args.replica.node), "to trim its log");
     let (node, group) = (args.replica.node, args.replica.group);
-    let before = end_of_lagging_log(&mut client, args).unwrap_or(args.before);
-    let first_index = client.trim(node, group, before, wait)?;
-    say(format_args!("the log of group {group} on node {node} begins at index {first_index}\n"));
-    if before < args.before {
-        say(format_args!(
-            "node {node} had only the entries before index {before}: repeat this once it has caught up\n"
-        ));
+    let start = Instant::now();
+    while let Some(end) = end_of_lagging_log(&mut client, args) {
+        client.trim(node, group, end, wait)?;
+        if wait <= start.elapsed() {
+            return Err(ToolError::Failed(format!(
+                "node {node} lags, and has trimmed only the entries before index {end}: repeat this once it has caught up"
+            )));
+        }
+        std::thread::sleep(CATCH_UP_PAUSE);
     }
+    let first_index = client.trim(node, group, args.before, wait)?;
+    say(format_args!("the log of group {group} on node {node} begins at index {first_index}\n"));
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use synod::admin::catalog_group;
-use synod::client::Connector;
+use synod::client::{ClientError, Connector, ErrorKind};
 use synod::config::Member;
 use synod::config::hosts::show;
 use synod::{GroupId, NodeId};
@@ -90,20 +90,21 @@ fn describe(cluster: &Connector, party: WaitFor, what: &str) -> String {
         .map(|member| {
             let mut client = cluster.client();
             std::thread::spawn(move || {
-                let info = client.group_info(member.node, group, PROBE_TIMEOUT).ok()?;
-                Some(info.is_some_and(|info| info.leader == member.node && info.epoch > 0))
+                let info = client.group_info(member.node, group, PROBE_TIMEOUT)?;
+                Ok(info.is_some_and(|info| info.leader == member.node && info.epoch > 0))
             })
         })
         .collect();
-    let leads = probes.into_iter().map(|probe| probe.join().ok().flatten());
+    let leads = probes.into_iter().map(|probe| probe.join().expect("no probe panics"));
     text(party, what, &asked().zip(leads).collect::<Vec<_>>())
 }
 
-/// `answers` says whether each probed node leads the group; `None` if it did not respond.
-fn text(party: WaitFor, what: &str, answers: &[(Member, Option<bool>)]) -> String {
+/// `answers` says whether each probed node leads the group.
+fn text(party: WaitFor, what: &str, answers: &[(Member, Result<bool, ClientError>)]) -> String {
     let name = |member: &Member| format!("node {} at {}", member.node, show(member.address));
-    let silent: Vec<String> =
-        answers.iter().filter(|(_, leads)| leads.is_none()).map(|(member, _)| name(member)).collect();
+    let failures = answers.iter().filter_map(|(member, leads)| Some((member, leads.as_ref().err()?)));
+    let (too_old, silent): (Vec<_>, Vec<_>) = failures.partition(|(_, error)| error.kind() == ErrorKind::NeedsUpgrade);
+    let silent = Vec::from_iter(silent.into_iter().map(|(member, _)| name(member)));
     let who = match party {
         WaitFor::Node(node) => format!("node {node}"),
         WaitFor::Leader(group) => match group.checked_sub(catalog_group(0)) {
@@ -113,7 +114,9 @@ fn text(party: WaitFor, what: &str, answers: &[(Member, Option<bool>)]) -> Strin
         WaitFor::All => "the cluster".into(),
     };
     let mut reasons = Vec::new();
-    if matches!(party, WaitFor::Leader(_)) && answers.iter().all(|(_, leads)| *leads != Some(true)) {
+    if let Some((_, error)) = too_old.first() {
+        reasons.push(error.to_string());
+    } else if matches!(party, WaitFor::Leader(_)) && !answers.iter().any(|(_, leads)| matches!(leads, Ok(true))) {
         reasons.push("no node leads it".to_owned());
     }
     match &silent[..] {
@@ -126,13 +129,23 @@ fn text(party: WaitFor, what: &str, answers: &[(Member, Option<bool>)]) -> Strin
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    pub(crate) fn too_old() -> ClientError {
+        let reason =
+            "runs Synod 0.1.2 or earlier: upgrade it to 0.1.3 first, or stop all nodes and upgrade them together";
+        ClientError::Connection { node: 1, address: "127.0.0.1:7001".parse().unwrap(), reason: reason.into() }
+    }
 
     #[test]
     fn who_is_silent_is_named() {
         let member = |node: NodeId| Member { node, address: format!("127.0.0.1:{}", 7000 + node).parse().unwrap() };
-        let answers = |leads: [Option<bool>; 3]| (1..).map(member).zip(leads).collect::<Vec<_>>();
+        let silent = || ClientError::Failed("no response".into());
+        let answers =
+            |leads: [Option<bool>; 3]| Vec::from_iter((1..).map(member).zip(leads.map(|of| of.ok_or_else(silent))));
+        let refused = text(WaitFor::Leader(1), "to append", &[(member(1), Err(too_old()))]);
+        assert_eq!(refused, format!("for the leader of group 1 to append: {}", too_old()));
         let leader = |group, leads| text(WaitFor::Leader(group), "to append", &answers(leads));
         assert_eq!(
             leader(1, [Some(false), None, None]),
@@ -142,7 +155,8 @@ mod tests {
         assert_eq!(leader(catalog_group(1), [Some(true); 3]), "for the leader of directory 1 to append");
         let named = Member { node: 4, address: synod::config::hosts::parse("db-4.internal:7004").unwrap() };
         assert!(
-            text(WaitFor::All, "to append", &[(named, None)]).ends_with("node 4 at db-4.internal:7004 does not answer")
+            text(WaitFor::All, "to append", &[(named, Err(silent()))])
+                .ends_with("node 4 at db-4.internal:7004 does not answer")
         );
         assert_eq!(
             text(WaitFor::Node(2), "to trim its log", &answers([None; 3])[1..2]),

@@ -49,8 +49,8 @@ impl Client {
                     ErrorKind::OutcomeUnknown => lost = true,
                     ErrorKind::Busy if lost => {}
                     _ if lost => {
-                        let now =
-                            self.membership(group).ok().filter(|now| now.version > version && reflects(now, change));
+                        let now = self.leader(group).and_then(|(leader, _)| self.membership_at(leader, group));
+                        let now = now.ok().filter(|now| now.version > version && reflects(now, change));
                         return now.ok_or_else(|| failed(text, true).into());
                     }
                     _ => return Err(ClientError::Failed(text).into()),

@@ -10,6 +10,7 @@ use super::flow::{PROBE_INTERVAL, SILENCE, backoff};
 use super::retry::{Deadline, Failure, PAUSE};
 use super::{CONNECT_TIMEOUT, Client, ClientError, Connector, ErrorKind};
 use crate::api::groups::{GroupError, name_of};
+use crate::api::membership::Membership;
 use crate::api::outcome::{GroupId, NodeId, Overload, Rejection};
 use crate::config::Cluster;
 use crate::protocol::texts::TOO_LARGE;
@@ -52,6 +53,39 @@ impl Client {
                 }
             }
             Err(Failure::no_leader(group, &last, PAUSE))
+        })
+    }
+
+    /// Like [`Client::leader`], but a quorum of the voters confirms the leader. So this node has all entries that were
+    /// committed before the call, whereas a leader that was just cut off does not know of its successor.
+    ///
+    /// # Errors
+    /// If this client does not reach a leader and a quorum in time.
+    pub fn confirmed_leader(&mut self, group: GroupId) -> Result<NodeId, ClientError> {
+        self.confirm_leader(group).map(|(leader, _)| leader)
+    }
+
+    /// Returns the confirmed leader, and its membership.
+    pub(super) fn confirm_leader(&mut self, group: GroupId) -> Result<(NodeId, Membership), ClientError> {
+        self.begin_call(self.timeout).retry(|_| {
+            let (leader, before) = self.leader(group)?;
+            let membership = match self.membership_at(leader, group) {
+                Err(error @ ClientError::Connection { .. }) => return Err(Failure::no_leader(group, error, PAUSE)),
+                membership => membership?,
+            };
+            let mut others = Vec::from_iter(membership.voters.iter().copied().filter(|node| *node != leader));
+            others.sort_by_key(|node| self.failures.get(node));
+            let needed = membership.phase_2.saturating_sub(membership.voters.len() - others.len());
+            let mut view = |node| self.group_info(node, group, self.probe_timeout()).ok().flatten();
+            // A voter that has promised a later ballot stops following, and every election needs one of this quorum.
+            let follows = |node: &NodeId| view(*node).is_some_and(|info| info.votes && info.leader == leader);
+            let followers = others.into_iter().filter(follows).take(needed).count();
+            // The voters name only the node, which might have been elected again meanwhile.
+            if followers == needed && view(leader).is_some_and(|now| now.leader == leader && now.epoch == before.epoch)
+            {
+                return Ok((leader, membership));
+            }
+            Err(Failure::no_leader(group, format!("no quorum confirms that node {leader} still leads"), PAUSE))
         })
     }
 

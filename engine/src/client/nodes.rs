@@ -91,16 +91,19 @@ impl Client {
         Ok(self.query_all(node, requests, GROUPS_IN_FLIGHT, timeout, take_logs)?.concat())
     }
 
-    /// A group's membership, according to its leader.
+    /// A group's membership, according to its [confirmed leader](Client::confirmed_leader).
     ///
     /// # Errors
-    /// If no leader responds in time.
+    /// If no leader and quorum respond in time.
     pub fn membership(&mut self, group: GroupId) -> Result<Membership, ClientError> {
-        let _call = self.begin_call(self.timeout);
-        let (leader, _) = self.leader(group)?;
-        match self.call(leader, &Request::Membership { group }, Duration::from_secs(5))? {
+        self.confirm_leader(group).map(|(_, membership)| membership)
+    }
+
+    /// A group's membership, according to one node.
+    pub(super) fn membership_at(&mut self, node: NodeId, group: GroupId) -> Result<Membership, ClientError> {
+        match self.call(node, &Request::Membership { group }, Duration::from_secs(5))? {
             ReplyV1::Failed { text } => Err(ClientError::Failed(text)),
-            reply => membership(leader, reply),
+            reply => membership(node, reply),
         }
     }
 

@@ -113,12 +113,12 @@ impl Client {
     /// reflects every command accepted before the call.
     ///
     /// # Errors
-    /// If a catalog's leader does not respond in time.
+    /// If a catalog's leader and quorum do not respond in time.
     pub fn current_layout(&mut self) -> Result<Layout, ClientError> {
         let deadline = self.begin_call(self.timeout);
         Layout::gather(|group, from| {
             deadline.retry(|_| {
-                let (leader, _) = self.leader(catalog_group(group))?;
+                let leader = self.confirmed_leader(catalog_group(group))?;
                 match self.fetch_layout(leader, &LogRequest::Layout { group, from, count: u32::MAX }, RESPONSE_TIMEOUT)
                 {
                     Err(error @ ClientError::Connection { .. }) => Err(Failure::Transient(error, Duration::ZERO)),

@@ -103,7 +103,7 @@ impl Archive {
                     Err(error) if error.detail() == Detail::Denied => return Err(error),
                     Err(error) => Round { lag: begun.elapsed(), failure: Some(error), ..Round::default() },
                 },
-                Some(archiver) => archiver.round(begun, if options.once { begun } else { started }).await,
+                Some(archiver) => archiver.round(begun, if options.once { begun } else { started }, options.once).await,
             };
             let store_fails = round.failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::Store);
             let detail = round.failure.as_ref().map(Error::detail);

@@ -20,6 +20,7 @@ pub(crate) const SUMMARIES: &str = "summaries";
 pub(crate) const MANIFESTS: &str = "manifests";
 pub(crate) const DATA: &str = "data";
 pub(crate) const FLOORS: &str = "floors";
+pub(crate) const MARKERS: &str = "markers";
 
 /// An object's name. It consists of numbers, so no manifest can point out of its archive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -29,6 +30,8 @@ pub(crate) enum Name {
     Data(DataId),
     /// The ranges of the manifests up to a floor that have its entries.
     Floor(u64),
+    /// An empty object, which shows that a manifest has existed.
+    Marker(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -45,6 +48,7 @@ impl Name {
             (SUMMARIES, digits) => Self::Summary(number(digits)?),
             (MANIFESTS, digits) => Self::Manifest(number(digits)?),
             (FLOORS, digits) => Self::Floor(number(digits)?),
+            (MARKERS, digits) => Self::Marker(number(digits)?),
             (_, digits) => {
                 let (sequence, random) = digits.split_once('-')?;
                 Self::Data(DataId { sequence: number(sequence)?, random: number(random)? })
@@ -57,6 +61,7 @@ impl Name {
         let (Self::Summary(sequence)
         | Self::Floor(sequence)
         | Self::Manifest(sequence)
+        | Self::Marker(sequence)
         | Self::Data(DataId { sequence, .. })) = self;
         sequence
     }
@@ -68,6 +73,7 @@ impl fmt::Display for Name {
             Self::Summary(sequence) => write!(f, "{SUMMARIES}/{sequence:016x}"),
             Self::Manifest(sequence) => write!(f, "{MANIFESTS}/{sequence:016x}"),
             Self::Floor(sequence) => write!(f, "{FLOORS}/{sequence:016x}"),
+            Self::Marker(sequence) => write!(f, "{MARKERS}/{sequence:016x}"),
             Self::Data(DataId { sequence, random }) => write!(f, "{DATA}/{sequence:016x}-{random:016x}"),
         }
     }

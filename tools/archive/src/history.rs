@@ -11,7 +11,10 @@ use synod::GroupId;
 use crate::bucket::Bucket;
 use crate::clock::Now;
 use crate::error::{Detail, Error, ErrorKind, Result};
-use crate::format::{self, Absences, Coverage, FLOORS, MANIFESTS, Manifest, Name, Position, Record, SUMMARIES, Time};
+use crate::format::{
+    self, Absences, Coverage, DATA, DataId, FLOORS, MANIFESTS, MARKERS, Manifest, Name, Position, Record, SUMMARIES,
+    Time,
+};
 use crate::state::State;
 
 const READS_IN_FLIGHT: usize = 16;
@@ -249,6 +252,29 @@ impl History {
         self.replay(self.last_summary().await?, |_| true).await?.certain()
     }
 
+    /// Fails if other objects show that the newest manifests are lost.
+    pub(crate) async fn check_end(&self) -> Result<()> {
+        let bucket = &self.bucket;
+        // These are named after a manifest that their writer has seen. They are listed first, since the archive may grow.
+        let known = self.last_sequence();
+        let data = bucket.list(DATA, Some(Name::Data(DataId { sequence: known, random: u64::MAX }))).await?;
+        let markers = bucket.list(MARKERS, Some(Name::Marker(known))).await?;
+        let seen = data.into_keys().chain(markers.into_keys()).map(Name::sequence).max().unwrap_or(0);
+        let Position { sequence, time, floor, .. } = self.newest().await?.position;
+        // A floor is written after the manifest that announces it.
+        if seen <= sequence && self.summaries[0] <= floor {
+            return Ok(());
+        }
+        let next = sequence + 1;
+        let text = format!("{bucket} has lost its newest manifests, from {} on", Name::Manifest(next));
+        let error = Error::new(ErrorKind::Damaged, text).with(Detail::EarlierPoint(time.into()));
+        Err(error.with_remedy(format_args!(
+            "put them back from a copy, or restore the last point that is left, --time {time}. To go on without them, \
+             stop the archivers, delete the objects in {DATA}/ and {MARKERS}/ from number {next:016x} on, and \
+             run `synod archive run`"
+        )))
+    }
+
     /// The last point that is not later than a time; `None` if the archive begins later.
     pub(crate) async fn at(&self, time: Time) -> Result<Option<Boundary>> {
         let timeline = self.last_summary().await?.timeline;
@@ -260,7 +286,9 @@ impl History {
         loop {
             let last = state.position;
             let time = draft.now.map_or(Time(last.time.0.saturating_add(1)), |now| now.following(last.time));
-            let position = Position { sequence: last.sequence + 1, time, floor: draft.floor.max(last.floor), ..last };
+            // The manifest that has announced the floor may be lost.
+            let floor = draft.floor.max(last.floor).max(self.summaries[0]);
+            let position = Position { sequence: last.sequence + 1, time, floor, ..last };
             let mut manifest = Manifest {
                 position,
                 records: draft.records.to_vec(),

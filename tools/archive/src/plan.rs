@@ -47,8 +47,11 @@ impl Plan {
             (None, _) => history.newest().await?,
         };
         let point = state.position;
-        if request.time.is_none() && request.index.is_none() && !covers(state.timeline.complete(), point.time) {
-            warnings.push(doubt(point.time, state.timeline.complete()));
+        if request.time.is_none() && request.index.is_none() {
+            history.check_end().await?;
+            if !covers(state.timeline.complete(), point.time) {
+                warnings.push(doubt(point.time, state.timeline.complete()));
+            }
         }
         let lacks = |what: String| {
             Error::refused(format_args!("the archive has no {what} at {}: see `synod archive list`", point.time))

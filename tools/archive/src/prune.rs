@@ -13,7 +13,7 @@ use crate::Archive;
 use crate::bucket::Bucket;
 use crate::checkpoint::find_damage;
 use crate::error::{Detail, Error, Result};
-use crate::format::{self, Change, DATA, FLOORS, MANIFESTS, Name, SUMMARIES, Time};
+use crate::format::{self, Change, DATA, FLOORS, MANIFESTS, MARKERS, Name, SUMMARIES, Time};
 use crate::history::{Boundary, Draft, History};
 use crate::needs::Needs;
 use crate::state::State;
@@ -78,7 +78,7 @@ impl Archive {
     }
 }
 
-const FOLDERS: [&str; 4] = [SUMMARIES, MANIFESTS, DATA, FLOORS];
+const FOLDERS: [&str; 5] = [SUMMARIES, MANIFESTS, DATA, FLOORS, MARKERS];
 
 struct Pruning {
     history: History,

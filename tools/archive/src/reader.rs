@@ -96,7 +96,8 @@ impl Reader {
             Input::Failed(error) => return Err(error.clone()),
             Input::Archive(chunks) => match chunks.next().await? {
                 Some(chunk) => self.queue(&chunk)?,
-                None => return Ok(self.subscribe()),
+                None if self.source.is_some() => self.subscribe(),
+                None => return History::open(&self.bucket).await?.check_end().await.map(|()| false),
             },
             Input::Cluster(reads) => match reads.try_next().await {
                 Ok(None) => return Ok(false),
@@ -128,10 +129,10 @@ impl Reader {
         Ok(true)
     }
 
-    fn subscribe(&mut self) -> bool {
-        let Some(source) = &self.source else { return false };
-        self.input = Input::Cluster(source.subscribe(self.next_index).boxed());
-        true
+    fn subscribe(&mut self) {
+        if let Some(source) = &self.source {
+            self.input = Input::Cluster(source.subscribe(self.next_index).boxed());
+        }
     }
 
     fn queue(&mut self, chunk: &Chunk) -> Result<()> {

@@ -66,6 +66,10 @@ async fn points_are_found_across_summaries_and_a_pruning() {
     let archive = in_memory();
     let times = Writer::new(&archive).await.archive(1..=800).await;
     archive.prune(times[99].into()).await.unwrap();
+    // The newest manifest has announced the floor. The next writer repeats that.
+    archive.bucket.delete(MANIFESTS, vec![Name::Manifest(801)]).await.unwrap();
+    assert!(archive.verify(|_| ()).await.unwrap_err().to_string().contains("lost its newest manifests"));
+    Writer::new(&archive).await.append(&[]).await;
     assert_eq!(archive.verify(|_| ()).await.unwrap().objects, 710);
     let history = History::open(&archive.bucket).await.unwrap();
     assert_eq!(history.summaries, [100, 256, 512, 768]);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use synod::client::log_requests::{LinkHealth, NodeHealth, PeerInfo};
-use synod::client::{Connector, ErrorKind};
+use synod::client::{ClientError, Connector, ErrorKind};
 use synod::config::hosts;
 use synod::{GroupId, NodeId};
 
@@ -97,7 +97,7 @@ impl Report {
         problems.extend(find_divergence(&survey).map(|obstacle| obstacle.to_string()));
 
         let obstacle = verdict.as_ref().err().map(|obstacle| format!("no node can be stopped yet: {obstacle}"));
-        let failure = match survey.leaderless(cluster) {
+        let failure = match survey.leaderless(cluster).or_else(|| first_unconfirmed(cluster, &survey)) {
             Some(group) => Some(format!("group {group} has no leader: {}", why_leaderless(&survey, &peers))),
             None if wait.is_some() => obstacle,
             None => {
@@ -178,6 +178,20 @@ impl Report {
         row(["node", "release", "certificate", "status_page", "lone_write", "io", "round_trips_ms"])
             + &self.survey.nodes.iter().map(line).collect::<String>()
     }
+}
+
+/// The first group whose leader no quorum follows. A leader that was just cut off still calls itself one.
+fn first_unconfirmed(cluster: &Connector, survey: &Survey) -> Option<GroupId> {
+    let is_doubtful = |group: &GroupId| {
+        let Some(leader) = survey.leader(*group).and_then(|node| survey.group(node, *group)) else { return false };
+        let followers = survey.replicas(*group).filter(|(_, info)| info.votes && info.leader == leader.leader);
+        followers.count() < leader.phase_2 as usize
+    };
+    // The survey may lack voters, or have met an election.
+    let mut client = cluster.client();
+    client.set_timeout(TIMEOUT);
+    let mut doubtful = survey.groups(cluster).into_iter().filter(is_doubtful);
+    doubtful.find(|group| matches!(client.confirmed_leader(*group), Err(ClientError::NoLeader { .. })))
 }
 
 /// Reports pairs of running nodes that both have had no connection to each other for a while.

@@ -110,6 +110,17 @@ fn a_run_to_an_outdated_copy_is_refused() {
     cluster.run("log truncate --group 1 --before 4").success();
     run(&copy).check_failure(&["outdated copy"]);
     run(&real).success();
+
+    // Only the cluster knows that the copy is outdated.
+    copy.text("archive verify URL", None);
+    copy.start("archive verify URL", Some(&cluster)).finish().check_failure(&["lacks the entries 3 to 4"]);
+    real.text("archive verify URL", Some(&cluster));
+    let manifests = std::fs::read_dir(dir.path().join("real/manifests")).unwrap();
+    std::fs::remove_file(manifests.map(|entry| entry.unwrap().path()).max().unwrap()).unwrap();
+    for line in ["archive verify URL", "archive restore --from URL --dry-run", "tail --archive URL --group 1 --from 2"]
+    {
+        real.start(line, None).finish().check_failure(&["has lost its newest manifests", "--time "]);
+    }
 }
 
 #[test]

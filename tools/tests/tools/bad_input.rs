@@ -50,6 +50,12 @@ fn wrong_usage_exits_with_2() {
         (&["tail", "--cluster", "x", "--node", "1", "--group", "1", "--from", "0"], "--from <INDEX>"),
         (&["tail", "--cluster", "x", "--node", "1", "--group", "18446744073709551616"], "--group <GROUP>"),
         (&["tail", "--cluster", "x", "--cluster", "y", "--node", "1", "--group", "1"], "--cluster <FILE>"),
+        (&["tail", "--cluster", "x", "--group", "1", "--advance", "never"], "--reader <NAME>"),
+        (&["tail", "--cluster", "x", "--group", "1", "--", "cat"], "--reader <NAME>"),
+        (&["read", "--cluster", "x", "--group", "1", "--index", "5"], "at-least"),
+        (&["balance", "--cluster", "x", "--drain", "1", "--undrain", "1"], "both"),
+        (&["repair", "--config", "x", "--bring-back", "--end-at-damage"], "--end-at-damage"),
+        (&["archive", "verify", &new, "--tls-ca", "x"], "add --cluster"),
         (&["local"], "--dir <DIR>"),
         (&["local", "--dir", &new, "--nodes", "0"], "--nodes <NODES>"),
         (&["local", "--dir", &new, "--nodes", "16"], "1..=15"),
@@ -301,4 +307,12 @@ fn a_node_whose_log_cannot_be_opened_is_never_ready() {
     finished.check_failure(&["shard 0", "0000000000000001.seg", "File too large"]);
     assert!(finished.stdout.is_empty(), "it was never ready");
     Running::start(&["serve", "--config", &file]).wait_stdout("is ready");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn output_that_meets_a_full_disk_is_a_failure() {
+    let full = fs::File::options().write(true).open("/dev/full").unwrap();
+    let generate = Running::start_with(&["generate", "completions", "bash"], |command| _ = command.stdout(full));
+    generate.finish().check_failure(&["cannot write to stdout"]);
 }

@@ -104,7 +104,7 @@ fn commands_and_readers_follow_a_group() {
     cluster.wait_whole();
     assert_eq!(text(&cluster, "group create --group 9 --nodes 1,2"), "group 9 is on nodes 1, 2\n");
     cluster.append_all(9, b"one\n").success();
-    assert_eq!(text(&cluster, "tail --group 9 --reader billing --until-end"), "one\n");
+    assert_eq!(text(&cluster, "tail --group 9 --reader billing --advance unconfirmed --until-end"), "one\n");
     let only_first = cluster.write_false_file(|file| file.members.truncate(1));
     let mut tail = Running::start(&["tail", "--cluster", arg(&only_first), "--group", "9"]);
     tail.wait_stdout("one\n");
@@ -112,7 +112,7 @@ fn commands_and_readers_follow_a_group() {
     wait_on(&cluster, 9, &[3, 4]);
     cluster.append_all(9, b"two\n").success();
     tail.wait_stdout("one\ntwo\n");
-    assert_eq!(text(&cluster, "tail --group 9 --reader billing --until-end"), "two\n");
+    assert_eq!(text(&cluster, "tail --group 9 --reader billing --advance unconfirmed --until-end"), "two\n");
     assert!(run(&["export", "--cluster", arg(&only_first), "--group", "9", "--out", "-"]).stderr.contains("2 entries"));
     cluster.run("tail --group 9 --node 1").check_failure(&["it is on nodes 3, 4"]);
     for (change, nodes) in [
@@ -239,7 +239,7 @@ fn placed_groups_use_the_shards_that_a_cluster_gains() {
     (2..=6).for_each(|group| drop(text(&cluster, &format!("group create --group {group} --nodes 1,2"))));
     for group in 1..=6 {
         cluster.append_all(group, b"one\n").success();
-        text(&cluster, &format!("tail --group {group} --reader billing --until-end"));
+        text(&cluster, &format!("tail --group {group} --reader billing --advance unconfirmed --until-end"));
         text(&cluster, &format!("group place --group {group} --nodes 1,2"));
     }
     for (shards, nodes) in [(3, [2, 3]), (3, [1, 3]), (2, [1, 2])] {
@@ -254,7 +254,10 @@ fn placed_groups_use_the_shards_that_a_cluster_gains() {
             text(&cluster, &format!("group place --group {group} --nodes {},{}", nodes[0], nodes[1]));
             wait_on(&cluster, group, &nodes);
             cluster.check_tails_at(&nodes, group, b"one\n");
-            assert_eq!(text(&cluster, &format!("tail --group {group} --reader billing --until-end")), "");
+            assert_eq!(
+                text(&cluster, &format!("tail --group {group} --reader billing --advance unconfirmed --until-end")),
+                ""
+            );
         }
         for node in nodes {
             let mut counts = vec![0; shards];

@@ -44,7 +44,9 @@ fn readers(cluster: &TestCluster) -> Vec<Vec<String>> {
 #[test]
 fn a_reader_that_comes_back_has_every_line() {
     let mut cluster = TestCluster::start(3, 1, 1);
-    let tail = |cluster: &TestCluster, more| args(cluster, "tail", &format!("--group 1 --reader billing {more}"));
+    let tail = |cluster: &TestCluster, more| {
+        args(cluster, "tail", &format!("--group 1 --reader billing --advance unconfirmed {more}"))
+    };
     cluster.append_all(1, &lines(1..=2000)).success();
     let reader = Running::start(&tail(&cluster, "--node 2"));
     wait_for("its place on all nodes", || {
@@ -75,14 +77,15 @@ fn a_reader_that_comes_back_has_every_line() {
     (1..=3).for_each(|node| cluster.serve(node));
     cluster.append_all(1, &lines(4101..=4200)).success();
     check_lines(&run(&tail(&cluster, "--node 3 --until-end")).success(), 4101..=4200);
-    assert_eq!(run(&tail(&cluster, "--node 1 --until-end --from 7")).success(), b"", "a place counts more than --from");
+    check(&tail(&cluster, "--node 1 --until-end --from 7"), &["is at index 4201", "leave out --from"]);
     // A node that was away has an earlier position, which does not count.
     cluster.kill(3);
     cluster.append_all(1, &lines(4201..=4300)).success();
     check_lines(&run(&tail(&cluster, "--node 1 --until-end")).success(), 4201..=4300);
     cluster.serve(3);
     assert_eq!(run(&tail(&cluster, "--node 3 --until-end")).success(), b"");
-    let other = args(&cluster, "tail", "--group 1 --reader other --node 1 --until-end --from 4300");
+    let other =
+        args(&cluster, "tail", "--group 1 --reader other --advance unconfirmed --node 1 --until-end --from 4300");
     check_lines(&run(&other).success(), 4300..=4300);
 }
 
@@ -104,7 +107,7 @@ fn what_a_reader_has_not_read_stays_until_it_is_dropped() {
         words[15].parse::<u64>().unwrap()
     };
     cluster.append_all(1, &lines(1..=10)).success();
-    let tail = args(&cluster, "tail", "--node 1 --group 1 --reader slow --until-end");
+    let tail = args(&cluster, "tail", "--node 1 --group 1 --reader slow --advance unconfirmed --until-end");
     check_lines(&run(&tail).success(), 1..=10);
     cluster.append_all(1, &lines(11..=20)).success();
     for _ in 0..2 {
@@ -116,7 +119,7 @@ fn what_a_reader_has_not_read_stays_until_it_is_dropped() {
     }
     assert!(first_index(&cluster) <= 11, "it is kept");
     assert_eq!(readers(&cluster), [["1", "1", "11", "410", "slow"]]);
-    let mut rest = Running::start(&args(&cluster, "tail", "--node 1 --group 1 --reader slow"));
+    let mut rest = Running::start(&args(&cluster, "tail", "--node 1 --group 1 --reader slow --advance unconfirmed"));
     rest.wait_stdout("line 20\n");
     rest.signal(Signal::KILL);
     assert!(rest.finish().stdout.starts_with(&lines(11..=20)));
@@ -128,10 +131,10 @@ fn what_a_reader_has_not_read_stays_until_it_is_dropped() {
     cluster.append_all(1, &much).success();
     wait_for("the end of what nobody needs", || (first_index(&cluster) > 20).then_some(()));
     // A new reader begins with the first entry that is left.
-    let begins = Running::start(&args(&cluster, "tail", "--node 1 --group 1 --reader new"));
+    let begins = Running::start(&args(&cluster, "tail", "--node 1 --group 1 --reader new --advance unconfirmed"));
     wait_for("its place", || readers(&cluster).first().filter(|line| line[2].parse::<u64>().unwrap() > 20).cloned());
     drop(begins);
-    let early = args(&cluster, "tail", "--node 1 --group 1 --reader early --from 5");
+    let early = args(&cluster, "tail", "--node 1 --group 1 --reader early --advance unconfirmed --from 5");
     check(&early, &["was trimmed", "--from "]);
 }
 
@@ -139,7 +142,7 @@ fn what_a_reader_has_not_read_stays_until_it_is_dropped() {
 fn a_node_that_is_away_when_a_reader_is_dropped_is_named() {
     let mut cluster = TestCluster::start(3, 1, 1);
     cluster.append_all(1, &lines(1..=3)).success();
-    run(&args(&cluster, "tail", "--node 1 --group 1 --reader gone --until-end")).success();
+    run(&args(&cluster, "tail", "--node 1 --group 1 --reader gone --advance unconfirmed --until-end")).success();
     assert_eq!(readers(&cluster).len(), 3);
     cluster.kill(3);
     let order = args(&cluster, "reader drop", "--group 1 gone");
@@ -150,11 +153,47 @@ fn a_node_that_is_away_when_a_reader_is_dropped_is_named() {
     cluster.stop(1);
     cluster.stop(2);
     cluster.serve(3);
-    assert_eq!(readers(&cluster), [["1", "3", "4", "0", "gone"]]);
-    assert!(String::from_utf8_lossy(&run(&order).stdout).contains("dropped on node 3"));
+    let listed = cluster.run("reader list");
+    listed.check_failure(&["may be incomplete", "node 1 at"]);
+    assert!(String::from_utf8_lossy(&listed.stdout).contains("gone"));
+    let tail = args(&cluster, "tail", "--node 3 --group 1 --reader gone --advance never");
+    let mut tail = Running::start(&tail);
+    tail.wait_stderr("to agree on reader");
+    // A new reader of that name does not skip to node 3's cursor, although node 3 may still list it.
     cluster.serve(1);
     cluster.serve(2);
-    assert!(readers(&cluster).is_empty());
+    tail.wait_stdout("line 1\n");
+}
+
+#[test]
+fn a_cursor_passes_only_the_entries_that_are_safe() {
+    let cluster = TestCluster::start(1, 1, 1);
+    let tail = |more: &str| args(&cluster, "tail", &format!("--group 1 --reader billing --until-end {more}"));
+    let confirm = |script: &str| run(&[tail("-- sh -c"), vec![script.to_owned()]].concat());
+    cluster.append_all(1, &lines(1..=10)).success();
+    let refused = run(&tail(""));
+    assert!(refused.status.code() == Some(2) && refused.stderr.contains("`-- COMMAND`"), "{refused:?}");
+    assert!(refused.stdout.is_empty() && readers(&cluster).is_empty());
+
+    check_lines(&run(&tail("--advance never")).success(), 1..=10);
+    confirm("cat; exit 3").check_failure(&["has failed", "entries 1 to 10 again"]);
+    confirm("read line").check_failure(&["has not read all"]);
+    check_lines(&confirm("test $FIRST_INDEX = 1 && cat").success(), 1..=10);
+
+    cluster.append_all(1, &lines(11..=20)).success();
+    let path = cluster.cluster_file().with_file_name("copy");
+    let to_file = || {
+        let file = std::fs::File::options().create(true).append(true).open(&path).unwrap();
+        Running::start_with(&tail(""), |command| _ = command.stdout(file)).finish().success();
+    };
+    to_file();
+    to_file();
+    check_lines(&std::fs::read(&path).unwrap(), 11..=20);
+
+    // A large entry is a batch of its own.
+    cluster.append_all(1, &[&lines(21..=21)[..], &vec![b'x'; 2 << 20]].concat()).success();
+    confirm("cat; kill $PPID; sleep 0.2").check_failure(&["a signal came before the end"]);
+    assert_eq!(readers(&cluster)[0][2], "22");
 }
 
 #[test]
@@ -163,7 +202,7 @@ fn a_group_has_no_readers_of_an_earlier_one_with_its_number() {
     let group = |action| text(run(&args(&cluster, action, "--group 7")));
     group("group create");
     cluster.append_all(7, &lines(1..=3)).success();
-    let tail = args(&cluster, "tail", "--node 1 --group 7 --reader billing --until-end");
+    let tail = args(&cluster, "tail", "--node 1 --group 7 --reader billing --advance unconfirmed --until-end");
     check_lines(&run(&tail).success(), 1..=3);
     group("group drop");
     group("group create");
@@ -186,7 +225,7 @@ fn a_tail_ends_with_its_group_and_leaves_no_cursor_in_the_next() {
     let group = |action| text(run(&args(&cluster, action, "--group 7")));
     group("group create");
     cluster.append_all(7, &lines(1..=3)).success();
-    let mut tail = Running::start(&args(&cluster, "tail", "--node 1 --group 7 --reader billing"));
+    let mut tail = Running::start(&args(&cluster, "tail", "--node 1 --group 7 --reader billing --advance unconfirmed"));
     tail.wait_stdout("line 3\n");
     tail.signal(Signal::STOP);
     group("group drop");
@@ -195,7 +234,11 @@ fn a_tail_ends_with_its_group_and_leaves_no_cursor_in_the_next() {
     tail.signal(Signal::CONT);
     tail.wait_stderr("it was dropped, and a new group has its id");
     check_lines(&tail.finish().stdout, 1..=3);
-    check_lines(&run(&args(&cluster, "tail", "--node 1 --group 7 --reader billing --until-end")).success(), 11..=15);
+    check_lines(
+        &run(&args(&cluster, "tail", "--node 1 --group 7 --reader billing --advance unconfirmed --until-end"))
+            .success(),
+        11..=15,
+    );
 }
 
 #[test]
@@ -259,7 +302,7 @@ fn a_pager_that_stands_still_gets_all_and_what_it_leaves_comes_again() {
     let mut cluster = TestCluster::start(1, 1, 1);
     let all = lines(1..=200_000);
     cluster.append_all(1, &all).success();
-    let tail = args(&cluster, "tail", "--node 1 --group 1 --reader pager");
+    let tail = args(&cluster, "tail", "--node 1 --group 1 --reader pager --advance unconfirmed");
     let start = || {
         let (pager, writer) = std::io::pipe().unwrap();
         let tail = Running::start_with(&tail, |command| {
@@ -380,7 +423,7 @@ fn every_node_knows_how_long_a_group_keeps_its_log() {
 fn a_reader_keeps_its_place_while_all_nodes_are_replaced() {
     let mut cluster = TestCluster::start(3, 1, 1);
     cluster.append_all(1, &lines(1..=10)).success();
-    check_lines(&cluster.tail(1, 1, &["--reader", "billing"]), 1..=10);
+    check_lines(&cluster.tail(1, 1, &["--reader", "billing", "--advance", "unconfirmed"]), 1..=10);
     cluster.append_all(1, &lines(11..=20)).success();
     for node in 1..=3 {
         cluster.stop(node);
@@ -392,7 +435,7 @@ fn a_reader_keeps_its_place_while_all_nodes_are_replaced() {
     // The cursor is on their disks too.
     (1..=3).for_each(|node| cluster.stop(node));
     (1..=3).for_each(|node| cluster.serve(node));
-    check_lines(&cluster.tail(2, 1, &["--reader", "billing"]), 11..=20);
+    check_lines(&cluster.tail(2, 1, &["--reader", "billing", "--advance", "unconfirmed"]), 11..=20);
 }
 
 #[test]
@@ -400,23 +443,37 @@ fn a_new_reader_does_not_skip_to_the_cursor_of_a_node_that_missed_the_drop() {
     let mut cluster = TestCluster::start(3, 1, 1);
     cluster.append_all(1, &lines(1..=10)).success();
     cluster.check_tails(1, &lines(1..=10));
-    check_lines(&cluster.tail(1, 1, &["--reader", "billing"]), 1..=10);
+    check_lines(&cluster.tail(1, 1, &["--reader", "billing", "--advance", "unconfirmed"]), 1..=10);
     cluster.stop(3);
     cluster.run("reader drop --group 1 billing").check_failure(&["node 3"]);
     for node in [1, 2] {
         cluster.client().set_cursor(node, 1, "billing", 3, PATIENCE).unwrap();
     }
     cluster.serve(3);
-    check_lines(&cluster.tail(3, 1, &["--reader", "billing"]), 3..=10);
+    check_lines(&cluster.tail(3, 1, &["--reader", "billing", "--advance", "unconfirmed"]), 3..=10);
 }
 
 #[test]
-fn a_reader_warns_when_only_a_minority_knows_its_cursor() {
+fn a_leader_without_a_quorum_earns_no_success() {
     let mut cluster = TestCluster::start(3, 1, 1);
     cluster.append_all(1, &lines(1..=10)).success();
-    check_lines(&cluster.tail(1, 1, &["--reader", "billing"]), 1..=10);
-    cluster.kill(2);
-    cluster.kill(3);
-    let mut tail = Running::start(&args(&cluster, "tail", "--node 1 --group 1 --reader billing"));
-    tail.wait_stderr("most nodes do not respond, so reader \"billing\" continues at index 11");
+    cluster.run("group create --group 7").success();
+    cluster.wait_whole();
+    let (leader, _) = cluster.leader(1);
+    // The others might as well have elected a successor. The leader steps down only after a moment.
+    cluster.nodes().into_iter().filter(|node| *node != leader).for_each(|node| cluster.kill(node));
+    let commands = [
+        ("tail", "--group 1 --until-end --patience 1"),
+        ("read", "--group 1 --timeout-ms 1000"),
+        ("group list", "--timeout 1"),
+        ("member show", "--group 1 --timeout 1"),
+        ("transfer", &format!("--group 1 --to {leader}")),
+        ("status", ""),
+    ];
+    for running in commands.map(|(command, more)| Running::start(&args(&cluster, command, more))) {
+        let finished = running.finish();
+        assert_eq!(finished.status.code(), Some(1), "{finished:?}");
+    }
+    check_lines(&cluster.run(&format!("read --group 1 --node {leader} --consistency stale")).success(), 1..=10);
+    assert!(text(cluster.run(&format!("group list --node {leader}"))).starts_with("group 7"));
 }

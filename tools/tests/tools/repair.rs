@@ -141,7 +141,7 @@ fn survivor_with_damage(damage: fn(&mut [u8], usize)) -> TestCluster {
     for number in 1..=9 {
         cluster.append_all(1, format!("line number {number}\n").as_bytes()).success();
         if number == 2 {
-            cluster.tail(1, 1, &["--reader", "billing"]);
+            cluster.tail(1, 1, &["--reader", "billing", "--advance", "unconfirmed"]);
         }
         // Each start writes a summary, from which a log can go on after a lost page.
         if number == 6 {
@@ -193,7 +193,7 @@ fn a_repair_keeps_the_entries_on_both_sides_of_damage_and_the_readers() {
         let cluster = survivor_with_damage(damage);
         let (report, _node, file) = repair_node_2(&cluster, &[]);
         assert!(report.contains("indexes 4 to"), "{report}");
-        let reader = tail_of_node_2(&file, &["--reader", "billing"]);
+        let reader = tail_of_node_2(&file, &["--reader", "billing", "--advance", "unconfirmed"]);
         assert!(!reader.status.success() && reader.stdout == b"line number 3\n", "{reader:?}");
         assert!(reader.stderr.contains("The next intact entry has index"), "{reader:?}");
         assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
@@ -241,7 +241,7 @@ fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
         let (_, remedy) = advice.split_once("`synod trim").unwrap();
         Some(format!("trim{}", remedy.split('`').next().unwrap()))
     });
-    for flags in ["", " --reader billing"] {
+    for flags in ["", " --reader billing --advance unconfirmed"] {
         let refusal = text(command(&format!("tail --node 1 --group 1 --until-end{flags}")));
         assert!(refusal.contains("are only on node 2") && !refusal.contains("trimmed"), "{refusal}");
     }

@@ -43,7 +43,7 @@ fn a_full_wal_names_first_the_reader_and_then_the_trim() {
         config.wal_mib_max = 48;
     });
     cluster.append_all(1, &megabytes(5)).success();
-    cluster.run("tail --group 2 --reader slow --until-end").success();
+    cluster.run("tail --group 2 --reader slow --advance unconfirmed --until-end").success();
     fill(&cluster, 2);
     assert!(advice(&cluster, "`synod reader drop`").contains("\"slow\""));
     cluster.run("reader drop --group 2 slow").success();

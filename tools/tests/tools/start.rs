@@ -199,7 +199,7 @@ fn commands_end_on_sigterm_as_process_1() {
     let cluster = TestCluster::start(1, 1, 1);
     cluster.append_all(1, b"line\n").success();
     let file = cluster.cluster_file();
-    for (flags, status) in [(&[][..], 143), (&["--reader", "billing"], 0)] {
+    for (flags, status) in [(&[][..], 143), (&["--reader", "billing", "--advance", "unconfirmed"], 0)] {
         let words =
             [&["--pid", "--kill-child", SYNOD, "tail", "--group", "1", "--cluster", arg(&file)], flags].concat();
         let mut outer = Running::start_as("unshare".as_ref(), &words);

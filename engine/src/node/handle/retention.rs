@@ -146,7 +146,12 @@ impl Handle {
                 }
             }
             let cursors = held.iter().map(|(uid, update)| (update.group, *uid, &*update.name, update.index));
-            let persisted = self.pins.persist_cursors(cursors).map_err(|error| {
+            let mut persisted = self.pins.persist_cursors(cursors);
+            // After a crash, the shared cursor would bring a dropped reader back, and a new one would skip to it.
+            if held.iter().any(|(_, update)| update.index.is_none()) {
+                persisted = persisted.and_then(|()| self.pins.persist_shared());
+            }
+            let persisted = persisted.map_err(|error| {
                 Error::new(ErrorKind::Io, format!("cannot persist the cursor: {error}")).with_effect(true)
             });
             for (_, update) in held {

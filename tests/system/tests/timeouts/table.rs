@@ -165,6 +165,7 @@ pub(super) const CLIENT: &[Case<Client>] = cases! { client:
     client.set_retention(1, Retention::UntilTrimmed).is_err(),
     client.set_retention_of(GROUP_9, Retention::UntilTrimmed).is_err(),
     client.claim_cluster(None).is_err(),
+    client.confirmed_leader(1).is_err(),
     client.membership(1).is_err(),
     client.change_membership(1, 0, MembershipChange::Remove(3)).is_err(),
     { client.set_timeout(PATIENCE); client.transfer_leadership(1, 2, TIMEOUT).is_err() },

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::select_ok;
 use futures_util::{FutureExt, StreamExt, stream};
+use object_store::PutPayload;
 use synod::backup::{Claim, GroupState, Source};
 use synod::client::log_requests::LogInfo;
 use synod::client::{AsyncClient, Connector};
@@ -60,6 +61,8 @@ pub(super) struct Archiver {
     lag: Lag,
     /// The last survey.
     logs: Logs,
+    /// The manifest for which this run has last written a marker.
+    marked: u64,
 }
 
 impl Archiver {
@@ -105,13 +108,17 @@ impl Archiver {
             tailer: Tailer::default(),
             lag: Lag::default(),
             logs: Logs::new(),
+            marked: 0,
         })
     }
 
-    /// The archive counts as caught up if it has all commits before `goal`.
-    pub(super) async fn round(&mut self, begun: Instant, goal: Instant) -> Round {
+    /// The archive counts as caught up if it has all commits before `goal`. `may_be_last`: the run ends then.
+    pub(super) async fn round(&mut self, begun: Instant, goal: Instant, may_be_last: bool) -> Round {
         let mut round = Round::default();
-        let failure = self.try_round(&mut round).await.err();
+        let mut failure = self.try_round(&mut round).await.err();
+        if failure.is_none() && (may_be_last || round.entries == 0) {
+            failure = self.mark_end().await.err();
+        }
         let failure =
             failure.or(round.failure).or_else(|| self.backlog.failure()).or_else(|| self.checkpoints.failure());
         Round {
@@ -121,6 +128,17 @@ impl Archiver {
             failure,
             ..round
         }
+    }
+
+    /// Writes a marker for the newest manifest, so that its loss shows. While entries arrive, the names of their data
+    /// objects do that.
+    async fn mark_end(&mut self) -> Result<()> {
+        let sequence = self.state.position.sequence;
+        if self.marked < sequence {
+            self.history.bucket.put(Name::Marker(sequence), PutPayload::new()).await?;
+            self.marked = sequence;
+        }
+        Ok(())
     }
 
     /// Waits until the next round is due.

@@ -50,7 +50,10 @@ fn logs_readers_and_exports_are_all_there() {
     check_logs(&start("4b983c3", this_release()));
     let cluster = start("3b0b169", this_release());
     check_logs(&cluster);
-    assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
+    assert_eq!(
+        cluster.run("tail --group 9 --reader billing --advance unconfirmed --until-end").success(),
+        lines(501..=1000, 0)
+    );
     let export = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/group-9-3b0b169.export");
     cluster.run("group create --group 11 --copies 3 --keep until_trimmed").success();
     cluster.run(&format!("import --group 11 {}", arg(&export))).success();
@@ -84,7 +87,10 @@ fn shared_cursors_and_requests_that_share_slots_are_all_there() {
     assert!(cluster.tail(1, 3, &[]).ends_with(b"once 299"));
     check_logs(&cluster);
     check_none_set_aside(&cluster);
-    assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
+    assert_eq!(
+        cluster.run("tail --group 9 --reader billing --advance unconfirmed --until-end").success(),
+        lines(501..=1000, 0)
+    );
     check_writers_and_archive(&cluster);
 }
 
@@ -129,7 +135,10 @@ fn nodes_of_the_last_release_are_upgraded_one_by_one_and_rolled_back_again() {
     }
     check_none_set_aside(&cluster);
     cluster.check_tails_at(&[2, 3, 4], 20, b"new\n");
-    assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
+    assert_eq!(
+        cluster.run("tail --group 9 --reader billing --advance unconfirmed --until-end").success(),
+        lines(501..=1000, 0)
+    );
     check_writers_and_archive(&cluster);
 }
 
