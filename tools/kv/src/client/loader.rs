@@ -9,6 +9,9 @@ use crate::store::value::Type;
 /// This key exists while a load is in progress. Its value is the number of loaded chunks, and their source.
 pub(super) const MARKER: &[u8] = b"synod:loading";
 
+/// A larger element of a collection may not fit into a transaction, so its deadline follows it.
+const ATOMIC_BYTES_MAX: usize = ARG_BYTES_MAX / 2;
+
 pub(super) struct Loader {
     link: Link,
     source: String,
@@ -53,17 +56,13 @@ impl Loader {
     pub(super) fn load(&mut self, pieces: &[Piece<'_>]) -> Result<(), Error> {
         let mut commands = redis::pipe();
         let mut lengths = Vec::new();
-        for Piece { key, kind, deadline_ms, offset, args, .. } in pieces {
+        for piece @ Piece { key, kind, deadline_ms, offset, args, .. } in pieces {
             if *offset == 0 && *kind != Type::Text {
                 commands.cmd("del").arg(key);
             }
+            let reply_at = append_write(&mut commands, piece);
             if *kind == Type::List {
-                lengths.push((commands.len(), offset + args.len() as u64, deadline_ms.map(|_| key)));
-            }
-            commands.cmd(["set", "hset", "rpush", "sadd", "zadd"][*kind as usize]).arg(key).arg(&args[..]);
-            // With every piece: the load may be interrupted, and a piece recreates a key that has expired meanwhile.
-            if let Some(deadline_ms) = deadline_ms {
-                commands.cmd("pexpireat").arg(key).arg(deadline_ms);
+                lengths.push((reply_at, offset + args.len() as u64, deadline_ms.map(|_| key)));
             }
         }
         let replies = self.link.query_all(commands).map_err(|error| match error {
@@ -72,9 +71,10 @@ impl Loader {
             }
             other => other,
         })?;
+        let reply_to_write = |at: usize| replies[at].as_sequence().map_or(Some(&replies[at]), <[_]>::first);
         // Only `RPUSH` is not idempotent, and one from an interrupted run may have been in flight: check the lengths.
         for (_, _, expiring) in
-            lengths.into_iter().filter(|(at, len, _)| replies[*at] != redis::Value::Int(*len as i64))
+            lengths.into_iter().filter(|(at, len, _)| reply_to_write(*at) != Some(&redis::Value::Int(*len as i64)))
         {
             if expiring.map_or(Ok(true), |key| self.link.query(redis::cmd("exists").arg(key)))? {
                 return Err(self.link.error("a list was modified concurrently; run this again to continue"));
@@ -94,5 +94,45 @@ impl Loader {
 
     pub(super) fn finish(mut self) -> Result<(), Error> {
         self.link.query(redis::cmd("del").arg(MARKER))
+    }
+}
+
+/// Writes a piece and its deadline atomically, so that no reader sees a key that has expired. Every piece has the
+/// deadline: the load may be interrupted, and a piece recreates a key that has expired meanwhile.
+///
+/// Returns the position of the reply that is, or begins with, the write's.
+fn append_write(commands: &mut redis::Pipeline, Piece { key, kind, deadline_ms, args, .. }: &Piece<'_>) -> usize {
+    let start = commands.len();
+    let bytes = 2 * key.len() + args.iter().map(|arg| arg.len()).sum::<usize>();
+    let mut write = redis::cmd(["set", "hset", "rpush", "sadd", "zadd"][*kind as usize]);
+    write.arg(key).arg(&args[..]);
+    match deadline_ms {
+        None => commands.add_command(write),
+        Some(deadline_ms) if *kind == Type::Text => commands.add_command(write).arg("pxat").arg(deadline_ms),
+        Some(deadline_ms) if bytes <= ATOMIC_BYTES_MAX => {
+            commands.cmd("multi").add_command(write).cmd("pexpireat").arg(key).arg(deadline_ms).cmd("exec");
+            return commands.len() - 1;
+        }
+        Some(deadline_ms) => commands.add_command(write).cmd("pexpireat").arg(key).arg(deadline_ms),
+    };
+    start
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_piece_and_its_deadline_are_one_write() {
+        for (kind, expected) in [(Type::Text, "set k v pxat 5"), (Type::List, "multi rpush k v pexpireat k 5 exec")] {
+            let args = [&b"v"[..]][..].into();
+            let mut commands = redis::pipe();
+            append_write(
+                &mut commands,
+                &Piece { key: b"k", kind, deadline_ms: Some(5), offset: 0, is_last: true, args },
+            );
+            let packed = String::from_utf8(commands.get_packed_pipeline()).unwrap();
+            assert_eq!(Vec::from_iter(packed.lines().filter(|line| !line.starts_with(['*', '$']))).join(" "), expected);
+        }
     }
 }
