@@ -117,7 +117,7 @@ pub fn submission_specimens() -> Vec<Vec<u8>> {
         ),
         SubmitRequest::Log { group: 9, call: APPEND, entries: entries.clone() },
         SubmitRequest::Fragment { total: 9, offset: 2, bytes: b"part".into() },
-        SubmitRequest::Submit { group: 9, uid: None, id, deadline_ns: 4, entries },
+        SubmitRequest::Submit { group: 9, uid: None, id, since: Some(1), deadline_ns: 4, entries },
         SubmitRequest::Terms { group: 9 },
     ];
     let responses = [

@@ -2,6 +2,7 @@
 //!
 //! The kind is in the top bits of `client`, so that an id stays two plain numbers, which users store and send.
 
+use std::num::NonZeroU64;
 use std::sync::Once;
 use std::time::Duration;
 
@@ -42,10 +43,10 @@ pub(crate) enum IdKind {
     Dated { masked_index: u64 },
     /// The group has forgotten nothing at all.
     Undated,
-    /// The caller retries for at most this long.
-    Key { seconds: u32 },
-    /// An async client has made the id, and retries for half of its lifetime.
-    ClientsOwn,
+    /// The caller retries for at most this long. An async client sends a date with its own retries.
+    Key { seconds: u32, sent_date: Option<NonZeroU64> },
+    /// An async client has made the id, and sends a date with each attempt.
+    ClientsOwn { sent_date: Option<NonZeroU64> },
     /// The id is from a client of release 0.1.3, which knows no error for its age.
     Unmarked,
 }
@@ -57,8 +58,25 @@ impl IdKind {
         match self {
             Self::Dated { masked_index } => Some(masked_index ^ index_mask(uid)),
             Self::Undated => Some(1),
-            Self::Key { .. } | Self::ClientsOwn | Self::Unmarked => None,
+            Self::Key { sent_date, .. } | Self::ClientsOwn { sent_date } => sent_date.map(NonZeroU64::get),
+            Self::Unmarked => None,
         }
+    }
+
+    /// Whether the id itself says how old it is.
+    pub(crate) fn has_own_date(self) -> bool {
+        matches!(self, Self::Dated { .. } | Self::Undated)
+    }
+
+    /// Takes the date that a client has sent along with an id that has none.
+    pub(crate) fn set_sent_date(&mut self, since: Option<u64>) {
+        if let Self::Key { sent_date, .. } | Self::ClientsOwn { sent_date } = self {
+            *sent_date = since.and_then(NonZeroU64::new);
+        }
+    }
+
+    pub(crate) fn is_clients_own(self) -> bool {
+        matches!(self, Self::ClientsOwn { .. })
     }
 
     pub(crate) fn is_dated(self) -> bool {
@@ -69,7 +87,7 @@ impl IdKind {
     /// half of the ids' lifetime, so the last one must begin within the other half.
     pub(crate) fn check_lifetime(self, retry_ns: u64) -> Result<(), SubmitError> {
         match self {
-            Self::Key { seconds } if u64::from(seconds) * 1_000_000_000 > retry_ns => {
+            Self::Key { seconds, .. } if u64::from(seconds) * 1_000_000_000 > retry_ns => {
                 Err(SubmitError::IdLifetimeTooShort { seconds })
             }
             _ => Ok(()),
@@ -113,9 +131,9 @@ impl RequestId {
 
     pub(crate) fn kind(self) -> IdKind {
         match (self.client >> 64) as u64 {
-            OWN_CLIENT_PREFIX => IdKind::ClientsOwn,
+            OWN_CLIENT_PREFIX => IdKind::ClientsOwn { sent_date: None },
             UNDATED_PREFIX => IdKind::Undated,
-            prefix if prefix >> 32 == KEY_TAG => IdKind::Key { seconds: prefix as u32 },
+            prefix if prefix >> 32 == KEY_TAG => IdKind::Key { seconds: prefix as u32, sent_date: None },
             _ if self.client >> (2 * INDEX_BITS) == DATED_TAG => {
                 IdKind::Dated { masked_index: (self.client >> INDEX_BITS) as u64 & INDEX_MAX }
             }
@@ -125,7 +143,7 @@ impl RequestId {
 
     /// Whether an async client has generated this id for a batch of plain submissions.
     pub(crate) fn is_clients_own(self) -> bool {
-        self.kind() == IdKind::ClientsOwn
+        self.kind().is_clients_own()
     }
 
     /// The hash of `client` in the log. Client ids that differ only in their low bits, such as counters, never collide.
@@ -162,7 +180,8 @@ mod tests {
             let id = RequestId { client, sequence: 3 };
             let key = id.remembered_for(Duration::from_millis(1500));
             let forms = [id, id.marked(), key.marked(), key.remembered_for(Duration::MAX)];
-            let kinds = [IdKind::Unmarked, IdKind::Undated, IdKind::Key { seconds: 2 }, IdKind::Key { seconds: !0 }];
+            let key_for = |seconds| IdKind::Key { seconds, sent_date: None };
+            let kinds = [IdKind::Unmarked, IdKind::Undated, key_for(2), key_for(!0)];
             assert_eq!(forms.map(RequestId::kind), kinds);
             assert!(forms.iter().all(|form| (form.client_hash(), form.sequence) == (id.client_hash(), 3)));
         }

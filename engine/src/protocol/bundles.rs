@@ -41,7 +41,7 @@ impl Bundle {
     pub(crate) fn submission(&self, position: usize) -> SubmitRequest {
         let Self { group, uid, deadline_ns, .. } = *self;
         let entries = self.entries.slice(position..position + 1);
-        SubmitRequest::Submit { group, uid, id: self.ids[position], deadline_ns, entries }
+        SubmitRequest::Submit { group, uid, id: self.ids[position], since: None, deadline_ns, entries }
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {

@@ -19,6 +19,7 @@ const UID: u64 = 114;
 const LOG_CALL: u64 = 115;
 const FRAGMENT: u64 = 116;
 pub(super) const BUNDLE: u64 = 117;
+const SUBMIT_SINCE: u64 = 124;
 
 /// The group of a [`SubmitRequest::Terms`]. Nodes of release 0.1.3 send [`TERMS_END`] only for this and the next one.
 pub(crate) const TERMS_GROUP: GroupId = GroupId::MAX;
@@ -61,10 +62,15 @@ pub(crate) enum SubmitRequest {
     /// pause with the request in its socket, possibly after the group has forgotten the request id.
     ///
     /// With a uid, any other group with the id rejects the entries.
+    ///
+    /// `since` dates an id that has no date of its own; see [`ForwardedRequest::since`]. From protocol version 12.
+    ///
+    /// [`ForwardedRequest::since`]: crate::codec::wire::forwarding::ForwardedRequest::since
     Submit {
         group: GroupId,
         uid: Option<u128>,
         id: RequestId,
+        since: Option<u64>,
         deadline_ns: u64,
         entries: Entries,
     },
@@ -115,7 +121,7 @@ pub(crate) enum SubmitResponse {
     NeedsUpgrade(NodeId),
     IdReused,
     IdOutdated,
-    /// Only for ids that clients of release 0.1.3 do not make.
+    /// Only for requests that clients of release 0.1.3 do not make. If `since` has dated the id, this attempt has no effect.
     IdExpired,
     Log(LogOutcome),
     /// A chunk of a long response. Chunks of different responses are never interleaved.
@@ -147,8 +153,8 @@ impl SubmitRequest {
                 put(&mut out, &[FRAGMENT, 0, (*total).into(), *offset as u64]);
                 out.extend_from_slice(bytes);
             }
-            Self::Submit { group, uid, id, deadline_ns, entries } => {
-                put_submit(&mut out, *group, *uid, *id, *deadline_ns, entries);
+            Self::Submit { group, uid, id, since, deadline_ns, entries } => {
+                put_submit(&mut out, *group, *uid, *id, *since, *deadline_ns, entries);
             }
         }
         out
@@ -156,7 +162,7 @@ impl SubmitRequest {
 
     /// Whether the request that begins with these bytes is a [`SubmitRequest::Submit`].
     pub(crate) fn is_submit(start: &[u8]) -> bool {
-        matches!(Reader::new(start).u64(), Some(SUBMIT | SUBMIT_TO))
+        matches!(Reader::new(start).u64(), Some(SUBMIT | SUBMIT_TO | SUBMIT_SINCE))
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
@@ -189,15 +195,21 @@ impl SubmitRequest {
                 }
                 Some(Self::Fragment { total: total as u32, offset, bytes: bytes.to_vec() })
             }
-            (kind @ (SUBMIT | SUBMIT_TO), group) => {
-                let uid = if kind == SUBMIT_TO { Some(reader.u128()?) } else { None };
+            (kind @ (SUBMIT | SUBMIT_TO | SUBMIT_SINCE), group) => {
+                let (since, kind) =
+                    if kind == SUBMIT_SINCE { (Some(reader.u64()?), reader.u64()?) } else { (None, kind) };
+                let uid = match kind {
+                    SUBMIT => None,
+                    SUBMIT_TO => Some(reader.u128()?),
+                    _ => return None,
+                };
                 let id = RequestId { client: reader.u128()?, sequence: reader.u64()?.try_into().ok()? };
                 let deadline_ns = reader.u64()?;
                 let mut entries = Entries::new();
                 for entry in Batch::decode(reader.rest()).ok()?.iter() {
                     entries.push(entry).ok()?;
                 }
-                fits(&entries).then_some(Self::Submit { group, uid, id, deadline_ns, entries })
+                fits(&entries).then_some(Self::Submit { group, uid, id, since, deadline_ns, entries })
             }
             _ => None,
         }
@@ -210,11 +222,16 @@ pub(crate) fn put_submit(
     group: GroupId,
     uid: Option<u128>,
     id: RequestId,
+    since: Option<u64>,
     deadline_ns: u64,
     entries: &Entries,
 ) {
-    out.reserve(entries.body_bytes() + 64);
-    put(out, &[if uid.is_some() { SUBMIT_TO } else { SUBMIT }, group]);
+    out.reserve(entries.body_bytes() + 80);
+    let kind = if uid.is_some() { SUBMIT_TO } else { SUBMIT };
+    match since {
+        Some(since) => put(out, &[SUBMIT_SINCE, group, since, kind]),
+        None => put(out, &[kind, group]),
+    }
     if let Some(uid) = uid {
         put(out, &split_u128(uid));
     }
@@ -394,11 +411,12 @@ mod tests {
         numbers.iter().flat_map(|number| number.to_le_bytes()).chain(tail.iter().copied()).collect()
     }
 
-    fn submit(uid: Option<u128>, entries: Entries) -> SubmitRequest {
+    fn submit(uid: Option<u128>, since: Option<u64>, entries: Entries) -> SubmitRequest {
         SubmitRequest::Submit {
             group: 9,
             uid,
             id: RequestId { client: 2 << 64 | 1, sequence: 3 },
+            since,
             deadline_ns: 4,
             entries,
         }
@@ -429,16 +447,20 @@ mod tests {
             (SubmitRequest::Terms { group: 9 }, bytes(&[111, 9], b"")),
             (SubmitRequest::Uid { group: 9 }, bytes(&[114, 9], b"")),
             (
-                submit(Some(8 << 64 | 7), Entries::one(b"hi").unwrap()),
+                submit(Some(8 << 64 | 7), None, Entries::one(b"hi").unwrap()),
                 bytes(&[113, 9, 7, 8, 1, 2, 3, 4], b"\x01\0\0\0\x02\0\0\0hi"),
             ),
-            (submit(None, Entries::one(b"hi").unwrap()), bytes(&[112, 9, 1, 2, 3, 4], b"\x01\0\0\0\x02\0\0\0hi")),
+            (
+                submit(None, Some(6), Entries::one(b"hi").unwrap()),
+                bytes(&[124, 9, 6, 112, 1, 2, 3, 4], b"\x01\0\0\0\x02\0\0\0hi"),
+            ),
+            (submit(None, None, Entries::one(b"hi").unwrap()), bytes(&[112, 9, 1, 2, 3, 4], b"\x01\0\0\0\x02\0\0\0hi")),
         ] {
             assert_eq!(request.encode(), golden);
             assert_eq!(SubmitRequest::decode(&golden).unwrap().encode(), golden);
             assert!(Request::decode(&golden).is_err() && LogRequest::decode(&golden).is_none());
         }
-        assert!(SubmitRequest::decode(&submit(None, Entries::new()).encode()).is_none());
+        assert!(SubmitRequest::decode(&submit(None, None, Entries::new()).encode()).is_none());
         for (total, offset, is_valid) in [(5, 1, true), (5, 2, false), (4, 0, false), (u32::MAX, 0, false)] {
             let fragment = SubmitRequest::Fragment { total, offset, bytes: vec![0; 4] };
             assert_eq!(SubmitRequest::decode(&fragment.encode()).is_some(), is_valid, "{fragment:?}");

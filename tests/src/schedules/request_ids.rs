@@ -173,6 +173,22 @@ fn a_key_is_remembered_for_its_stated_time_and_then_forgotten() {
     check_request(&mut world, 1, (key(7, 2), 1), 2);
 }
 
+/// The witness would retry for longer than the leader remembers, as if its clock had stood still.
+fn a_node_does_not_repeat_a_key_that_the_group_has_forgotten() {
+    let setup = Setup { machines: Some(Kind::OnDisk), ..Setup::default() };
+    let configure = |config: &mut synod::Config| {
+        config.witnesses = vec![3];
+        config.request_id_seconds = if config.node == 3 { 60 } else { 2 };
+    };
+    let mut world = Shards::new(setup).configured(configure).led();
+    world.nodes[2].misses_forwarding = true;
+    let told = request(&mut world, 2, (key(7, 1), 1), b"x");
+    world.run(4000);
+    world.nodes[2].misses_forwarding = false;
+    assert_eq!(outcome(&mut world, &told).unwrap_err(), SubmitError::Unknown);
+    assert_eq!(world.info(0).next_index, 2);
+}
+
 fn a_groups_first_request_id_needs_only_a_quorum() {
     let mut world = cluster(Kind::OnDisk, false);
     (0..3).for_each(|at| world.kill(at));
@@ -336,6 +352,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_leader_that_has_skipped_the_expiry_refuses_a_late_retry shows StoredStatesHideExpiries,
     an_id_lives_while_it_is_young_or_in_use,
     a_key_is_remembered_for_its_stated_time_and_then_forgotten,
+    a_node_does_not_repeat_a_key_that_the_group_has_forgotten shows RetriesHaveNoDate,
     a_groups_first_request_id_needs_only_a_quorum,
     a_witness_gets_the_answer_to_a_request_from_the_leader,
     requests_share_slots,

@@ -151,6 +151,38 @@ async fn an_entry_whose_node_falls_silent_gets_its_first_answer_from_another() {
     relay.stand_still(false);
 }
 
+/// The leader forgets ids long before the other nodes' retry window ends, as if the client's clock had stood still.
+#[tokio::test]
+async fn a_forgotten_batch_is_not_applied_again_and_a_new_one_is_never_too_old() {
+    let mut cluster =
+        Cluster::prepare(3, |config| (config.preferred_leader, config.request_id_seconds) = (Some(1), 600));
+    cluster.configs[0].request_id_seconds = 2;
+    let mut relayed = cluster.configs[0].cluster();
+    let relays =
+        Vec::from_iter(
+            relayed.members.iter_mut().zip(free_addresses(3)).map(|(member, address)| {
+                Arc::new(Relay::start(address, std::mem::replace(&mut member.address, address)))
+            }),
+        );
+    (1..=3).for_each(|node| cluster.start_with(node, echoing(Some(Arc::clone(&relays[node as usize - 1])))));
+    synod_sim::wait_until("node 1 leads", || cluster.leader(1).node() == 1);
+    let (leader, idle) = (cluster.node(1), client_of(cluster.configs[0].cluster()));
+    assert_eq!(submit(&idle, 1, b"first").await, 1);
+
+    let client = client_of(relayed);
+    let mut stalled = Box::pin(client.submit(1, b"stall"));
+    assert!((&mut stalled).now_or_never().is_none());
+    idle.read_index(1, Consistency::AtLeast(2)).await.unwrap();
+    let later = leader.new_request_id(1, PATIENCE).wait().unwrap();
+    synod_sim::wait_until("the expiry", || {
+        leader.submit_once(1, later, b"later", PATIENCE).wait() == Err(synod::SubmitError::IdExpired)
+    });
+    relays[1..].iter().for_each(|relay| relay.stand_still(false));
+    let error = stalled.await.unwrap_err();
+    assert_eq!(submit(&idle, 1, b"next").await, 4);
+    assert!(error.kind() == ErrorKind::OutcomeUnknown && error.to_string().contains("forgotten"), "{error}");
+}
+
 #[tokio::test]
 async fn a_request_that_arrives_after_its_deadline_has_no_effect() {
     let (_cluster, relay, client) = start_relayed(1);

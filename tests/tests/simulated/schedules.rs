@@ -241,6 +241,7 @@ tests! {
     a_leader_that_has_skipped_the_expiry_refuses_a_late_retry,
     an_id_lives_while_it_is_young_or_in_use,
     a_key_is_remembered_for_its_stated_time_and_then_forgotten,
+    a_node_does_not_repeat_a_key_that_the_group_has_forgotten,
     a_groups_first_request_id_needs_only_a_quorum,
     a_witness_gets_the_answer_to_a_request_from_the_leader,
     an_attempt_in_flight_keeps_others_with_its_id_out,

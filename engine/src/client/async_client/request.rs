@@ -6,7 +6,9 @@
 //!
 //! Invariants:
 //! - Every retry starts within the node's retry window ([`Terms`]), counted from the first attempt that may have taken
-//!   effect, so the group still remembers the id.
+//!   effect, so the group should still remember the id.
+//! - Safety does not rest on that clock: a request in doubt keeps its *date*, the log's end before that attempt. The
+//!   leader refuses it if the group has forgotten anything since.
 //! - An error claims "no effect" only if every attempt was rejected or never sent.
 //! - While an attempt may take effect, the request keeps its id, its calls and its uid. So no entry takes effect twice,
 //!   or reaches a later group with the same group id.
@@ -40,6 +42,8 @@ pub(super) struct Request {
     sender: Option<Sender>,
     /// The send time of the first attempt that may have taken effect.
     in_doubt_since_ns: Option<u64>,
+    /// The log's end as known at that time.
+    since: u64,
     /// The dynamic group that the attempts are for.
     uid: Option<Uid>,
     /// Set once a node reports the entries as committed, with their position if known.
@@ -78,10 +82,16 @@ pub(super) struct Executed {
     pub(super) answers: Vec<Answer>,
 }
 
+impl Executed {
+    pub(super) fn next_index(&self) -> u64 {
+        self.committed.first_index + u64::from(self.committed.count)
+    }
+}
+
 impl Request {
     /// One call with its caller's id, or a bundle of them.
     pub(super) fn keyed(calls: Vec<Call>) -> Self {
-        Self { calls, sender: None, in_doubt_since_ns: None, uid: None, committed: None, obstacle: None }
+        Self { calls, sender: None, in_doubt_since_ns: None, since: 1, uid: None, committed: None, obstacle: None }
     }
 
     pub(super) fn batch(calls: Vec<Call>, sender: Sender) -> Self {
@@ -179,6 +189,9 @@ impl Request {
         {
             sender.id = next_own_id(sender.id);
         }
+        if !attempt.follows_doubt {
+            self.since = clearance.log_end;
+        }
         let uid = clearance.uid.map(|uid| self.uid.get_or_insert(uid).value);
         let node_deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
         if self.is_bundle() {
@@ -188,7 +201,10 @@ impl Request {
         } else {
             let id =
                 self.sender.map(|sender| sender.id).or(self.calls[0].id).expect("a call without a sender has an id");
-            bodies.push(1, |out| put_submit(out, group, uid, id, node_deadline_ns, &entries));
+            // A batch's first attempt has the date too: it may wait in a paused node until after its retry is forgotten.
+            let is_dated = self.sender.is_some() || attempt.follows_doubt;
+            let since = (is_dated && clearance.connection.version() >= DATED_IDS_VERSION).then_some(self.since);
+            bodies.push(1, |out| put_submit(out, group, uid, id, since, node_deadline_ns, &entries));
         }
         self.in_doubt_since_ns.get_or_insert(now_ns);
         Some(attempt)
@@ -221,6 +237,17 @@ impl Request {
         }
     }
 
+    /// Whether the only attempt of a batch was refused for its date. The batch is then no longer in doubt, and its next
+    /// attempt gets a new date.
+    pub(super) fn drop_refused_date(&mut self, attempt: Attempt, response: &Result<Response, Lost>) -> bool {
+        let is_expired = matches!(response, Ok(Response::Submit(SubmitResponse::IdExpired)));
+        let is_dropped = is_expired && self.sender.is_some() && !attempt.follows_doubt;
+        if is_dropped {
+            self.in_doubt_since_ns = None;
+        }
+        is_dropped
+    }
+
     pub(super) fn on_response(
         &mut self,
         group: GroupId,
@@ -251,6 +278,9 @@ impl Request {
             }
             Response::Submit(SubmitResponse::IdReused) => call_error(SubmitError::IdReused).into(),
             Response::Submit(SubmitResponse::IdOutdated) => call_error(SubmitError::IdOutdated).into(),
+            Response::Submit(SubmitResponse::IdExpired) if self.sender.is_some() => {
+                CallError::new(ErrorKind::Unavailable, "the group may have forgotten the first attempt").into()
+            }
             Response::Submit(SubmitResponse::IdExpired) => call_error(SubmitError::IdExpired).into(),
             Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. }) if self.may_rebind() => {
                 self.uid = None;

@@ -3,6 +3,7 @@
 //! A route is only a hint: every node forwards submissions, and every replica that stores entries serves reads.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -47,6 +48,8 @@ struct Route {
     nodes: Mutex<Option<(Vec<NodeId>, Instant)>>,
     /// Held during a lookup, so that concurrent calls share its result.
     lookup: tokio::sync::Mutex<()>,
+    /// See [`Router::log_end`]; 0 if unknown.
+    log_end: AtomicU64,
 }
 
 impl Route {
@@ -144,6 +147,15 @@ impl Router {
             // `NotFound` clears the route: only a new lookup can tell whether the group moved or is gone.
             nodes.retain(|other| *other != node && error.kind() != ErrorKind::NotFound);
         }
+    }
+
+    /// The group's next index, as last heard. It is only a hint: it may be old, or from an earlier group with the id.
+    pub(super) fn log_end(&self, group: GroupId) -> Option<u64> {
+        Some(self.route(group).log_end.load(Ordering::Relaxed)).filter(|index| *index > 0)
+    }
+
+    pub(super) fn set_log_end(&self, group: GroupId, next_index: Option<u64>) {
+        self.route(group).log_end.store(next_index.unwrap_or(0), Ordering::Relaxed);
     }
 
     /// Whether the group can be dropped, and its id reused.
@@ -284,10 +296,16 @@ impl Router {
     /// Queries one node about a group, and discovers the addresses of the nodes that it mentions.
     async fn view(&self, node: NodeId, group: GroupId, is_patient: bool) -> Result<View, CallError> {
         let connection = self.pool.connection(node, group, Purpose::Reads)?;
-        let leader = leader_known_to(&connection, group);
+        let leader = replica_at(&connection, group);
         let replica = if is_patient { leader.await? } else { connection.until(connection.silence(), leader).await?? };
         let view = match replica {
-            Some(leader) => View::Replica { leader },
+            Some(Replica { leader, next_index }) => {
+                // A replica without a leader may lag far behind.
+                if leader.is_some() {
+                    self.set_log_end(group, Some(next_index));
+                }
+                View::Replica { leader }
+            }
             None => view_without_replica(&connection, group).await?,
         };
         let named = match &view {
@@ -308,14 +326,20 @@ impl Router {
     }
 }
 
-/// The leader according to one node. The outer `None` means that the node has no replica of the group or catalog.
-async fn leader_known_to(connection: &Connection, group: GroupId) -> Result<Option<Option<NodeId>>, CallError> {
+/// What one replica knows.
+struct Replica {
+    leader: Option<NodeId>,
+    next_index: u64,
+}
+
+/// `None` if the node has no replica of the group or catalog.
+async fn replica_at(connection: &Connection, group: GroupId) -> Result<Option<Replica>, CallError> {
     match connection.query(Request::Info { group, behind: 0 }.encode(), 0, Duration::ZERO).await? {
         // A new leader has applied all earlier slots only once its epoch has begun.
         Response::V1(ReplyV1::Info { node, groups, .. }) => {
             let Some(info) = groups.first() else { return Ok(None) };
             let has_leader = info.leader > 0 && (info.leader != node || info.epoch > 0);
-            Ok(Some(has_leader.then_some(info.leader)))
+            Ok(Some(Replica { leader: has_leader.then_some(info.leader), next_index: info.next_index }))
         }
         response => Err(connection.unexpected(&response)),
     }
@@ -338,7 +362,7 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
         return Ok(View::Elsewhere([&placed.nodes[..], &placed.leaving].concat()));
     }
     let directory = catalog_group(group % layout.directories.clamp(1, SHARDS_MAX as u64));
-    Ok(View::Missing { catalog_leader: leader_known_to(connection, directory).await?.flatten() })
+    Ok(View::Missing { catalog_leader: replica_at(connection, directory).await?.and_then(|replica| replica.leader) })
 }
 
 /// The error when no node could locate the group. Each has failed, or does not know the group but may lag behind the

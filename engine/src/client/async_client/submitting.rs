@@ -30,6 +30,7 @@ use super::request::{Attempt, Request};
 use super::routing::{Attempted, Router};
 use super::waiter::{Bodies, Lost, Numbered, Respond};
 use crate::api::outcome::GroupId;
+use crate::client::flow::RETRY_NS;
 use crate::client::retry::{Failure, GRACE};
 use crate::clock::now_ns;
 use crate::protocol::message::Response;
@@ -304,8 +305,15 @@ impl Task {
         if let Ok(Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. })) = response {
             self.uid = None;
         }
+        if request.drop_refused_date(attempt, &response) {
+            self.router.set_log_end(self.group, None);
+            return self.pause(request, CallError::timed_out(self.group), Duration::from_nanos(RETRY_NS), now_ns);
+        }
         match request.on_response(self.group, attempt, response, connection, now_ns) {
             Ok(executed) => {
+                if request.sender().is_some() {
+                    self.router.set_log_end(self.group, Some(executed.next_index()));
+                }
                 self.batcher.on_committed(&request, &executed.answers, now_ns);
                 self.batcher.release(&request);
                 self.committed_calls += request.calls().len();

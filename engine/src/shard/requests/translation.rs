@@ -120,13 +120,14 @@ impl Shard {
                 reply: caller.reply(),
             }),
             ClientRequest::Log(request) => Ok(translate_log(request, caller, &self.cx)),
-            ClientRequest::Submit(SubmitRequest::Submit { uid, id, deadline_ns, entries, .. }) => {
+            ClientRequest::Submit(SubmitRequest::Submit { uid, id, since, deadline_ns, entries, .. }) => {
                 let permit = self.writes.large_budget().admit_submitted(&entries)?;
                 let response = if id.is_clients_own() { merged_response } else { submit_response };
                 let reply = SubmitReply::Batch(caller.callback_with(response));
                 Ok(ShardRequest::Submit(
                     Submission::new(entries, deadline_ns, reply)
                         .with_id(Some(id))
+                        .with_since(since)
                         .with_permit(permit)
                         .with_binding(uid.map(Binding::to).unwrap_or_default()),
                 ))

@@ -141,7 +141,7 @@ impl Shard {
         let uid = submitter.uid;
         match &mut submitter.machine {
             Machine::Session(session) => self.send_batches(group, uid, idx, route, session),
-            Machine::Requests(requests) => self.send_requests(group, uid, route, requests),
+            Machine::Requests(requests) => self.send_requests(group, uid, idx, route, requests),
         }
     }
 

@@ -94,11 +94,18 @@ impl Submission {
         Self { id, ..self }
     }
 
+    pub(crate) fn with_since(mut self, since: Option<u64>) -> Self {
+        if let Some(id) = &mut self.id {
+            id.kind.set_sent_date(since);
+        }
+        self
+    }
+
     /// The request for any group, and so without its `since`.
     pub(super) fn request(&self) -> Option<ForwardedRequest> {
         let SubmittedId { kind, key } = self.id?;
         let entries = self.entries.len() as u32;
-        Some(ForwardedRequest { key, entries, is_clients_own: kind == IdKind::ClientsOwn, since: None })
+        Some(ForwardedRequest { key, entries, is_clients_own: kind.is_clients_own(), since: None })
     }
 
     pub(crate) fn with_permit(self, permit: Option<LargePermit>) -> Self {

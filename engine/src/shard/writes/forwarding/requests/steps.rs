@@ -105,12 +105,15 @@ impl Shard {
         &mut self,
         group: GroupId,
         uid: u128,
+        idx: Option<GroupIdx>,
         route: Route,
         submitter: &mut RequestSubmitter,
     ) {
         let leader = route.peer.map(|leader| &self.peers[leader.peer]);
         let old_leader = leader.filter(|leader| leader.version < DATED_IDS_VERSION).map(|leader| leader.node);
-        let sending = Sending { route, uid, old_leader, timeout_ns: self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS) };
+        let next_index = idx.map(|idx| self.groups[idx].apply.next_index);
+        let sending =
+            Sending { route, uid, next_index, old_leader, timeout_ns: self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS) };
         while self.has_room_for_attempt(route)
             && let Some(attempt) = submitter.next_attempt(sending, self.writes.forwarding.number + 1, self.cx.now_ns)
         {
@@ -261,7 +264,12 @@ impl Shard {
         if writes.forwarding.deduplication.is_undecided(idx, key) {
             return Decision::Decline(busy(Overload::Wait));
         }
-        if request.since.is_some_and(|since| !groups[idx].has_forgotten_nothing_since(last_index.unwrap_or(since))) {
+        let since = request.since.map(|since| match last_index {
+            // Each batch of a client has a date of its own, before which it must not take effect.
+            Some(last_index) if request.is_clients_own => last_index.max(since),
+            last_index => last_index.unwrap_or(since),
+        });
+        if since.is_some_and(|since| !groups[idx].has_forgotten_nothing_since(since)) {
             mark(Mark::RequestExpired);
             return Decision::Decline(Verdict::IdExpired);
         }

@@ -50,6 +50,8 @@ struct Call {
     stage: Stage,
     /// Attempts that may have taken effect, or still may.
     open_attempts: u32,
+    /// The end of this node's log when the first of them was sent.
+    open_since: Option<u64>,
     sent_ns: u64,
     /// Why the last attempt had no effect.
     obstacle: Option<SubmitError>,
@@ -66,6 +68,18 @@ impl Call {
     /// The attempt whose verdict the call waits for.
     fn attempt(&self) -> Option<u64> {
         if let Stage::Sent { attempt, .. } = self.stage { Some(attempt) } else { None }
+    }
+
+    /// The date of the next attempt. An id without one gets it from its client, or for a retry from this node.
+    fn since(&self, uid: u128) -> Option<u64> {
+        self.submission.id?.kind.since(uid).or(self.open_since.filter(|_| self.open_attempts > 0))
+    }
+
+    /// The error if the leader finds the latest attempt too old. For an id without a date of its own, `IdExpired`
+    /// promises that this call has no effect.
+    fn expiry_error(&self) -> SubmitError {
+        let has_own_date = self.submission.id.is_some_and(|id| id.kind.has_own_date());
+        if has_own_date || self.open_attempts == 1 { SubmitError::IdExpired } else { SubmitError::Unknown }
     }
 
     fn is_without_effect(&self) -> bool {
@@ -138,6 +152,8 @@ impl Progress {
 pub(crate) struct Sending {
     pub(crate) route: Route,
     pub(crate) uid: u128,
+    /// The end of the log that this node has applied, if it has a replica.
+    pub(crate) next_index: Option<u64>,
     /// The leader, if its release does not check the age of ids.
     pub(crate) old_leader: Option<NodeId>,
     /// A request without a reply is resent after this time.
@@ -195,6 +211,7 @@ impl RequestSubmitter {
                     number: self.last_number,
                     stage: Stage::Queued,
                     open_attempts: 0,
+                    open_since: None,
                     sent_ns: 0,
                     obstacle: None,
                     later,
@@ -298,7 +315,10 @@ impl RequestSubmitter {
                 self.fail(client, self.timeout_error(obstacle));
                 continue;
             }
-            attempt.requests.push(ForwardedRequest { since: kind.since(sending.uid), ..call.request });
+            if call.open_attempts == 0 {
+                call.open_since = sending.next_index;
+            }
+            attempt.requests.push(ForwardedRequest { since: call.since(sending.uid), ..call.request });
             attempt.entries.append(entries);
             let due_ns = now_ns + sending.timeout_ns + entries.transfer_time().as_nanos() as u64;
             self.search_ns = self.search_ns.min(due_ns);
@@ -320,7 +340,10 @@ impl RequestSubmitter {
         let obstacle = match verdict {
             Verdict::IdReused => return self.fail(client, SubmitError::IdReused),
             Verdict::IdOutdated => return self.fail(client, SubmitError::IdOutdated),
-            Verdict::IdExpired => return self.fail(client, SubmitError::IdExpired),
+            Verdict::IdExpired => {
+                let error = call.expiry_error();
+                return self.fail(client, error);
+            }
             // No attempt can take effect any more.
             Verdict::Rejected(obstacle) if is_trusted || obstacle.closes_log() => {
                 call.open_attempts = 0;
@@ -519,7 +542,13 @@ mod tests {
     }
 
     fn sending(epoch: u64) -> Sending {
-        Sending { route: Route { peer: None, epoch }, uid: 1, old_leader: None, timeout_ns: RESPONSE_TIMEOUT_NS }
+        Sending {
+            route: Route { peer: None, epoch },
+            uid: 1,
+            next_index: None,
+            old_leader: None,
+            timeout_ns: RESPONSE_TIMEOUT_NS,
+        }
     }
 
     #[test]
