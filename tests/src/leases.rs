@@ -38,6 +38,19 @@ fn a_lease_read_asks_nobody() {
     assert_eq!(index(&read), Some(1));
 }
 
+/// After a large round, the next one waits for as many reads, but only briefly. It is still a round of its own.
+fn a_read_in_the_pause_after_a_large_round_waits_for_the_next_round() {
+    let mut world = Shards::new(Setup::default()).led();
+    let many = Vec::from_iter((0..20).map(|_| world.submit_read(0, Consistency::Quorum, 1000)));
+    world.turn(0);
+    let late = world.read(0, Consistency::Quorum, 1000);
+    world.deliver();
+    assert!(many.iter().all(|told| index(told).is_some()));
+    assert_eq!(index(&late), None);
+    world.run(1);
+    assert_eq!(index(&late), Some(0));
+}
+
 fn with_quorum_reads_a_lease_is_not_enough() {
     let default = synod::Config::new(1, 1, "", Vec::new()).quorum_reads;
     let mut world = Shards::new(Setup::default()).configured(|config| config.quorum_reads = default).led();
@@ -290,6 +303,7 @@ pub const SCHEDULES: &[Schedule] = schedules! {
     a_lease_counts_from_when_heartbeats_were_sent shows LeasesCountFromReceipt,
     a_lease_read_asks_nobody,
     with_quorum_reads_a_lease_is_not_enough,
+    a_read_in_the_pause_after_a_large_round_waits_for_the_next_round shows OlderRoundsConfirm,
     a_leader_whose_machine_stood_still_asks_before_it_reads,
     a_follower_reads_at_its_leaders_point,
     a_lease_lapses_before_its_voters_elect_another,

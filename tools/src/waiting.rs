@@ -96,7 +96,18 @@ fn describe(cluster: &Connector, party: WaitFor, what: &str) -> String {
         })
         .collect();
     let leads = probes.into_iter().map(|probe| probe.join().expect("no probe panics"));
-    text(party, what, &asked().zip(leads).collect::<Vec<_>>())
+    let answers = Vec::from_iter(asked().zip(leads));
+    let mut text = text(party, what, &answers);
+    // A leader that does not make progress knows why: a full log, and what holds it.
+    if let WaitFor::Leader(_) = party
+        && let Some((leader, _)) = answers.iter().find(|(_, leads)| matches!(leads, Ok(true)))
+        && let Ok(health) = cluster.client().health(leader.node, PROBE_TIMEOUT)
+    {
+        for problem in health.problems {
+            text.push_str(&format!("; node {}: {problem}", leader.node));
+        }
+    }
+    text
 }
 
 /// `answers` says whether each probed node leads the group.

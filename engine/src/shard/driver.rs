@@ -214,7 +214,8 @@ impl Shard {
         // A frame that is already due waits for another event, such as a vote.
         let next_frame_ns = self.writes.next_frame_ns(&self.storage, now_ns);
         let frame_ns = if next_frame_ns > now_ns { next_frame_ns } else { u64::MAX };
-        let at_ns = due_ns.min(self.storage.next_read_ns()).min(self.tick_due_ns()).min(frame_ns);
+        let reads_ns = self.storage.next_read_ns().min(self.reads.read_index_requests_due_ns());
+        let at_ns = due_ns.min(reads_ns).min(self.tick_due_ns()).min(frame_ns);
         Wake { at_ns, proposals }
     }
 

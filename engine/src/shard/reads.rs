@@ -6,6 +6,7 @@
 
 pub(crate) mod entries;
 pub(crate) mod hints;
+mod pacing;
 pub(crate) mod postponed;
 pub(crate) mod read_index;
 pub(crate) mod steps;

@@ -91,6 +91,7 @@ fn start(nodes: usize, change: impl Fn(&mut Config)) -> Cluster {
 
 fn small_wal(config: &mut Config) {
     (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 48);
+    config.keep = synod::config::Retention::Window;
 }
 
 fn admin(cluster: &Cluster) -> Client {

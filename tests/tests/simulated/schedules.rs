@@ -27,6 +27,7 @@ tests! {
     a_witness_finds_its_idle_leader_again,
     an_idle_group_recovers_after_its_witness_has_promised_a_candidate_that_dies,
     with_quorum_reads_a_lease_is_not_enough,
+    a_read_in_the_pause_after_a_large_round_waits_for_the_next_round,
     a_leader_whose_machine_stood_still_asks_before_it_reads,
     a_follower_reads_at_its_leaders_point,
     old_readers_get_a_share_of_a_busy_disk_and_all_of_an_idle_one,

@@ -1,12 +1,14 @@
 //! A node that is out of space names a remedy, and the remedy works.
 
+use std::io::Write;
+
 use synod::client::protocol::Request;
 use synod::config::Retention;
 use synod::{Config, Entries, GroupId};
 use synod_sim::small_disk::SmallDisk;
 
 use crate::cluster::TestCluster;
-use crate::process::{PATIENCE, temporary, wait_for};
+use crate::process::{PATIENCE, Running, arg, temporary, wait_for};
 
 fn small(config: &mut Config) {
     (config.keep, config.segment_mib, config.retain_mib) = (Retention::UntilTrimmed, 4, 4);
@@ -45,7 +47,12 @@ fn a_full_wal_names_first_the_reader_and_then_the_trim() {
     cluster.append_all(1, &megabytes(5)).success();
     cluster.run("tail --group 2 --reader slow --advance unconfirmed --until-end").success();
     fill(&cluster, 2);
-    assert!(advice(&cluster, "`synod reader drop`").contains("\"slow\""));
+    let remedy = "`synod reader drop --group 2 \"slow\"`";
+    advice(&cluster, remedy);
+    let mut writer = Running::start(&["append", "--group", "2", "--cluster", arg(&cluster.cluster_file())]);
+    writer.take_stdin().write_all(&megabytes(1)).unwrap();
+    writer.wait_stderr(remedy);
+    drop(writer);
     cluster.run("reader drop --group 2 slow").success();
     trim_as_advised(&cluster);
     cluster.append_all(2, &megabytes(5)).success();

@@ -2,7 +2,7 @@
 //!
 //! A leader that holds a lease serves a linearizable read at once. Without a lease, it waits until a quorum has
 //! confirmed its ballot in a round that started after the read arrived. One round serves all waiting groups and reads,
-//! with one message per peer and turn. A follower requests the read index from its leader, and waits until it has
+//! with one message per peer. A follower requests the read index from its leader, and waits until it has
 //! applied that index.
 //!
 //! The way of a linearizable read, which must see every write that completed before the read arrived:
@@ -24,6 +24,7 @@
 use synod_core::Ballot;
 
 use super::Reads;
+use super::pacing::Pacing;
 use crate::api::limits::POINT_READS_MAX;
 use crate::api::reads::{Consistency, ReadError, ReadPoint};
 use crate::codec::wire::read_index;
@@ -134,11 +135,19 @@ pub(crate) struct IndexReads {
     pub(super) round: Vec<RoundRequest>,
     /// The ReadIndex requests to send.
     pub(super) forward: Vec<LeaderRequest>,
+    pacing: Pacing,
 }
 
 impl Default for IndexReads {
     fn default() -> Self {
-        Self { groups: Vec::new(), waiting: 0, next: 1, round: Vec::new(), forward: Vec::new() }
+        Self {
+            groups: Vec::new(),
+            waiting: 0,
+            next: 1,
+            round: Vec::new(),
+            forward: Vec::new(),
+            pacing: Pacing::default(),
+        }
     }
 }
 
@@ -217,6 +226,7 @@ impl Reads {
                 // The read waits for a round that is yet to be sent. A round in flight may predate the read.
                 sent => {
                     *sent = ReadRequestSent::Voters { ballot, round: self.read_index.next, sent_ns: cx.now_ns };
+                    self.read_index.pacing.add_read();
                     is_due = true;
                 }
             }
@@ -250,6 +260,7 @@ impl Reads {
                 // The read waits for a request that is yet to be sent. A request in flight may predate the read.
                 sent => {
                     *sent = ReadRequestSent::Leader { number: self.read_index.next, sent_ns: cx.now_ns };
+                    self.read_index.pacing.add_read();
                     is_due = true;
                 }
             }
@@ -261,15 +272,25 @@ impl Reads {
         }
     }
 
+    /// When the pending confirmation and ReadIndex requests are due; `u64::MAX` if there are none.
+    pub(crate) fn read_index_requests_due_ns(&self) -> u64 {
+        let IndexReads { round, forward, pacing, .. } = &self.read_index;
+        if round.is_empty() && forward.is_empty() { u64::MAX } else { pacing.next_ns() }
+    }
+
     /// Sends the pending confirmation and ReadIndex requests: one message per peer and kind.
     pub(crate) fn send_read_index_requests(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        if self.read_index.round.is_empty() && self.read_index.forward.is_empty() {
+        if cx.now_ns < self.read_index_requests_due_ns() {
             return;
         }
+        self.read_index.pacing.on_sent(cx.now_ns);
         let header = ListHeader { number: self.read_index.next, sent_ns: cx.now_ns, grant_id: 0 };
         // Reads that arrive from now on get a higher number, so the responses to these messages do not serve them.
         self.read_index.next += 1;
-        let round = std::mem::take(&mut self.read_index.round);
+        // Each turn of a pause may have added a group again. The strongest request stays.
+        let mut round = std::mem::take(&mut self.read_index.round);
+        round.sort_unstable_by_key(|request| (request.group, !request.wants_promise));
+        round.dedup_by_key(|request| request.group);
         let entry_if_leading = |request: &RoundRequest| {
             let group = &groups[request.group];
             let ballot = group.replica.epoch()?;
@@ -281,7 +302,9 @@ impl Reads {
             let entries: Vec<ListEntry> = shared.map(|(_, entry)| *entry).collect();
             push_list(peer, read_index::ROUND, &header, &entries, peers);
         }
-        let forward = std::mem::take(&mut self.read_index.forward);
+        let mut forward = std::mem::take(&mut self.read_index.forward);
+        forward.sort_unstable_by_key(|request| (request.group, request.peer, !request.needs_quorum));
+        forward.dedup_by_key(|request| (request.group, request.peer));
         for peer in peers.indexes() {
             let requests = forward.iter().filter(|request| request.peer == peer);
             let entry = |request: &LeaderRequest| ListEntry {
