@@ -200,7 +200,7 @@ fn by_default_only_a_trim_or_a_state_machine_frees_entries() {
         };
         let mut world = Shards::new(setup).configured(configure).led();
         if machines.is_none() {
-            assert!(fill(&mut world, 1, Overload::Log) > 100);
+            assert!(fill(&mut world, 1, Overload::Log) * ENTRY.len() as u64 > 2 * SEGMENT_BYTES);
             assert_eq!(world.info(0).first_index, 1);
             continue;
         }
