@@ -122,9 +122,8 @@ fn first_index(args: &Args, log: &mut Log, last: u64) -> Result<u64, ToolError> 
         }
         None if begin > 1 && log.has_machine() => Err(ToolError::Failed(format!(
             "an export of group {group} would not be a backup: its log begins at index {begin}, and only its state \
-             machine has the \
-             effects of earlier entries; use `synod archive` or `synod kv backup`, or export the rest of the log with `--from \
-             {begin}`"
+             machine has the effects of earlier entries; use `synod kv backup` for a store and `synod archive` \
+             otherwise, or export the rest of the log with `--from {begin}`"
         ))),
         None => {
             if begin > 1 {

@@ -38,7 +38,7 @@ To replace a data directory that is permanently lost:
   synod init --replace --config node-1.toml
   synod serve --config node-1.toml
 
-Do this only if you cannot restore the data directory exactly as the node left it. A backup or snapshot counts as \
+For a key-value store, run `synod kv serve` instead of `synod serve`. Replace a node only if you cannot restore the data directory exactly as the node left it. A backup or snapshot counts as \
 lost, because it lacks the node's latest votes. Never start a node on the old data directory again: the other nodes \
 reject it once they have seen the replacement. They must form a majority without this node, which votes again only \
 after it has caught up. Without --replace, they reject an empty data directory with a known node id.

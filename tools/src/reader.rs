@@ -275,6 +275,11 @@ impl Reader {
         }
     }
 
+    /// A name that no reader of another group or cluster has.
+    pub(crate) fn unique_name(&self) -> String {
+        format!("{:032x}/{}", self.uid, self.name)
+    }
+
     fn store(&self, client: &mut Client, node: NodeId, cursor: u64, timeout: Duration) -> Result<(), ClientError> {
         client.set_cursor_by_uid(node, (self.group, self.uid), &self.name, cursor, timeout)
     }

@@ -4,6 +4,7 @@
 //! only once its [`Consumer`] has it safe.
 
 mod consumer;
+mod file;
 mod output;
 
 use std::ffi::OsString;
@@ -18,7 +19,7 @@ use synod::{Consistency, GroupId, NodeId};
 use synod_archive::Archive;
 
 pub(crate) use self::consumer::Consumer;
-use self::consumer::{Advance, Destination};
+use self::consumer::{Advance, Destination, Start};
 use self::output::Output;
 use crate::archive::block_on;
 use crate::error::ToolError;
@@ -58,7 +59,8 @@ The cursor passes an entry only once it is safe:
   -- COMMAND  when the command has read its stdin and exited with 0; it runs
               once per batch, and $FIRST_INDEX is the batch's first index
 A pipe or a terminal cannot confirm entries, and so needs --advance. A batch whose command fails is delivered again, \
-and after SIGKILL so is up to a second of entries.";
+and after SIGKILL so is up to a second of entries. A file continues exactly where it ends, even within an entry, if its \
+file system has extended attributes.";
 
 /// The long-poll duration of a read. Between reads, the command checks whether stdout is still open.
 const LONG_POLL: Duration = Duration::from_secs(1);
@@ -148,7 +150,8 @@ fn copy_to_reader(args: &Args, name: &str, mut copier: Copier<'_>) -> Result<(),
     // Before the reader is created, since a refused command must not leave one that pins the log.
     let destination = Destination::choose(&args.command, args.advance)?;
     let from = copier.retry(|client, node| reader.begin(client, node, args.from))?;
-    let consumer = destination.open(from, &interrupted)?;
+    let consumer = destination
+        .open(&Start { reader: reader.unique_name(), is_new: reader.cursor().is_none(), index: from }, &interrupted)?;
     signals::interrupt_once(&interrupted)
         .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;
     let updater = CursorUpdater::keep(copier.client.connector(), &reader, &consumer);

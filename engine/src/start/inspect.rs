@@ -148,19 +148,32 @@ impl Inspector {
         }
         let mut seen = HashSet::new();
         let mut is_found = false;
+        self.each_batch(|uid, first| is_found |= seen.insert(uid) && is_entry(first));
+        if is_found { Err(DataDirError::MachineMissing(self.path.clone())) } else { Ok(()) }
+    }
+
+    /// Whether the data directory has entries, of which `is_entry` recognizes none as a state machine's. Reads all WALs,
+    /// unless a state machine is recorded.
+    pub fn is_plain_log(&self, is_entry: impl Fn(&[u8]) -> bool) -> bool {
+        if self.is_running || self.path.join(MACHINES).metadata().is_ok_and(|file| file.len() > 0) {
+            return false;
+        }
+        let (mut has_entries, mut is_found) = (false, false);
+        self.each_batch(|_, first| (has_entries, is_found) = (true, is_found || is_entry(first)));
+        has_entries && !is_found
+    }
+
+    /// Calls `visit` with the group's uid and the first entry of each batch.
+    fn each_batch(&self, mut visit: impl FnMut(u128, &[u8])) {
         for shard in 0..self.shards() {
             // The node reports damage when it starts.
             let _ = self.scan(shard, &mut |place, frame, header, body| {
                 let record = Record { place, frame, header, body, plain: Default::default() };
-                if !seen.contains(&header.uid)
-                    && let Some(entry) = record.entries().and_then(|entries| entries.iter().next())
-                {
-                    seen.insert(header.uid);
-                    is_found |= is_entry(entry);
+                if let Some(entry) = record.entries().and_then(|entries| entries.iter().next()) {
+                    visit(header.uid, entry);
                 }
             });
         }
-        if is_found { Err(DataDirError::MachineMissing(self.path.clone())) } else { Ok(()) }
     }
 
     /// Reads and verifies a shard's whole WAL. Calls `progress` with the record bytes read so far.

@@ -255,6 +255,7 @@ fn who_was_away_gets_the_log_from_whoever_still_has_it() {
     let mut cluster = Cluster::start(3, |config| {
         config.groups = 1;
         small(config);
+        config.keep = synod::config::Retention::Window;
         if config.node != 1 {
             (config.retain_mib, config.wal_mib_max) = (512, 1024);
         }

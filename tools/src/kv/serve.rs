@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use signal_hook::iterator::Signals;
+use synod::admin::inspect::Inspector;
 use synod::config::{Cluster, hosts};
 use synod::limits::GROUPS_MADE_MAX;
 use synod::{Config, NodeId, Options};
@@ -215,6 +216,14 @@ fn run(
     store: StoreArgs,
 ) -> Result<(), ToolError> {
     let StoreArgs { groups, serving, allow_anonymous, threads, script_timeout_ms } = store;
+    // A store would skip the entries, and free them with its first checkpoint.
+    if Inspector::open(&config.dir).is_ok_and(|dir| dir.is_plain_log(Machine::is_entry)) {
+        return Err(ToolError::Failed(format!(
+            "{} holds a log, whose entries a store would delete: start it with `synod serve`, `start` or `local`, and \
+             give the store a cluster of its own",
+            config.dir.display()
+        )));
+    }
     let checkpoint_dirs = match &config.checkpoint_dir {
         Some(dir) => vec![dir],
         None if config.wal_dirs.is_empty() => vec![&config.dir],

@@ -2,12 +2,13 @@
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::process::{Command, ExitStatus};
+use std::process::ExitStatus;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use synod::CommittedEntries;
 
+use super::file::SyncedFile;
 use super::output::Output;
 use crate::error::ToolError;
 
@@ -37,6 +38,14 @@ pub(super) enum Advance {
     Never,
 }
 
+/// Where a reader begins.
+pub(super) struct Start {
+    /// Names the reader among those of all clusters and groups.
+    pub(super) reader: String,
+    pub(super) is_new: bool,
+    pub(super) index: u64,
+}
+
 /// Where a reader's entries go.
 pub(super) enum Destination<'a> {
     Command { program: &'a OsString, arguments: &'a [OsString] },
@@ -61,8 +70,9 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// The consumer of a reader that begins at index `from`. It stops once it is `interrupted`.
-    pub(super) fn open(self, from: u64, interrupted: &Arc<AtomicBool>) -> Result<Arc<dyn Consumer>, ToolError> {
+    /// The consumer stops once it is `interrupted`.
+    pub(super) fn open(self, start: &Start, interrupted: &Arc<AtomicBool>) -> Result<Arc<dyn Consumer>, ToolError> {
+        let from = start.index;
         let output = || Output::for_reader(from, interrupted);
         Ok(match self {
             Self::Command { program, arguments } => Arc::new(Program {
@@ -71,50 +81,13 @@ impl<'a> Destination<'a> {
                 confirmed: from.into(),
                 interrupted: Arc::clone(interrupted),
             }),
-            Self::File => {
-                Arc::new(SyncedFile { output: output()?, synced: Mutex::new(from), failure: OnceLock::new() })
-            }
+            Self::File => Arc::new(
+                SyncedFile::open(start, interrupted)
+                    .map_err(|error| ToolError::Io { what: "cannot use stdout".into(), error })?,
+            ),
             Self::Stream(Advance::Unconfirmed) => Arc::new(output()?),
             Self::Stream(Advance::Never) => Arc::new(Preview { output: output()?, from }),
         })
-    }
-}
-
-/// Stdout as a regular file. An entry is safe once it is synced.
-struct SyncedFile {
-    output: Output,
-    /// The first index that is not synced. The lock is held during a sync, so that no thread misses its failure.
-    synced: Mutex<u64>,
-    /// A failed sync may have lost the data, although the next one succeeds.
-    failure: OnceLock<io::Error>,
-}
-
-impl Consumer for SyncedFile {
-    fn write(&self, read: &CommittedEntries, end: u64) -> Result<u64, ToolError> {
-        self.output.write(read, end)
-    }
-
-    fn has_stopped(&self) -> bool {
-        self.output.has_stopped() || self.failure.get().is_some()
-    }
-
-    fn cursor(&self) -> u64 {
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
-        // Read before the sync, which covers only earlier writes.
-        let written = self.output.cursor();
-        if *synced < written && self.failure.get().is_none() {
-            match self.output.sync() {
-                Ok(()) => *synced = written,
-                Err(error) => _ = self.failure.set(error),
-            }
-        }
-        *synced
-    }
-
-    fn finish(&self) -> Result<(), ToolError> {
-        let next = self.cursor();
-        let Some(error) = self.failure.get() else { return Ok(()) };
-        Err(ToolError::Failed(format!("cannot sync stdout: {error}; the next run delivers index {next} again")))
     }
 }
 
@@ -151,7 +124,7 @@ impl Program {
     /// Returns the exit status, and how many bytes of the input were not read.
     fn run(&self, first_index: u64, input: &[u8]) -> io::Result<(ExitStatus, u64)> {
         let (mut unread, mut pipe) = io::pipe()?;
-        let mut command = Command::new(&self.program);
+        let mut command = crate::child::command(&self.program);
         command.args(&self.arguments).env("FIRST_INDEX", first_index.to_string()).stdin(unread.try_clone()?);
         let mut child = command.spawn()?;
         std::thread::scope(|scope| {

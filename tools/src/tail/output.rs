@@ -68,10 +68,6 @@ impl Output {
         self.kind == FileType::RegularFile
     }
 
-    pub(super) fn sync(&self) -> std::io::Result<()> {
-        self.out.sync_all()
-    }
-
     /// Whether stdout is a broken pipe. This needs polling, because an idle log causes no failing write.
     fn has_no_reader(&self) -> bool {
         // `poll` reports errors and hang-ups even with no flags.

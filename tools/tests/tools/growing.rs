@@ -84,7 +84,6 @@ fn groups_that_do_not_fit_into_one_wal_stay_apart() {
         config.keep = Retention::UntilTrimmed;
         config.segment_mib = 4;
         config.retain_mib = 8;
-        config.keep = Retention::Window;
         config.wal_mib_max = 48;
     });
     let lines = [vec![b'x'; 256 << 10], vec![b'\n']].concat().repeat(64);

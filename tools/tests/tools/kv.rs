@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use synod_sim::free_addresses;
 
 use crate::cluster::TestCluster;
-use crate::process::{Running, SYNOD, arg, check, run, run_as, wait_for};
+use crate::process::{PATIENCE, Running, SYNOD, arg, check, run, run_as, wait_for};
 
 fn serve(cluster: &TestCluster, node: u64, address: SocketAddr, flags: &[&str]) -> Running {
     let (file, client) = (cluster.config_file(node), format!("--client={node}={address}"));
@@ -251,6 +251,36 @@ fn a_store_does_not_start_as_a_bare_log() {
     }
     std::fs::write(&record, "").unwrap();
     Running::start(&["serve", "--config", arg(&file)]).wait_stdout("is ready");
+}
+
+#[test]
+fn a_log_does_not_start_as_a_store() {
+    let mut cluster = TestCluster::start(1, 1, 1);
+    cluster.append_all(1, b"line\n").success();
+    cluster.stop(1);
+    serve(&cluster, 1, free_addresses(1)[0], &[]).finish_refused().check_failure(&["holds a log", "`synod serve`"]);
+    cluster.serve(1);
+    cluster.check_tails(1, b"line\n");
+}
+
+#[test]
+fn a_bare_node_does_not_replace_a_node_of_a_store() {
+    let cluster = TestCluster::prepare(3, 1, 1, |config| (config.segment_mib, config.retain_mib) = (4, 4));
+    let (mut nodes, addresses) = serve_all(&cluster, &["--forward"]);
+    cluster.wait_leaders();
+    drop(nodes.pop());
+    let mut connection = connect(addresses[0]);
+    wait_for("a trimmed log", || {
+        redis::cmd("set").arg("key").arg(vec![b'x'; 1 << 20]).exec(&mut connection).ok()?;
+        let is_trimmed = |node| cluster.client().log(node, 1, PATIENCE).unwrap().unwrap().first_index > 1;
+        (is_trimmed(1) && is_trimmed(2)).then_some(())
+    });
+    let file = cluster.config_file(3);
+    std::fs::remove_dir_all(cluster.node_dir(3)).unwrap();
+    run(&["init", "--replace", "--config", arg(&file)]).success();
+    run(&["serve", "--config", arg(&file)]).check_failure(&["has a state machine on node", "`synod kv serve`"]);
+    let _node = serve(&cluster, 3, addresses[2], &["--forward"]);
+    cluster.run("status --wait 60").success();
 }
 
 #[test]

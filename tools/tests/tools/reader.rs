@@ -1,6 +1,7 @@
 //! Named readers resume, and `synod tail` continues, across kills, restarts, paused consumers and partitions.
 
-use std::io::Read;
+use std::io::{Read, Write};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use synod::{Config, Node, Options};
 use synod_sim::free_addresses;
 
 use crate::cluster::{TestCluster, members};
-use crate::process::{Finished, PATIENCE, Running, arg, check, run, temporary, wait_for};
+use crate::process::{Finished, PATIENCE, Running, SYNOD, arg, check, run, run_as, temporary, wait_for};
 
 /// Numbered lines.
 fn lines(numbers: std::ops::RangeInclusive<u32>) -> Vec<u8> {
@@ -87,6 +88,33 @@ fn a_reader_that_comes_back_has_every_line() {
     let other =
         args(&cluster, "tail", "--group 1 --reader other --advance unconfirmed --node 1 --until-end --from 4300");
     check_lines(&run(&other).success(), 4300..=4300);
+}
+
+#[test]
+fn a_file_continues_within_the_entry_that_a_failure_has_cut() {
+    let (cluster, dir) = (TestCluster::start(1, 1, 1), temporary());
+    let file = dir.path().join("audit.log");
+    let tail = |limit: &str| {
+        let script = format!(r#"trap '' XFSZ; ulimit -f {limit}; exec "$@" >> "$0""#);
+        let shell = ["-c", &script, arg(&file), SYNOD].map(String::from).to_vec();
+        run_as(Path::new("sh"), &[shell, args(&cluster, "tail", "--group 1 --reader audit --until-end")].concat(), b"")
+    };
+    cluster.append_all(1, &lines(1..=10)).success();
+    tail("unlimited").success();
+    cluster.append_all(1, &lines(11..=2000)).success();
+    for limit in ["3", "7"] {
+        tail(limit).check_failure(&["File too large"]);
+        assert!(!std::fs::read(&file).unwrap().ends_with(b"\n"));
+    }
+    tail("unlimited").success();
+    check_lines(&std::fs::read(&file).unwrap(), 1..=2000);
+
+    // What another program has appended stays, and is not taken for entries.
+    let expected = [lines(1..=2000), b"this is a note\n".to_vec(), lines(2001..=2010)].concat();
+    std::fs::File::options().append(true).open(&file).unwrap().write_all(b"this is a note\n").unwrap();
+    cluster.append_all(1, &lines(2001..=2010)).success();
+    tail("unlimited").success();
+    assert!(std::fs::read(&file).unwrap() == expected);
 }
 
 /// A node whose log is trimmed as soon as possible.

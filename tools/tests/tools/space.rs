@@ -1,7 +1,5 @@
 //! A node that is out of space names a remedy, and the remedy works.
 
-use std::io::Write;
-
 use synod::client::protocol::Request;
 use synod::config::Retention;
 use synod::{Config, Entries, GroupId};
@@ -50,7 +48,6 @@ fn a_full_wal_names_first_the_reader_and_then_the_trim() {
     let remedy = "`synod reader drop --group 2 \"slow\"`";
     advice(&cluster, remedy);
     let mut writer = Running::start(&["append", "--group", "2", "--cluster", arg(&cluster.cluster_file())]);
-    writer.take_stdin().write_all(&megabytes(1)).unwrap();
     writer.wait_stderr(remedy);
     drop(writer);
     cluster.run("reader drop --group 2 slow").success();

@@ -83,6 +83,14 @@ impl Shard {
         self.groups[idx].record_offer(self.peers[peer].node, offer.index());
         let group = &self.groups[idx];
         let is_behind = group.replica.can_install(offer.slot());
+        if is_behind && !group.checkpoints.supported && !group.has_machine() {
+            // Only a state machine offers checkpoints. This replica would count as a copy of data that it lacks.
+            return self.cx.fail(format!(
+                "group {} has a state machine on node {}, and this program cannot restore its checkpoint: run the \
+                 other nodes' program, which for a key-value store is `synod kv serve` or `kv start`",
+                group.ids.id, self.peers[peer].node
+            ));
+        }
         let fills_gap = group.checkpoints.needs_fetch && offer.index() + 1 >= group.first_index();
         if !fills_gap && (!is_behind || self.awaits_claimed_log(idx, peer, &offer.state)) {
             return;

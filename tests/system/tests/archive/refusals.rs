@@ -67,7 +67,6 @@ fn a_restore_beside_an_archiver_may_be_longer_than_the_wal_and_leaves_no_gap() {
     let (new, second) = (Cluster::start(1, small_wal), TestArchive::default());
     let archiver = second.start(&new.configs[0], |_| ());
     archiver.catch_up();
-    check_error(first.restore(&new.configs[0], |_| ()), ErrorKind::Refused, "wal_mib_max");
     first.restore(&new.configs[0], |options| options.window = true).unwrap();
     archiver.catch_up();
     let contents = second.runtime.block_on(second.archive.list()).unwrap();

@@ -83,7 +83,7 @@ impl Machine {
         [&[SET_BACK_VERSION, 0][..], &now_ms.to_le_bytes()].concat()
     }
 
-    /// Whether these bytes are a store's entry. For `synod serve`, which refuses a store's data directory.
+    /// Whether these bytes are a store's entry. For the commands that tell a store's data directory from a log's.
     #[doc(hidden)]
     pub fn is_entry(entry: &[u8]) -> bool {
         decode(entry).is_some_and(|(_, _, argv)| argv[0] == LAYOUT_NAME || Command::of(&argv).is_ok())
