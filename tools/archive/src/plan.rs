@@ -102,6 +102,11 @@ impl Plan {
             }
         }
         plan.warnings.extend(window_warning(&plan.groups, request));
+        let is_trimmed = |group: &Group| !group.state.has_machine && group.entries.start < group.kept_index();
+        plan.warnings.extend(plan.groups.iter().filter(|(_, group)| is_trimmed(group)).map(|(id, group)| {
+            let first = group.kept_index();
+            format!("group {id} was trimmed, and begins at index {first}: `synod tail --archive` reads earlier entries")
+        }));
         Ok(plan)
     }
 
