@@ -158,8 +158,12 @@ impl Inspector {
         if self.is_running || self.path.join(MACHINES).metadata().is_ok_and(|file| file.len() > 0) {
             return false;
         }
-        let (mut has_entries, mut is_found) = (false, false);
-        self.each_batch(|_, first| (has_entries, is_found) = (true, is_found || is_entry(first)));
+        let mut has_entries = false;
+        let mut is_found = false;
+        self.each_batch(|_, first| {
+            has_entries = true;
+            is_found = is_found || is_entry(first);
+        });
         has_entries && !is_found
     }
 

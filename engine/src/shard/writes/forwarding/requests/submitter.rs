@@ -72,7 +72,8 @@ impl Call {
 
     /// The date of the next attempt. An id without one gets it from its client, or for a retry from this node.
     fn since(&self, uid: u128) -> Option<u64> {
-        self.submission.id?.kind.since(uid).or(self.open_since.filter(|_| self.open_attempts > 0))
+        let open_since = if self.open_attempts > 0 { self.open_since } else { None };
+        self.submission.id?.kind.since(uid).or(open_since)
     }
 
     /// The error if the leader finds the latest attempt too old. For an id without a date of its own, `IdExpired`
