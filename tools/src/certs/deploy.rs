@@ -1,13 +1,13 @@
 //! `synod certs deploy`: the secrets of a deployment, in one directory for each kind of holder.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use synod::config::{ClusterConfig, hosts};
 use synod::tls::{Access, DevAuthority, Principal};
 use synod_kv::NewUser;
+use synod_wal::disk::private;
 
 use super::tls_error;
 use crate::error::{ToolError, at};
@@ -60,7 +60,7 @@ pub(super) fn run(args: &Args) -> Result<(), ToolError> {
     let id = cluster.id().expect("it was checked");
     let [ca, nodes, client] = ["ca", "nodes", "client"].map(|name| args.dir.join(name));
     for dir in [&ca, &nodes, &client] {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at(dir))?;
+        private::directory().recursive(true).create(dir).map_err(at(dir))?;
     }
 
     // Certificates name their cluster, so a new id outdates all of them.
