@@ -12,6 +12,7 @@ use signal_hook::iterator::Signals;
 use synod::admin::inspect::Inspector;
 use synod::config::MetricsConfig;
 use synod::config::hosts::show;
+use synod::error::DataDirError;
 use synod::{Config, Node, Options};
 use synod_kv::Machine;
 use tracing_subscriber::EnvFilter;
@@ -67,8 +68,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 /// Runs a node without state machines.
 pub(crate) fn run_bare_node(config: &Config, signals: Signals) -> Result<(), ToolError> {
     // The engine cannot recognize an earlier release's store that has no checkpoint yet. It reports all other problems.
-    if let Ok(inspector) = Inspector::open(&config.dir) {
-        inspector.check_no_entries_of(Machine::is_entry).map_err(|error| ToolError::Failed(error.to_string()))?;
+    if Inspector::open(&config.dir).is_ok_and(|dir| dir.is_of_other_kind(false, Machine::is_entry)) {
+        return Err(ToolError::Failed(DataDirError::MachineMissing(config.dir.clone()).to_string()));
     }
     run_node(config, signals, Options::default(), |_| Ok(()))
 }

@@ -137,47 +137,36 @@ impl Inspector {
         recover(&mut FileSource::new(dir), expect.with(extent), visit)
     }
 
-    /// For a data directory that does not record its state machines, such as an earlier release's: fails if `is_entry`
-    /// recognizes the first entry of a group as a state machine's. Reads all WALs, unless the record exists.
+    /// Whether the data directory is of the other kind than a node that `runs_machine` or not: it has entries, but none
+    /// of the state machine; or a group begins with one. `is_entry` recognizes the state machine's entries.
     ///
-    /// # Errors
-    /// [`DataDirError::MachineMissing`].
-    pub fn check_no_entries_of(&self, is_entry: impl Fn(&[u8]) -> bool) -> Result<(), DataDirError> {
-        if self.is_running || self.path.join(MACHINES).exists() {
-            return Ok(());
-        }
-        let mut seen = HashSet::new();
-        let mut is_found = false;
-        self.each_batch(|uid, first| is_found |= seen.insert(uid) && is_entry(first));
-        if is_found { Err(DataDirError::MachineMissing(self.path.clone())) } else { Ok(()) }
-    }
-
-    /// Whether the data directory has entries, of which `is_entry` recognizes none as a state machine's. Reads all WALs,
-    /// unless a state machine is recorded.
-    pub fn is_plain_log(&self, is_entry: impl Fn(&[u8]) -> bool) -> bool {
-        if self.is_running || self.path.join(MACHINES).metadata().is_ok_and(|file| file.len() > 0) {
+    /// Reads the WALs only where the node cannot tell by itself, as in an earlier release's directory.
+    pub fn is_of_other_kind(&self, runs_machine: bool, is_entry: impl Fn(&[u8]) -> bool) -> bool {
+        // An empty record is a bare node's, which lets a state machine start.
+        let is_recorded = self.path.join(MACHINES).metadata().is_ok_and(|file| file.len() > 0 || !runs_machine);
+        if self.is_running || is_recorded {
             return false;
         }
-        let mut has_entries = false;
+        let mut groups = HashSet::new();
         let mut is_found = false;
-        self.each_batch(|_, first| {
-            has_entries = true;
-            is_found = is_found || is_entry(first);
-        });
-        has_entries && !is_found
-    }
-
-    /// Calls `visit` with the group's uid and the first entry of each batch.
-    fn each_batch(&self, mut visit: impl FnMut(u128, &[u8])) {
         for shard in 0..self.shards() {
             // The node reports damage when it starts.
             let _ = self.scan(shard, &mut |place, frame, header, body| {
+                // A plain log may hold anything, so its later entries prove nothing.
+                if is_found || !runs_machine && groups.contains(&header.uid) {
+                    return;
+                }
                 let record = Record { place, frame, header, body, plain: Default::default() };
                 if let Some(entry) = record.entries().and_then(|entries| entries.iter().next()) {
-                    visit(header.uid, entry);
+                    groups.insert(header.uid);
+                    is_found = is_entry(entry);
                 }
             });
+            if is_found {
+                return !runs_machine;
+            }
         }
+        runs_machine && !groups.is_empty()
     }
 
     /// Reads and verifies a shard's whole WAL. Calls `progress` with the record bytes read so far.

@@ -217,7 +217,7 @@ fn run(
 ) -> Result<(), ToolError> {
     let StoreArgs { groups, serving, allow_anonymous, threads, script_timeout_ms } = store;
     // A store would skip the entries, and free them with its first checkpoint.
-    if Inspector::open(&config.dir).is_ok_and(|dir| dir.is_plain_log(Machine::is_entry)) {
+    if Inspector::open(&config.dir).is_ok_and(|dir| dir.is_of_other_kind(true, Machine::is_entry)) {
         return Err(ToolError::Failed(format!(
             "{} holds a log, whose entries a store would delete: start it with `synod serve`, `start` or `local`, and \
              give the store a cluster of its own",
