@@ -194,7 +194,8 @@ impl Client {
     }
 
     /// Stores a reader's cursor (its first unread index) on a node, which retains the log from there on: see
-    /// [`Handle::set_cursor`](crate::Handle::set_cursor). The cursor is durable when this returns `Ok`.
+    /// [`Handle::set_cursor`](crate::Handle::set_cursor). The cursor is durable when this returns `Ok`. Unlike a handle's,
+    /// it also advances the reader's cursors on the group's other replicas.
     ///
     /// # Errors
     /// If the node does not respond, or rejects the request: the text says why.

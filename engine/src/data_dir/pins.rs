@@ -73,7 +73,7 @@ pub(crate) struct CursorUpdate {
     pub(crate) name: String,
     /// The first unread index; `None` deletes the cursor.
     pub(crate) index: Option<u64>,
-    /// A client's drop deletes the reader on all replicas.
+    /// A client advances or deletes the reader on all replicas.
     pub(crate) is_from_client: bool,
     /// Called once the change is durable, or has failed.
     pub(crate) reply: Box<dyn FnOnce(Result<(), Error>) + Send>,

@@ -12,6 +12,10 @@ use super::sole_copies::SoleCopies;
 /// The limit on readers. The limit on all names, with those of dropped readers, is twice as high.
 pub(crate) const READERS_MAX: usize = 64;
 
+/// Marks the versions of a reader that has one position in its group, from its first such update until it is dropped.
+/// The formats have no field for this, and a release that ignores the mark still passes it on.
+const FOR_ALL: u64 = 1 << 62;
+
 /// One update of a reader's cursor. A later update compares greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CursorVersion {
@@ -54,12 +58,28 @@ impl SharedCursors {
 
     /// Records a change on this replica, and returns the update for the others, unless it changes nothing.
     pub(crate) fn set(&mut self, name: &str, index: Option<u64>) -> Option<NamedVersion> {
+        self.set_marked(name, index, 0)
+    }
+
+    /// Like [`Self::set`], for a position that also holds for the replicas with a cursor of their own.
+    pub(crate) fn set_for_all(&mut self, name: &str, index: u64) -> Option<NamedVersion> {
+        self.set_marked(name, Some(index), FOR_ALL)
+    }
+
+    fn set_marked(&mut self, name: &str, index: Option<u64>, mark: u64) -> Option<NamedVersion> {
         let known = self.get(name);
-        let update = CursorVersion { version: known.version.saturating_add(1), index, ..known };
-        if known.index == index || !self.merge(name, update) {
+        let update = CursorVersion { version: known.version.saturating_add(1) | mark, index, ..known };
+        let is_same = known.index == index && known.version & mark == mark;
+        if is_same || !self.merge(name, update) {
             return None;
         }
         Some((name.to_owned(), update))
+    }
+
+    /// A reader's index, if it holds for all replicas.
+    pub(crate) fn index_for_all(&self, name: &str) -> Option<u64> {
+        let known = self.get(name);
+        if known.version & FOR_ALL == 0 { None } else { known.index }
     }
 
     /// The update that drops a reader on all replicas, unless it is dropped already.
@@ -122,6 +142,18 @@ mod tests {
             }
             assert_eq!(Vec::from_iter(replica.readers()), [("a", 5)]);
         }
+    }
+
+    #[test]
+    fn a_position_holds_for_all_replicas_only_from_a_client_until_the_drop() {
+        let mut cursors = SharedCursors::default();
+        cursors.set("a", Some(5));
+        assert_eq!(cursors.index_for_all("a"), None);
+        assert!(cursors.set_for_all("a", 5).is_some() && cursors.set_for_all("a", 5).is_none());
+        assert_eq!(cursors.index_for_all("a"), Some(5));
+        cursors.merge("a", cursors.ending("a").unwrap());
+        cursors.set("a", Some(7));
+        assert_eq!(cursors.index_for_all("a"), None);
     }
 
     #[test]

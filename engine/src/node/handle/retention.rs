@@ -156,8 +156,9 @@ impl Handle {
             });
             for (_, update) in held {
                 // A cursor advances on the shard only once its new index is durable.
+                let advance = if update.is_from_client { CursorStep::AdvanceAll } else { CursorStep::Advance };
                 let done = match update.index {
-                    Some(index) if persisted.is_ok() => self.step_cursor(&update, CursorStep::Advance(index)).map(drop),
+                    Some(index) if persisted.is_ok() => self.step_cursor(&update, advance(index)).map(drop),
                     _ => persisted.clone(),
                 };
                 (update.reply)(done);

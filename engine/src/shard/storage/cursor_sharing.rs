@@ -1,7 +1,8 @@
 //! Exchanges a group's [shared cursors](crate::state::cursors) with its other replicas.
 //!
 //! A replica retains its log for each reader: from its own cursor if it has one, or else from the shared cursor. So a
-//! program may use one name on all nodes, each at its own pace.
+//! program may use one name on all nodes, each at its own pace. A client's reader has one position in the group instead:
+//! it also advances the own cursor of a replica that has missed the client's update.
 //!
 //! An update is sent at once. Replicas that miss it get it when they catch up, or with the next periodic exchange.
 
@@ -42,9 +43,18 @@ impl CursorExchange {
 
 /// Shares a change of this replica's own cursor; `None` drops the reader.
 pub(super) fn publish(group: &mut Group, name: &str, index: Option<u64>, cx: &mut Context, peers: &mut Peers) {
-    let shared = &mut group.retention.pins.shared;
-    let was_void = shared.set_void(name, false);
-    let update = shared.set(name, index);
+    let update = group.retention.pins.shared.set(name, index);
+    share(group, name, update, cx, peers);
+}
+
+/// Shares a change of this replica's own cursor, which the other replicas' own cursors follow.
+pub(super) fn publish_for_all(group: &mut Group, name: &str, index: u64, cx: &mut Context, peers: &mut Peers) {
+    let update = group.retention.pins.shared.set_for_all(name, index);
+    share(group, name, update, cx, peers);
+}
+
+fn share(group: &mut Group, name: &str, update: Option<NamedVersion>, cx: &mut Context, peers: &mut Peers) {
+    let was_void = group.retention.pins.shared.set_void(name, false);
     if was_void || update.is_some() {
         persist(group, cx);
     }
@@ -70,6 +80,9 @@ fn merge(group: &mut Group, name: &str, update: CursorVersion) -> bool {
     if is_new && is_of_later_reader && has_own {
         pins.by_name.remove(name);
         pins.shared.set_void(name, true);
+    }
+    if is_new {
+        group.follow_shared_cursors();
     }
     is_new
 }

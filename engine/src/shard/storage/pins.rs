@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - The log is trimmed only up to a cursor's durable position, so a restart never finds the cursor before the log's
-//!   start.
+//!   start. For a client's reader, that position may be durable on another replica, which sends it again.
 //! - At most [`HOLDS_MAX`] of a group's pins are holds, and every hold expires.
 
 use super::Storage;
@@ -34,6 +34,8 @@ pub(crate) enum CursorStep {
     Hold(u64),
     /// The cursor's new position is durable: earlier entries may be trimmed.
     Advance(u64),
+    /// Like `Advance`, for a client's reader: its cursors on the other replicas follow.
+    AdvanceAll(u64),
     /// Delete this replica's own cursor.
     Drop,
     /// Delete the reader's cursors on all replicas.
@@ -94,12 +96,12 @@ impl Group {
             (CursorStep::Drop | CursorStep::End, _) => {
                 pins.remove(&name);
             }
-            (CursorStep::Advance(index), Some(pin)) => {
+            (CursorStep::Advance(index) | CursorStep::AdvanceAll(index), Some(pin)) => {
                 pin.index = index;
                 pin.is_durable = true;
             }
             // The cursor was deleted between the `Hold` and `Advance` steps.
-            (CursorStep::Advance(_), None) => {}
+            (CursorStep::Advance(_) | CursorStep::AdvanceAll(_), None) => {}
             (CursorStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
             (CursorStep::Hold(index), None) => {
                 check_reader_name(&name).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
@@ -115,6 +117,19 @@ impl Group {
     /// Restores a reader's persisted cursor at startup.
     pub(super) fn restore_cursor(&mut self, name: String, index: u64) {
         self.retention.pins.by_name.insert(name, Pin { index, until_ns: None, is_durable: true, is_hold: false });
+    }
+
+    /// Advances the own cursors that a client has advanced on another replica. None moves back: updates of several
+    /// replicas may cross, and the highest cursor applies.
+    pub(super) fn follow_shared_cursors(&mut self) {
+        let pins = &mut self.retention.pins;
+        for (name, pin) in &mut pins.by_name {
+            if pin.until_ns.is_none()
+                && let Some(index) = pins.shared.index_for_all(name)
+            {
+                pin.index = pin.index.max(index);
+            }
+        }
     }
 
     /// The first index that a read may name. A truncation takes nothing from an archive, or from a reader that the
@@ -144,8 +159,8 @@ impl Group {
         // A program may read at its own pace on each node, so the other replicas' cursor does not replace this one.
         if let Some(elsewhere) = retention.pins.shared.get(name).index.filter(|elsewhere| *elsewhere > index) {
             return Some(format!(
-                "{pinned}. On another node it is at index {elsewhere}: if this node has missed that, run the reader once \
-                 more. Otherwise {end}, or trim up to index {index}"
+                "{pinned}. On another node it is at index {elsewhere}: let it read on this node too, {end}, or trim up \
+                 to index {index}"
             ));
         }
         Some(format!("{pinned}: {end}, or trim up to there"))

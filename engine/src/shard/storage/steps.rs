@@ -69,12 +69,10 @@ impl Shard {
             CursorStep::Hold(_) => {}
             CursorStep::End => cursor_sharing::end_reader(group, &name, cx, peers),
             CursorStep::Drop => cursor_sharing::publish(group, &name, None, cx, peers),
-            CursorStep::Advance(index) => {
-                // A drop may have deleted the cursor since its `Hold` step.
-                if group.has_own_cursor(&name) {
-                    cursor_sharing::publish(group, &name, Some(index), cx, peers);
-                }
-            }
+            // A drop may have deleted the cursor since its `Hold` step.
+            CursorStep::Advance(_) | CursorStep::AdvanceAll(_) if !group.has_own_cursor(&name) => {}
+            CursorStep::Advance(index) => cursor_sharing::publish(group, &name, Some(index), cx, peers),
+            CursorStep::AdvanceAll(index) => cursor_sharing::publish_for_all(group, &name, index, cx, peers),
         }
         Ok(group.ids.uid)
     }
@@ -86,6 +84,7 @@ impl Shard {
                 let pins = &mut self.groups[idx].retention.pins;
                 pins.by_name.retain(|name, pin| pin.until_ns.is_some() || !cursors.is_void(name));
                 pins.shared = cursors;
+                self.groups[idx].follow_shared_cursors();
             }
         }
     }
