@@ -83,6 +83,9 @@ struct RunArgs {
     /// Exit as soon as the archive has caught up
     #[arg(long)]
     once: bool,
+    /// Allow a directory on tmpfs or ramfs, where a reboot loses the archive
+    #[arg(long)]
+    allow_tmpfs: bool,
     #[command(flatten)]
     cluster: ClusterFile,
 }
@@ -127,6 +130,9 @@ struct RestoreArgs {
     /// Give groups that had a window one again, even if that deletes the oldest restored entries
     #[arg(long)]
     window: bool,
+    /// Restore a point although it is known to lack entries or a group
+    #[arg(long)]
+    allow_incomplete: bool,
     /// Restore one group under this id, beside the original
     #[arg(long = "as", value_name = "ID")]
     into: Option<GroupId>,
@@ -195,6 +201,7 @@ async fn follow(args: &RunArgs, cluster: &Connector) -> Result<(), ToolError> {
     let mut options = RunOptions::default();
     (options.interval, options.checkpoint_interval) = (args.interval, args.checkpoint_interval);
     (options.allows_gaps, options.once) = (args.when_stalled == WhenStalled::Gap, args.once);
+    options.allows_tmpfs = args.allow_tmpfs;
     let (mut entries, mut bytes, mut reported, mut is_behind) = (0, 0, Instant::now(), true);
     let mut gaps = 0;
     let on_round = |round: &Round| {
@@ -227,6 +234,7 @@ async fn restore(args: &RestoreArgs) -> Result<(), ToolError> {
     let mut options = RestoreOptions::default();
     (options.groups, options.time, options.index) = (args.group.clone(), args.time, args.index);
     options.window = args.window;
+    options.allows_incomplete = args.allow_incomplete;
     (options.copies, options.into) = (args.copies.map(usize::from), args.into);
     if args.dry_run {
         let plan = Archive::open(&args.from)?.plan_restore(&options).await?;

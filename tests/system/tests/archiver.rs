@@ -43,6 +43,7 @@ impl TestArchive {
     pub(crate) fn start(&self, node: &Config, change: impl FnOnce(&mut RunOptions)) -> Archiver {
         let (archive, cluster, mut options) = (self.archive.clone(), node.cluster().into(), RunOptions::default());
         options.interval = Duration::from_millis(50);
+        options.allows_tmpfs = true;
         change(&mut options);
         let (runtime, (sender, rounds)) = (Runtime::new().unwrap(), channel());
         runtime.spawn(async move {

@@ -41,6 +41,8 @@ pub struct RunOptions {
     pub allows_gaps: bool,
     /// Whether to return as soon as the archive has caught up. The cluster still retains later entries for the next run.
     pub once: bool,
+    /// Whether the archive may be a directory on tmpfs or ramfs, where a reboot loses it. For throwaway clusters.
+    pub allows_tmpfs: bool,
     /// The archiver's own clock, for tests.
     #[doc(hidden)]
     pub clock: fn() -> SystemTime,
@@ -53,6 +55,7 @@ impl Default for RunOptions {
             checkpoint_interval: Duration::from_secs(3600),
             allows_gaps: false,
             once: false,
+            allows_tmpfs: false,
             clock: SystemTime::now,
         }
     }
@@ -84,9 +87,16 @@ impl Archive {
     /// first run until [`release`], the cluster retains entries that are not archived. With TLS, the client needs the role `admin`.
     ///
     /// # Errors
-    /// If the store denies access at the start, the archive is damaged or another cluster's, or the cluster has another
-    /// archive. Nothing has changed then.
+    /// If the store denies access at the start or is on tmpfs, the archive is damaged or another cluster's, or the cluster
+    /// has another archive. Nothing has changed then.
     pub async fn run(&self, cluster: &Connector, options: &RunOptions, mut on_round: impl FnMut(&Round)) -> Result<()> {
+        if self.bucket.is_on_tmpfs() && !options.allows_tmpfs {
+            return Err(Error::refused(format_args!(
+                "{} is in memory (tmpfs or ramfs), so a reboot would lose entries that the cluster has deleted as \
+                 archived: use a directory on a disk, or --allow-tmpfs for a throwaway cluster",
+                self.bucket
+            )));
+        }
         let mut archiver = None;
         let begun = Instant::now();
         let mut may_block = options.allows_gaps;

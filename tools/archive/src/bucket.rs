@@ -47,6 +47,12 @@ impl Bucket {
         Self { directory: directory.and_then(|directory| std::path::absolute(directory).ok()), ..self }
     }
 
+    /// Whether the store is a directory on tmpfs or ramfs, or would be created there.
+    pub(crate) fn is_on_tmpfs(&self) -> bool {
+        let mut paths = self.directory.iter().flat_map(|directory| directory.ancestors());
+        paths.find_map(|existing| synod_wal::disk::is_in_memory(existing).ok()).unwrap_or(false)
+    }
+
     /// Returns the sizes of a folder's [abandoned uploads](leftovers), after deleting them if it `deletes`.
     pub(crate) async fn leftovers(&self, folder: &'static str, deletes: bool) -> Result<Vec<u64>> {
         let Some(directory) = self.directory.clone() else { return Ok(Vec::new()) };

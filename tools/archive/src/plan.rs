@@ -56,6 +56,8 @@ impl Plan {
         let lacks = |what: String| {
             Error::refused(format_args!("the archive has no {what} at {}: see `synod archive list`", point.time))
         };
+        // The known losses. A script takes a restore that succeeds for one without any.
+        let mut missing = Vec::new();
         // Restored as empty, such a group could not begin again.
         state.groups.retain(|id, _| !state.absences.half_restored.contains(id));
         for id in
@@ -64,7 +66,7 @@ impl Plan {
             if !request.groups.is_empty() || state.groups.values().all(Group::is_unused) {
                 return Err(Error::refused(half_restored_warning(*id)));
             }
-            warnings.push(half_restored_warning(*id));
+            missing.push(half_restored_warning(*id));
         }
         if let Some(id) = request.groups.iter().find(|id| !state.groups.contains_key(id)) {
             let error = lacks(format!("group {id}"));
@@ -88,7 +90,9 @@ impl Plan {
         if let Some((id, _)) = plan.groups.iter().find(|(_, group)| group.restore_index().is_none()) {
             return Err(lacks(format!("checkpoint from which group {id} could reach that point")));
         }
-        plan.warnings.extend(plan.groups.iter().filter(|(_, group)| !group.is_caught_up()).map(|(id, group)| {
+        // Under load, any point may lack the last moments.
+        let lagging = if covers(state.timeline.complete(), point.time) { &mut plan.warnings } else { &mut missing };
+        lagging.extend(plan.groups.iter().filter(|(_, group)| !group.is_caught_up()).map(|(id, group)| {
             let first = group.entries.end;
             let last = group.state.bounds.next_index - 1;
             format!("group {id} lacks the entries {first} to {last}, which were committed but not yet archived")
@@ -98,15 +102,21 @@ impl Plan {
                 && group.checkpoint.is_none()
                 && group.kept_index() == gap.end
             {
-                plan.warnings.push(format!("group {} begins at index {}, after a gap", loss.group, gap.end));
+                missing.push(format!("group {} begins at index {}, after a gap", loss.group, gap.end));
             }
         }
+        if !request.allows_incomplete
+            && let Some(first) = missing.first()
+        {
+            return Err(Error::refused(format_args!(
+                "the point {} is incomplete: {first}. Choose another point or other groups (`synod archive list`), or \
+                 accept the loss with --allow-incomplete",
+                point.time
+            )));
+        }
+        plan.warnings.extend(missing);
         plan.warnings.extend(window_warning(&plan.groups, request));
-        let is_trimmed = |group: &Group| !group.state.has_machine && group.entries.start < group.kept_index();
-        plan.warnings.extend(plan.groups.iter().filter(|(_, group)| is_trimmed(group)).map(|(id, group)| {
-            let first = group.kept_index();
-            format!("group {id} was trimmed, and begins at index {first}: `synod tail --archive` reads earlier entries")
-        }));
+        plan.warnings.extend(plan.groups.iter().filter_map(|(id, group)| trim_warning(*id, group)));
         Ok(plan)
     }
 
@@ -204,6 +214,18 @@ fn window_warning(groups: &BTreeMap<GroupId, Group>, request: &RestoreOptions) -
         "groups that had a window now keep all entries until they are trimmed: `synod group keep` changes that"
     };
     groups.values().any(had_window).then(|| text.into())
+}
+
+/// Names the entries that the archive has, but that a log without a state machine had trimmed at the point.
+fn trim_warning(id: GroupId, group: &Group) -> Option<String> {
+    let stored = group.stored_index();
+    let first = group.kept_index();
+    (!group.state.has_machine && stored < first).then(|| {
+        format!(
+            "group {id} was trimmed, and begins at index {first}: `synod tail --archive URL --from {stored}` reads \
+             earlier entries"
+        )
+    })
 }
 
 fn doubt(point: Time, complete: Option<Time>) -> String {

@@ -49,6 +49,9 @@ pub struct RestoreOptions {
     /// Gives a group that had a window one again, although that may delete restored entries. By default, the group
     /// keeps them until they are trimmed.
     pub window: bool,
+    /// Restores a point although it is known to lack a group, the entries before a gap, or entries that were committed
+    /// over three seconds earlier. By default, such a point is refused.
+    pub allows_incomplete: bool,
 }
 
 /// The progress of [`Archive::restore`].

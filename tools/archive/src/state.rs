@@ -168,9 +168,14 @@ impl Group {
         self.state.bounds.next_index == 1
     }
 
+    /// The first entry since the last gap that is not pruned.
+    pub(crate) fn stored_index(&self) -> u64 {
+        self.entries.start.max(self.origin)
+    }
+
     /// The first entry that a restore needs; `None` if the group's state machine could not be restored.
     pub(crate) fn restore_index(&self) -> Option<u64> {
-        let stored = self.entries.start.max(self.origin);
+        let stored = self.stored_index();
         let needed = match self.checkpoint {
             Some(checkpoint) => checkpoint.index.saturating_add(1),
             None if self.state.has_machine => 1,
@@ -191,7 +196,7 @@ impl Group {
 
     /// The first entry that is kept if this state is the floor.
     pub(crate) fn kept_index(&self) -> u64 {
-        self.restore_index().unwrap_or(self.entries.start.max(self.origin))
+        self.restore_index().unwrap_or(self.stored_index())
     }
 
     pub(crate) fn opening(&self) -> (Opening, &[LastRequest]) {

@@ -113,6 +113,42 @@ async fn a_writer_that_sleeps_through_a_pruning_neither_forks_nor_names_deleted_
 }
 
 #[tokio::test]
+async fn only_entries_that_the_archive_has_are_reported_as_trimmed() {
+    let archive = in_memory();
+    let times = Writer::new(&archive).await.archive(1..=30).await;
+    let warnings = async || archive.plan_restore(&Default::default()).await.unwrap().warnings.concat();
+    assert!(warnings().await.contains("trimmed, and begins at index 21: `synod tail --archive URL --from 1`"));
+    archive.prune(times[19].into()).await.unwrap();
+    assert!(warnings().await.contains("--from 11`"));
+    archive.prune(times[29].into()).await.unwrap();
+    assert!(!warnings().await.contains("trimmed"));
+}
+
+#[tokio::test]
+async fn a_point_with_a_known_loss_is_restored_only_on_request() {
+    let archive = in_memory();
+    let mut writer = Writer::new(&archive).await;
+    let check = async |loss: &str| {
+        let error = archive.plan_restore(&Default::default()).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Refused && error.to_string().contains(loss), "{error}");
+        let request = RestoreOptions { allows_incomplete: true, ..Default::default() };
+        let warnings = archive.plan_restore(&request).await.unwrap().warnings.concat();
+        assert!(warnings.contains(loss) && !warnings.contains("trimmed"), "{warnings}");
+    };
+    let [_, first] = writer.copy(1).await;
+    let [state, fifth] = writer.copy(5).await;
+    writer.append(&[state, first]).await;
+    check("lacks the entries 2 to 5").await;
+    writer.append(&[record(Change::Gap(2..5)), fifth]).await;
+    check("begins at index 5, after a gap").await;
+
+    // The log itself has now moved past the gap.
+    writer.archive(6..=20).await;
+    let warnings = archive.plan_restore(&Default::default()).await.unwrap().warnings.concat();
+    assert!(warnings.contains("begins at index 11: `synod tail --archive URL --from 5`"), "{warnings}");
+}
+
+#[tokio::test]
 async fn a_checkpoint_cannot_name_a_file_outside() {
     for path in ["../outside", "/outside", "a/../../outside"] {
         let archive = in_memory();

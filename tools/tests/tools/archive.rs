@@ -234,7 +234,7 @@ fn a_full_store_shows_as_lag_until_it_has_space() {
     let lags =
         || !http_get(address, "/metrics", "").unwrap().1.contains("synod_archive_lag_seconds{shard=\"0\"} 0.0\n");
     let (store, ballast) = (Store::in_directory(disk.path()), disk.path().join("ballast"));
-    let mut archiver = store.start("archive run --to URL --interval 50ms", Some(&cluster));
+    let mut archiver = store.start("archive run --to URL --interval 50ms --allow-tmpfs", Some(&cluster));
     archiver.wait_stdout("caught up");
     std::fs::write(&ballast, vec![1; 32 << 20]).unwrap_err();
     cluster.append_all(1, &input(1, 4000)).success();
@@ -246,10 +246,19 @@ fn a_full_store_shows_as_lag_until_it_has_space() {
 
     cluster.run(&format!("log truncate --group 1 --before {}", cluster.leader(1).1)).success();
     drop(archiver);
-    store.text("archive run --to URL --once", Some(&cluster));
+    store.text("archive run --to URL --once --allow-tmpfs", Some(&cluster));
     std::fs::write(&ballast, vec![1; 32 << 20]).unwrap_err();
     assert!(!store.text("archive prune URL --older-than 0s", None).starts_with("deleted 0"));
     store.text("archive verify URL", None);
+}
+
+#[test]
+fn only_a_throwaway_archive_is_in_memory() {
+    let (cluster, memory) = (TestCluster::start(1, 1, 1), tempfile::tempdir_in("/dev/shm").unwrap());
+    let store = Store::in_directory(memory.path());
+    store.start("archive run --to URL --once", Some(&cluster)).finish().check_failure(&["--allow-tmpfs"]);
+    assert_eq!(cluster.run("archive release").success(), b"released 0 groups\n");
+    store.text("archive run --to URL --once --allow-tmpfs", Some(&cluster));
 }
 
 #[test]

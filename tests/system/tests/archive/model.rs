@@ -211,6 +211,7 @@ impl<'a> Model<'a> {
     fn plan(&self, time: SystemTime) -> RestorePlan {
         let mut request = RestoreOptions::default();
         request.time = Some(time);
+        request.allows_incomplete = true;
         let planned = self.clusters.runtime.block_on(self.archive.plan_restore(&request));
         planned.unwrap_or_else(|error| self.plan(error.earlier_point().unwrap_or_else(|| panic!("{error}"))))
     }
@@ -249,6 +250,7 @@ impl<'a> Model<'a> {
         let (Clusters { runtime, new, .. }, life) = (self.clusters, &self.lives[life]);
         let (copy, mut request) = (self.next_copy + life.id % 2, RestoreOptions::default());
         (request.groups, request.into, request.time, request.index) = (vec![life.id], Some(copy), Some(point), index);
+        request.allows_incomplete = true;
         runtime.block_on(self.archive.restore(&new.configs[0].cluster().into(), &request, |_| ())).unwrap();
         let bounds = runtime.block_on(log(new, copy).bounds()).unwrap();
         let time = index.map_or(point, |index| life.entries[index as usize - 1].0);

@@ -189,7 +189,10 @@ fn a_half_restored_group_is_not_restored_as_empty() {
     check_error(plan(), ErrorKind::Refused, "half-restored");
     admin(&old).create_group(9, 0).unwrap();
     submit(&old, 9, b"a");
-    let rest = plan().unwrap();
+    check_error(plan(), ErrorKind::Refused, "--allow-incomplete");
+    let mut request = synod_archive::RestoreOptions::default();
+    request.allows_incomplete = true;
+    let rest = runtime.block_on(archive.archive.plan_restore(&request)).unwrap();
     assert!(rest.groups.iter().all(|group| group.group != 1), "{rest:?}");
     assert!(
         ["half-restored", "until they are trimmed"].iter().all(|text| rest.warnings.concat().contains(text)),

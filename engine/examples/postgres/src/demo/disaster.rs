@@ -16,6 +16,7 @@ pub(crate) async fn run() -> Result<()> {
     let (load, cluster, mut options) =
         (start_load(&host, 1)?, Connector::read(&host.path("cluster.toml"))?, RunOptions::default());
     options.once = true;
+    options.allows_tmpfs = true; // only because this example's data is thrown away
     // Returns the number of commits that the archive has at least.
     let catch_up = async || {
         let commits = host.sql(1, "SELECT count(*) FROM commits")?;
