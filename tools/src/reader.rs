@@ -1,7 +1,7 @@
 //! `synod reader`: lists and drops readers' cursors. Also stores the cursor for `synod tail --reader`.
 //!
 //! A cursor is stored on every reachable replica, so that all of them retain the log. The highest cursor applies,
-//! because a node that was down has a stale one. The nodes pass it on to the replicas that join later.
+//! because a node that was down has a stale one until the others pass it on, as they do to replicas that join later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -252,12 +252,13 @@ impl Reader {
         self.cursor
     }
 
-    /// Returns the index at which the reader resumes, and pins `node`'s log there. A new reader starts at `from`, or at
-    /// the first retained entry.
+    /// Returns the index at which the reader resumes, and pins `node`'s log there: at `from`, or else at its cursor, or
+    /// else at the first retained entry.
     pub(crate) fn begin(&self, client: &mut Client, node: NodeId, from: Option<u64>) -> Result<u64, ClientError> {
         let group = self.group;
         if let Some(cursor) = self.cursor {
-            return self.store(client, node, cursor, TIMEOUT).map(|()| cursor);
+            let begin = from.unwrap_or(cursor);
+            return self.store(client, node, begin, TIMEOUT).map(|()| begin);
         }
         let mut first_index = log_of(client, node, group)?.first_index;
         loop {
@@ -275,9 +276,9 @@ impl Reader {
         }
     }
 
-    /// A name that no reader of another group or cluster has.
-    pub(crate) fn unique_name(&self) -> String {
-        format!("{:032x}/{}", self.uid, self.name)
+    /// The uid of the reader's group.
+    pub(crate) fn uid(&self) -> u128 {
+        self.uid
     }
 
     fn store(&self, client: &mut Client, node: NodeId, cursor: u64, timeout: Duration) -> Result<(), ClientError> {
@@ -285,7 +286,7 @@ impl Reader {
     }
 }
 
-fn log_of(client: &mut Client, node: NodeId, group: GroupId) -> Result<LogInfo, ClientError> {
+pub(crate) fn log_of(client: &mut Client, node: NodeId, group: GroupId) -> Result<LogInfo, ClientError> {
     client.log(node, group, TIMEOUT)?.ok_or_else(|| unknown_group(node, group))
 }
 

@@ -6,8 +6,10 @@
 mod consumer;
 mod file;
 mod output;
+mod resume;
 
 use std::ffi::OsString;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -15,16 +17,16 @@ use std::time::{Duration, Instant};
 use synod::client::log_requests::check_reader_name;
 use synod::client::{Client, ClientError, ErrorKind};
 use synod::clock::time_text;
-use synod::{Consistency, GroupId, NodeId};
+use synod::{CommittedEntries, Consistency, GroupId, NodeId};
 use synod_archive::Archive;
 
 pub(crate) use self::consumer::Consumer;
-use self::consumer::{Advance, Destination, Start};
+use self::consumer::{Advance, Destination};
 use self::output::Output;
 use crate::archive::block_on;
 use crate::error::ToolError;
 use crate::placement::{holders, list, placed};
-use crate::reader::{CursorUpdater, Reader};
+use crate::reader::{CursorUpdater, Reader, log_of};
 use crate::signals;
 use crate::target::Source;
 use crate::terminal::complain;
@@ -51,7 +53,7 @@ the node is a witness or belongs to another cluster, or the entries were trimmed
 after --patience seconds without progress. Without --until-end, it also fails if the node is unreachable at the start.
 
 With --reader, the cluster stores a named cursor and retains the entries after it. The next command with the same name \
-resumes from the cursor, on any node, once a quorum is up; --from is only for a new name. Run only one command per \
+resumes from the cursor, on any node, once a quorum is up; --from is only for a new name, up to the log's next index. Run only one command per \
 name at a time. An unused reader pins the log until you drop it: see `synod help reader`.
 
 The cursor passes an entry only once it is safe:
@@ -59,8 +61,12 @@ The cursor passes an entry only once it is safe:
   -- COMMAND  when the command has read its stdin and exited with 0; it runs
               once per batch, and $FIRST_INDEX is the batch's first index
 A pipe or a terminal cannot confirm entries, and so needs --advance. A batch whose command fails is delivered again, \
-and after SIGKILL so is up to a second of entries. A file continues exactly where it ends, even within an entry, if its \
-file system has extended attributes.";
+and after SIGKILL so is up to a second of entries.
+
+A file holds each entry once, in order, and nothing else. An empty file begins at the cursor. Any other file continues \
+where it ends, even within an entry, and the cursor moves there. The command compares the file with the log to find \
+that place, and fails if they differ, or if the entries that it needs are trimmed. Then use a new file; to begin that at \
+another index, drop the reader and give --from. For a file that other programs write to, use `--advance unconfirmed`.";
 
 /// The long-poll duration of a read. Between reads, the command checks whether stdout is still open.
 const LONG_POLL: Duration = Duration::from_secs(1);
@@ -147,11 +153,27 @@ fn copy_to_reader(args: &Args, name: &str, mut copier: Copier<'_>) -> Result<(),
         )));
     }
     let interrupted = Arc::<AtomicBool>::default();
-    // Before the reader is created, since a refused command must not leave one that pins the log.
-    let destination = Destination::choose(&args.command, args.advance)?;
-    let from = copier.retry(|client, node| reader.begin(client, node, args.from))?;
-    let consumer = destination
-        .open(&Start { reader: reader.unique_name(), is_new: reader.cursor().is_none(), index: from }, &interrupted)?;
+    // All refusals come before the reader is created, which would pin the log.
+    let mut destination = Destination::choose(&args.command, args.advance)?;
+    let mut from = args.from;
+    if let Some(from) = from.filter(|_| reader.cursor().is_none()) {
+        let end = copier.readable(args)?.end;
+        if end < from {
+            return Err(ToolError::Failed(format!(
+                "the log of group {group} ends with index {}: a new reader begins at index {end} at the latest",
+                end - 1
+            )));
+        }
+    }
+    if let Destination::File { file, offset } = &mut destination
+        && file.bytes > 0
+    {
+        let next = resume::find_end_of(file, &reader, args.from, copier.readable(args)?, &mut copier)?;
+        from = Some(next.index);
+        *offset = next.offset;
+    }
+    let from = copier.retry(|client, node| reader.begin(client, node, from))?;
+    let consumer = destination.open(from, reader.uid(), &interrupted)?;
     signals::interrupt_once(&interrupted)
         .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;
     let updater = CursorUpdater::keep(copier.client.connector(), &reader, &consumer);
@@ -327,38 +349,69 @@ impl<'a> Copier<'a> {
         }
     }
 
+    /// The indexes from the node's first entry to the group's end.
+    fn readable(&mut self, args: &Args) -> Result<Range<u64>, ToolError> {
+        let group = self.group;
+        let mut end = self.end;
+        if !args.until_end {
+            end = find_end(&mut self.client.connector().client(), group, Some(self.node), LEADER_TIMEOUT)?;
+        }
+        Ok(self.retry(|client, node| log_of(client, node, group))?.first_index..end)
+    }
+
     /// Writes entries from index `next` on, until `end`, or until the consumer stops.
     fn copy(&mut self, mut next: u64, consumer: &dyn Consumer) -> Result<(), ToolError> {
         while next < self.end && !consumer.has_stopped() {
-            match self.client.read_within(self.node, self.group, next, LONG_POLL, self.response_timeout) {
-                Ok(read) => {
-                    // Shrink the response timeout gradually, to avoid reconnecting to a slow node repeatedly.
-                    self.response_timeout = if self.has_responded {
-                        (self.response_timeout / 2).max(RESPONSE_TIMEOUT.0)
-                    } else {
-                        RESPONSE_TIMEOUT.0
-                    };
-                    (self.has_responded, self.pause) = (true, Duration::ZERO);
-                    if read.entries.is_empty() {
-                        self.wait_for_entries(next)?;
-                        continue;
-                    }
-                    if read.first_index != next {
-                        let found = read.first_index;
-                        return Err(ToolError::Failed(format!(
-                            "node {} answered with index {found} instead of {next}",
-                            self.node
-                        )));
-                    }
-                    next = consumer.write(&read, self.end)?;
-                    // Time spent waiting for the consumer does not count towards the timeout.
-                    self.last_entries = Instant::now();
-                    (self.last_progress, self.reported) = (self.last_entries, None);
-                }
-                Err(error) => self.back_off(error, next)?,
+            if let Some(read) = self.read(next)? {
+                next = consumer.write(&read, self.end)?;
+                // Time spent waiting for the consumer does not count towards the timeout.
+                self.note_progress();
             }
         }
         Ok(())
+    }
+
+    /// Calls `visit` with committed entries, until it breaks.
+    fn visit(
+        &mut self,
+        mut indexes: Range<u64>,
+        mut visit: impl FnMut(&[u8]) -> Result<ControlFlow<()>, ToolError>,
+    ) -> Result<(), ToolError> {
+        while !indexes.is_empty() {
+            let Some(read) = self.read(indexes.start)? else { continue };
+            self.note_progress();
+            for (entry, _) in read.entries.iter().zip(&mut indexes) {
+                if visit(entry)?.is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes one attempt to read entries from index `next` on.
+    fn read(&mut self, next: u64) -> Result<Option<CommittedEntries>, ToolError> {
+        let read = match self.client.read_within(self.node, self.group, next, LONG_POLL, self.response_timeout) {
+            Ok(read) => read,
+            Err(error) => return self.back_off(error, next).map(|()| None),
+        };
+        // Shrink the response timeout gradually, to avoid reconnecting to a slow node repeatedly.
+        self.response_timeout =
+            if self.has_responded { (self.response_timeout / 2).max(RESPONSE_TIMEOUT.0) } else { RESPONSE_TIMEOUT.0 };
+        (self.has_responded, self.pause) = (true, Duration::ZERO);
+        if read.entries.is_empty() {
+            return self.wait_for_entries(next).map(|()| None);
+        }
+        if read.first_index != next {
+            let found = read.first_index;
+            return Err(ToolError::Failed(format!("node {} answered with index {found} instead of {next}", self.node)));
+        }
+        Ok(Some(read))
+    }
+
+    fn note_progress(&mut self) {
+        self.last_entries = Instant::now();
+        (self.last_progress, self.reported) = (self.last_entries, None);
     }
 
     /// Handles an empty response, which is normal when following the log.

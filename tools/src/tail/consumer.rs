@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use synod::CommittedEntries;
 
-use super::file::SyncedFile;
-use super::output::Output;
+use super::file::{LockedFile, Position, SyncedFile};
+use super::output::{Output, stdout, unusable};
 use crate::error::ToolError;
 
 /// Takes a log's entries, in order.
@@ -38,28 +38,28 @@ pub(super) enum Advance {
     Never,
 }
 
-/// Where a reader begins.
-pub(super) struct Start {
-    /// Names the reader among those of all clusters and groups.
-    pub(super) reader: String,
-    pub(super) is_new: bool,
-    pub(super) index: u64,
-}
-
 /// Where a reader's entries go.
 pub(super) enum Destination<'a> {
-    Command { program: &'a OsString, arguments: &'a [OsString] },
-    File,
+    Command {
+        program: &'a OsString,
+        arguments: &'a [OsString],
+    },
+    /// A file, and the offset at which the reader's next entry begins in it.
+    File {
+        file: LockedFile,
+        offset: u64,
+    },
     Stream(Advance),
 }
 
 impl<'a> Destination<'a> {
     /// Fails if nothing can confirm the entries, unless the user has chosen what to do then.
     pub(super) fn choose(command: &'a [OsString], advance: Option<Advance>) -> Result<Self, ToolError> {
+        let out = stdout()?;
         match (command, advance) {
             ([program, arguments @ ..], _) => Ok(Self::Command { program, arguments }),
             ([], Some(advance)) => Ok(Self::Stream(advance)),
-            ([], None) if Output::new()?.is_regular_file() => Ok(Self::File),
+            ([], None) if out.metadata().map_err(unusable)?.is_file() => Ok(Self::File { file: LockedFile::lock(out)?, offset: 0 }),
             ([], None) => Err(ToolError::Usage(
                 "stdout is not a regular file, so --reader cannot know when an entry is safe. Choose: `-- COMMAND` runs \
                  a command for each batch, which confirms it by exiting with 0; `>> FILE` syncs a file; `--advance \
@@ -70,9 +70,13 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// The consumer stops once it is `interrupted`.
-    pub(super) fn open(self, start: &Start, interrupted: &Arc<AtomicBool>) -> Result<Arc<dyn Consumer>, ToolError> {
-        let from = start.index;
+    /// The consumer begins at index `from` of the group with this uid, and stops once it is `interrupted`.
+    pub(super) fn open(
+        self,
+        from: u64,
+        uid: u128,
+        interrupted: &Arc<AtomicBool>,
+    ) -> Result<Arc<dyn Consumer>, ToolError> {
         let output = || Output::for_reader(from, interrupted);
         Ok(match self {
             Self::Command { program, arguments } => Arc::new(Program {
@@ -81,10 +85,9 @@ impl<'a> Destination<'a> {
                 confirmed: from.into(),
                 interrupted: Arc::clone(interrupted),
             }),
-            Self::File => Arc::new(
-                SyncedFile::open(start, interrupted)
-                    .map_err(|error| ToolError::Io { what: "cannot use stdout".into(), error })?,
-            ),
+            Self::File { file, offset } => {
+                Arc::new(SyncedFile::new(file, Position { index: from, offset }, uid, interrupted)?)
+            }
             Self::Stream(Advance::Unconfirmed) => Arc::new(output()?),
             Self::Stream(Advance::Never) => Arc::new(Preview { output: output()?, from }),
         })

@@ -1,114 +1,174 @@
 //! A reader's stdout as a regular file. An entry is safe once it is synced.
 //!
-//! Entries have no separators, so a run that follows a crash must not append behind half an entry. After each sync, an
-//! extended attribute of the file records where the next entry begins. The next run compares what the file has from
-//! there on with the entries, and writes only what is missing. Nothing is ever removed from the file.
+//! Invariant: the file holds consecutive entries of the log, and nothing else. So a run appends only where it has
+//! [found the file's end](super::resume) in the log, and stops if another program writes to the file.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
-use std::os::fd::AsFd;
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr};
+use rustix::fs::{FlockOperation, OFlags, XattrFlags, fcntl_getfl, fcntl_lock, fcntl_setfl, fgetxattr, fsetxattr};
+use rustix::io::Errno;
 use synod::CommittedEntries;
 
-use super::consumer::{Consumer, Start};
+use super::consumer::Consumer;
+use super::output::unusable;
 use crate::error::ToolError;
 
-/// Its value is `INDEX OFFSET READER`.
+/// The extended attribute with a file's [`Mark`], as `INDEX OFFSET CHECKSUM UID`.
 const ATTRIBUTE: &str = "user.synod.reader";
+/// A mark has the checksum of this many bytes before it, since the attribute stays when a file is overwritten.
+const CHECKED_BYTES: u64 = 4096;
 
 /// Where an entry begins in the file.
-#[derive(Clone, Copy)]
-struct Position {
-    index: u64,
-    offset: u64,
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Position {
+    pub(super) index: u64,
+    pub(super) offset: u64,
 }
 
+/// Where the synced entries end, and of which group they are.
+pub(super) struct Mark {
+    pub(super) next: Position,
+    pub(super) uid: u128,
+}
+
+/// Stdout, locked against other readers.
+pub(super) struct LockedFile {
+    out: File,
+    /// Stdout is open for writing only. An empty file needs no reading, so the error waits until it matters.
+    contents: io::Result<File>,
+    /// The file's length when it was locked.
+    pub(super) bytes: u64,
+    had_name: bool,
+}
+
+impl LockedFile {
+    pub(super) fn lock(out: File) -> Result<Self, ToolError> {
+        // Unlike `flock`, this lock ends with the process, even if a shell keeps the file open. It also ends when the
+        // process closes any descriptor of the file. Without locks, the check of each write finds another reader.
+        if let Err(Errno::AGAIN | Errno::ACCESS) = fcntl_lock(&out, FlockOperation::NonBlockingLockExclusive) {
+            return Err(ToolError::Failed(
+                "another reader is writing to stdout's file: stop it, or give each reader its own file".into(),
+            ));
+        }
+        // Otherwise a write would leave a hole in a file that was emptied, or overwrite entries.
+        let appending = fcntl_getfl(&out).and_then(|flags| fcntl_setfl(&out, flags | OFlags::APPEND));
+        appending.map_err(|error| unusable(error.into()))?;
+        // The cursor may pass the entries that the file has already.
+        out.sync_all().map_err(unusable)?;
+        let found = out.metadata().map_err(unusable)?;
+        Ok(Self { out, contents: File::open("/proc/self/fd/1"), bytes: found.len(), had_name: found.nlink() > 0 })
+    }
+
+    pub(super) fn contents(&self) -> Result<&File, ToolError> {
+        self.contents.as_ref().map_err(|error| {
+            ToolError::Failed(format!(
+                "cannot read stdout's file to find its end ({error}): make it readable, or use an empty file"
+            ))
+        })
+    }
+
+    /// The file's mark, if the file still has the bytes before it.
+    pub(super) fn mark(&self) -> Option<Mark> {
+        let mut value = [0; 128];
+        let bytes = fgetxattr(&self.out, ATTRIBUTE, &mut value).ok()?;
+        let [index, offset, checksum, uid] = str::from_utf8(&value[..bytes]).ok()?.split(' ').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        let next = Position { index: index.parse().ok()?, offset: offset.parse().ok()? };
+        let uid = u128::from_str_radix(uid, 16).ok()?;
+        (checksum.parse() == Ok(self.checksum_before(next.offset)?)).then_some(Mark { next, uid })
+    }
+
+    /// Makes the entries before `next` durable, and then their mark.
+    fn sync(&self, next: Position, uid: u128) -> io::Result<()> {
+        self.out.sync_all()?;
+        if let Some(checksum) = self.checksum_before(next.offset) {
+            let value = format!("{} {} {checksum} {uid:032x}", next.index, next.offset);
+            // Without the attribute, the next run compares more of the file with the log.
+            let _ = fsetxattr(&self.out, ATTRIBUTE, value.as_bytes(), XattrFlags::empty());
+        }
+        self.out.sync_all()
+    }
+
+    fn checksum_before(&self, offset: u64) -> Option<u32> {
+        let start = offset.saturating_sub(CHECKED_BYTES);
+        let mut bytes = vec![0; (offset - start) as usize];
+        self.contents.as_ref().ok()?.read_exact_at(&mut bytes, start).ok()?;
+        Some(crc32c::crc32c(&bytes))
+    }
+}
+
+#[derive(Clone, Copy)]
 struct Written {
     next: Position,
-    /// What an earlier run has written from `next` on, for as long as it matches the entries.
-    ahead: Option<BufReader<File>>,
+    /// The file's length. It exceeds `next.offset` if an earlier run has written a part of that entry.
+    bytes: u64,
 }
 
 pub(super) struct SyncedFile {
-    file: File,
-    reader: String,
+    file: LockedFile,
+    uid: u128,
     written: Mutex<Written>,
-    /// The first index that is not synced. The lock is held during a sync, so that no thread misses its failure.
-    synced: Mutex<u64>,
+    /// The first entry that is not synced. The lock is held during a sync, so that no thread misses its failure.
+    synced: Mutex<Position>,
     /// A failed sync may have lost the data, although the next one succeeds.
     failure: OnceLock<io::Error>,
     interrupted: Arc<AtomicBool>,
 }
 
 impl SyncedFile {
-    pub(super) fn open(start: &Start, interrupted: &Arc<AtomicBool>) -> io::Result<Self> {
-        let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        let (reader, bytes) = (start.reader.clone(), file.metadata()?.len());
-        let recorded = recorded_position(&file, &reader);
-        let written = match recorded.filter(|next| !start.is_new && start.index <= next.index && next.offset <= bytes) {
-            Some(next) => {
-                // Stdout is open for writing only.
-                let mut ahead = File::open("/proc/self/fd/1")?;
-                ahead.seek(SeekFrom::Start(next.offset))?;
-                Written { next, ahead: Some(BufReader::new(ahead)) }
-            }
-            None => Written { next: Position { index: start.index, offset: bytes }, ahead: None },
-        };
-        let (next, interrupted) = (written.next, Arc::clone(interrupted));
-        let (written, synced) = (Mutex::new(written), Mutex::new(start.index));
-        let opened = Self { file, reader, written, synced, failure: OnceLock::new(), interrupted };
-        opened.sync(next)?;
-        Ok(opened)
+    /// Continues a file with the entry at `next`, of the group with this uid.
+    pub(super) fn new(
+        file: LockedFile,
+        next: Position,
+        uid: u128,
+        interrupted: &Arc<AtomicBool>,
+    ) -> Result<Self, ToolError> {
+        file.sync(next, uid).map_err(unusable)?;
+        Ok(Self {
+            written: Mutex::new(Written { next, bytes: file.bytes }),
+            file,
+            uid,
+            synced: Mutex::new(next),
+            failure: OnceLock::new(),
+            interrupted: Arc::clone(interrupted),
+        })
     }
 
-    /// Makes the entries before `next` durable, and then their end.
-    fn sync(&self, next: Position) -> io::Result<()> {
-        // After a failure, the file may show bytes that are not on the disk, which the next run must not trust.
-        self.file.sync_all().inspect_err(|_| _ = fremovexattr(&self.file, ATTRIBUTE))?;
-        let value = format!("{} {} {}", next.index, next.offset, self.reader);
-        // Without the attribute, the next run begins again at the cursor.
-        let _ = fsetxattr(&self.file, ATTRIBUTE, value.as_bytes(), XattrFlags::empty());
-        self.file.sync_all()
-    }
-
+    /// Appends the entries before index `next`.
     fn append(&self, read: &CommittedEntries, next: u64) -> io::Result<()> {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
-        // The bytes of the batch: all that are wanted, and those at its start that the file has.
-        let (mut wanted, mut present, mut offset) = (0, 0, written.next.offset);
-        for (index, entry) in (read.first_index..next).zip(read.entries.iter()) {
-            wanted += entry.len();
-            if index < written.next.index {
-                present = wanted;
-            } else if let Some(ahead) = &mut written.ahead {
-                let mut found = Vec::new();
-                ahead.take(entry.len() as u64).read_to_end(&mut found)?;
-                if entry.starts_with(&found) {
-                    present += found.len();
-                    offset += found.len() as u64;
-                }
-                if found != entry {
-                    written.ahead = None;
-                }
-            }
+        let before = *lock(&self.written);
+        let wanted = read.entries.iter().take((next - read.first_index) as usize).map(<[u8]>::len).sum();
+        let missing = &read.entries.concatenated()[(before.bytes - before.next.offset) as usize..wanted];
+        (&self.file.out).write_all(missing)?;
+        let found = self.file.out.metadata()?;
+        let bytes = found.len();
+        if self.file.had_name && found.nlink() == 0 {
+            return Err(io::Error::other("its file was deleted: run the command again after each rotation"));
         }
-        (&self.file).write_all(&read.entries.concatenated()[present..wanted])?;
-        if written.ahead.is_none() {
-            offset = self.file.metadata()?.len();
+        // As by logrotate's `copytruncate`, before or after this write.
+        let was_emptied = bytes == 0 || bytes == wanted as u64 && missing.len() == wanted;
+        let is_continued = bytes == before.bytes + missing.len() as u64;
+        if !is_continued && !was_emptied {
+            return Err(io::Error::other("another program has changed its file"));
         }
-        written.next = Position { index: next.max(written.next.index), offset };
+        *lock(&self.written) = Written { next: Position { index: next, offset: bytes }, bytes };
+        if !is_continued {
+            // The old mark is void.
+            self.cursor();
+        }
         Ok(())
     }
 }
 
-fn recorded_position(file: &File, reader: &str) -> Option<Position> {
-    let mut value = [0; 512];
-    let bytes = fgetxattr(file, ATTRIBUTE, &mut value).ok()?;
-    let position = str::from_utf8(&value[..bytes]).ok()?.strip_suffix(&format!(" {reader}"))?;
-    let (index, offset) = position.split_once(' ')?;
-    Some(Position { index: index.parse().ok()?, offset: offset.parse().ok()? })
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Each change is a single step, so a panicking thread leaves consistent data.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Consumer for SyncedFile {
@@ -125,21 +185,26 @@ impl Consumer for SyncedFile {
     }
 
     fn cursor(&self) -> u64 {
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = lock(&self.synced);
         // Read before the sync, which covers only earlier writes.
-        let next = self.written.lock().unwrap_or_else(PoisonError::into_inner).next;
-        if *synced < next.index && self.failure.get().is_none() {
-            match self.sync(next) {
-                Ok(()) => *synced = next.index,
+        let next = lock(&self.written).next;
+        if *synced != next && self.failure.get().is_none() {
+            match self.file.sync(next, self.uid) {
+                Ok(()) => *synced = next,
                 Err(error) => _ = self.failure.set(error),
             }
         }
-        *synced
+        synced.index
     }
 
     fn finish(&self) -> Result<(), ToolError> {
         let next = self.cursor();
         let Some(error) = self.failure.get() else { return Ok(()) };
+        // The file may show bytes that are not on the disk, which the next run would take for synced entries.
+        let synced = lock(&self.synced).offset;
+        if synced < lock(&self.written).bytes {
+            let _ = self.file.out.set_len(synced);
+        }
         Err(ToolError::Failed(format!("cannot sync stdout: {error}; the next run delivers index {next} again")))
     }
 }

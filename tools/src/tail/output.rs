@@ -24,6 +24,15 @@ const PIPE_POLL: Duration = Duration::from_millis(100);
 /// After a signal, how long to wait for the consumer to drain the pipe.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Stdout without the standard library's buffer, which would accept entries that never reach the consumer.
+pub(super) fn stdout() -> Result<File, ToolError> {
+    std::io::stdout().as_fd().try_clone_to_owned().map(File::from).map_err(unusable)
+}
+
+pub(super) fn unusable(error: std::io::Error) -> ToolError {
+    ToolError::Io { what: "cannot use stdout".into(), error }
+}
+
 /// Stdout, and the consumer's position in it.
 pub(super) struct Output {
     out: File,
@@ -49,9 +58,7 @@ struct Consumed {
 
 impl Output {
     pub(super) fn new() -> Result<Self, ToolError> {
-        let failed = |error| ToolError::Io { what: "cannot use stdout".into(), error };
-        // Bypass the standard library's buffer, which would accept entries that never reach the consumer.
-        let out = File::from(std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
+        let out = stdout()?;
         let kind = fstat(&out).map_or(FileType::Unknown, |stat| FileType::from_raw_mode(stat.st_mode));
         let is_file = kind == FileType::RegularFile || kind == FileType::CharacterDevice && !out.is_terminal();
         let piece_bytes = if is_file { FILE_WRITE_BYTES } else { PIPE_WRITE_BYTES };
@@ -62,10 +69,6 @@ impl Output {
     pub(super) fn for_reader(from: u64, interrupted: &Arc<AtomicBool>) -> Result<Self, ToolError> {
         let consumed = Mutex::new(Consumed { next: from, ..Consumed::default() });
         Ok(Self { may_block: false, consumed, interrupted: Arc::clone(interrupted), ..Self::new()? })
-    }
-
-    pub(super) fn is_regular_file(&self) -> bool {
-        self.kind == FileType::RegularFile
     }
 
     /// Whether stdout is a broken pipe. This needs polling, because an idle log causes no failing write.

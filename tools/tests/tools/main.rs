@@ -33,6 +33,7 @@ mod pipe;
 mod placement;
 mod process;
 mod reader;
+mod reader_file;
 mod rejoin;
 mod released;
 mod repair;

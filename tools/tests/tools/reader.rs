@@ -1,7 +1,6 @@
 //! Named readers resume, and `synod tail` continues, across kills, restarts, paused consumers and partitions.
 
-use std::io::{Read, Write};
-use std::path::Path;
+use std::io::Read;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -12,21 +11,21 @@ use synod::{Config, Node, Options};
 use synod_sim::free_addresses;
 
 use crate::cluster::{TestCluster, members};
-use crate::process::{Finished, PATIENCE, Running, SYNOD, arg, check, run, run_as, temporary, wait_for};
+use crate::process::{Finished, PATIENCE, Running, arg, check, run, temporary, wait_for};
 
 /// Numbered lines.
-fn lines(numbers: std::ops::RangeInclusive<u32>) -> Vec<u8> {
+pub(crate) fn lines(numbers: std::ops::RangeInclusive<u32>) -> Vec<u8> {
     numbers.flat_map(|number| format!("this is line {number}\n").into_bytes()).collect()
 }
 
 /// Fails unless a command has written exactly these lines, without printing all of them.
-fn check_lines(got: &[u8], numbers: std::ops::RangeInclusive<u32>) {
+pub(crate) fn check_lines(got: &[u8], numbers: std::ops::RangeInclusive<u32>) {
     let begin = String::from_utf8_lossy(&got[..got.len().min(40)]);
     assert!(got == lines(numbers.clone()), "{} bytes from {begin:?} on, and not lines {numbers:?}", got.len());
 }
 
 /// The arguments of a command for this cluster, and more.
-fn args(cluster: &TestCluster, command: &str, more: &str) -> Vec<String> {
+pub(crate) fn args(cluster: &TestCluster, command: &str, more: &str) -> Vec<String> {
     let file = cluster.cluster_file();
     let head = command.split(' ').chain(["--cluster", arg(&file)]);
     head.chain(more.split_whitespace()).map(str::to_owned).collect()
@@ -37,7 +36,7 @@ fn text(finished: Finished) -> String {
 }
 
 /// The lines of `synod reader list` without the heading, split into words.
-fn readers(cluster: &TestCluster) -> Vec<Vec<String>> {
+pub(crate) fn readers(cluster: &TestCluster) -> Vec<Vec<String>> {
     let listed = text(run(&args(cluster, "reader list", "")));
     listed.lines().skip(1).map(|line| line.split_whitespace().map(str::to_owned).collect()).collect()
 }
@@ -88,33 +87,6 @@ fn a_reader_that_comes_back_has_every_line() {
     let other =
         args(&cluster, "tail", "--group 1 --reader other --advance unconfirmed --node 1 --until-end --from 4300");
     check_lines(&run(&other).success(), 4300..=4300);
-}
-
-#[test]
-fn a_file_continues_within_the_entry_that_a_failure_has_cut() {
-    let (cluster, dir) = (TestCluster::start(1, 1, 1), temporary());
-    let file = dir.path().join("audit.log");
-    let tail = |limit: &str| {
-        let script = format!(r#"trap '' XFSZ; ulimit -f {limit}; exec "$@" >> "$0""#);
-        let shell = ["-c", &script, arg(&file), SYNOD].map(String::from).to_vec();
-        run_as(Path::new("sh"), &[shell, args(&cluster, "tail", "--group 1 --reader audit --until-end")].concat(), b"")
-    };
-    cluster.append_all(1, &lines(1..=10)).success();
-    tail("unlimited").success();
-    cluster.append_all(1, &lines(11..=2000)).success();
-    for limit in ["3", "7"] {
-        tail(limit).check_failure(&["File too large"]);
-        assert!(!std::fs::read(&file).unwrap().ends_with(b"\n"));
-    }
-    tail("unlimited").success();
-    check_lines(&std::fs::read(&file).unwrap(), 1..=2000);
-
-    // What another program has appended stays, and is not taken for entries.
-    let expected = [lines(1..=2000), b"this is a note\n".to_vec(), lines(2001..=2010)].concat();
-    std::fs::File::options().append(true).open(&file).unwrap().write_all(b"this is a note\n").unwrap();
-    cluster.append_all(1, &lines(2001..=2010)).success();
-    tail("unlimited").success();
-    assert!(std::fs::read(&file).unwrap() == expected);
 }
 
 /// A node whose log is trimmed as soon as possible.
@@ -191,6 +163,35 @@ fn a_node_that_is_away_when_a_reader_is_dropped_is_named() {
     cluster.serve(1);
     cluster.serve(2);
     tail.wait_stdout("line 1\n");
+}
+
+#[test]
+fn a_node_that_was_down_retains_nothing_that_its_reader_has_passed() {
+    let mut cluster = TestCluster::start(3, 1, 1);
+    let read_on = |cluster: &TestCluster, numbers| {
+        cluster.append_all(1, &lines(numbers)).success();
+        cluster.tail(1, 1, &["--reader", "billing", "--advance", "unconfirmed"]);
+    };
+    read_on(&cluster, 1..=10);
+    cluster.kill(3);
+    read_on(&cluster, 11..=20);
+    for _ in 0..2 {
+        cluster.serve(3);
+        wait_for("the cursor on node 3", || readers(&cluster).iter().all(|line| line[2] == "21").then_some(()));
+        cluster.run("trim --group 1 --node 3 --before 21").success();
+        cluster.stop(3);
+    }
+}
+
+#[test]
+fn a_new_reader_does_not_begin_beyond_the_end() {
+    let cluster = TestCluster::start(1, 1, 1);
+    cluster.append_all(1, &lines(1..=10)).success();
+    let tail = |more| args(&cluster, "tail", &format!("--group 1 --reader billing --advance unconfirmed {more}"));
+    check(&tail("--from 12 --until-end"), &["ends with index 10"]);
+    check(&tail("--from 12"), &["ends with index 10"]);
+    assert!(readers(&cluster).is_empty());
+    run(&tail("--from 11 --until-end")).success();
 }
 
 #[test]
