@@ -5,7 +5,7 @@
 //! to one node, and [`PolledClient`] a non-blocking one. A [`Connector`] adds TLS to any of them.
 //! Every error has an [`ErrorKind`].
 
-mod admin;
+pub(crate) mod admin;
 mod appender;
 pub(crate) mod async_client;
 pub(crate) mod background;

@@ -160,6 +160,8 @@ fn the_steps_of_admin_commands_keep_their_bytes() {
         AdminRequest::Forgotten,
     ]);
     assert_eq!(requests, "000702010003ac0205\n010901\n0204ac0205\n0304ac02\n04\n");
+    let abandon = AdminRequest::Abandon { group: 7, uid: 9, voters: vec![3, 4], quorum: 2 };
+    assert_eq!(lines(&[abandon]), "06070902030402\n");
     let replies = lines(&[
         AdminReply::Done,
         AdminReply::Retry { reason: "a".into() },

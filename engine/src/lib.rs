@@ -138,6 +138,7 @@ pub mod tls {
 pub mod admin {
     pub use crate::api::groups::{DynamicGroup, GroupOutcome, catalog_group};
     pub use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
+    pub use crate::client::admin::abandon::{GroupSurvey, SurveyedReplica};
     pub use crate::config::introductions::{NodeRegistration, RegisterOutcome};
     #[doc(inline)]
     pub use crate::protocol::log_requests::Cursor;

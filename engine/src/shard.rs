@@ -195,6 +195,7 @@ impl Shard {
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
         self.storage.open_wal(spares, &self.groups);
         self.catalog.schedule_all_placed(&self.groups);
+        self.catalog.start_reads.start(&self.cx, &self.groups, &mut self.peers, &mut self.reads);
         self.cx.due.mark(Part::Catalog);
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);

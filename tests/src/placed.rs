@@ -5,6 +5,7 @@
 //! after each step. [`run`] generates a cluster, admin commands and faults from a seed; `schedules` has the scenarios
 //! that need exact timing.
 
+mod abandoned;
 mod admin;
 mod capacity;
 mod checker;

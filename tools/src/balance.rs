@@ -3,6 +3,7 @@
 mod catalogs;
 mod drain_flags;
 mod layouts;
+mod obstacles;
 mod shards;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use synod::admin::catalog_group;
 use synod::client::Client;
-use synod::placement::{Layout, Load, Move, NodeLayout, PlacementCommand, plan};
+use synod::placement::{Layout, Load, Move, NodeLayout, PlacementCommand, Plan, plan};
 use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
+use crate::group::quorum;
 use crate::placement::{PAUSE, list, moved, still_moving};
 use crate::retry::{may_have_taken_effect, retry_unknown};
 use crate::sole_copies::SoleCopies;
@@ -23,6 +25,7 @@ use crate::waiting::{WaitFor, Waiting};
 use catalogs::Groups;
 use drain_flags::{DrainFlags, drained_nodes};
 use layouts::LayoutReader;
+use obstacles::{Stalled, advances_drain};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -43,7 +46,7 @@ If all nodes have the same number of shards, and more than the cluster began wit
 spread over the shards, except with --drain. Such a group is unavailable while its nodes copy it.
 
 --drain removes all replicas and votes from a node, whether it is up or down. The node gets no new replicas until \
---undrain. If any group cannot be moved, nothing is changed. If the command fails later, it reverts --drain and \
+--undrain. If some groups cannot move, it moves the others, names the rest, and fails. A command that fails reverts --drain and \
 --undrain, but not completed moves. Of two concurrent drains that conflict, one proceeds.
 
 To balance automatically, by replica and leader counts only, set `balance_seconds` in the node configs.";
@@ -51,6 +54,8 @@ To balance automatically, by replica and leader counts only, set `balance_second
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retries of a rejected admin command while the placement is unchanged: a concurrent command may be in flight.
 const RETRIES: u32 = 2;
+/// When no move has completed for this long, the moving groups are asked whether they have a quorum.
+const STALL: Duration = Duration::from_secs(10);
 /// The sampling period for commit rates.
 const SAMPLING_PERIOD: Duration = Duration::from_secs(1);
 
@@ -95,8 +100,9 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let layout = with_voters(&mut client, layout)?;
     waiting.update(true, false);
     let loads = measure(&mut client, &layout);
-    let moves = planned(&layout, &loads, args)?;
-    check_sole_copies(&mut client, &moves)?;
+    let first_plan = planned(&layout, &loads, args)?;
+    let moves = &first_plan.moves;
+    check_sole_copies(&mut client, moves)?;
     // A drain is often urgent, and must not fail for a migration.
     let spread = |client: &mut Client, layouts: &mut LayoutReader| {
         if args.drain.is_empty() { shards::spread(client, layouts, &loads, args) } else { Ok(Vec::new()) }
@@ -106,7 +112,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         catalogs::show_plan(&mut client, &layout)?;
         let groups = BTreeSet::from_iter(moves.iter().map(|step| step.group).chain(spread(&mut client, &mut layouts)?));
         say(format_args!("groups that would move: {}\n", groups.len()));
-        return Ok(());
+        return Stalled::default().check(&first_plan);
     }
     let mut flags = DrainFlags::default();
     let outcome = set_flags(&mut client, &mut layouts, &mut flags, args)
@@ -152,13 +158,20 @@ fn balance(
     args: &Args,
 ) -> Result<BTreeSet<GroupId>, ToolError> {
     let mut moved = BTreeSet::new();
+    let mut stalled = Stalled::default();
     loop {
         let layout = layouts.read(|| client.current_layout())?;
         if let Some(node) = args.drain.iter().find(|node| layout.node(**node).is_some_and(|entry| !entry.drained)) {
             return Err(ToolError::Failed(format!("another command has undrained node {node}")));
         }
-        let layout = with_voters(client, layout)?;
-        let moves = planned(&layout, &loads, args)?;
+        let mut layout = with_voters(client, layout)?;
+        stalled.leave_out(&mut layout);
+        let next = plan(&layout, &loads, args.copies.map(usize::from));
+        let is_emptying = advances_drain(&layout, &next) || moves_in_progress(&layout).next().is_some();
+        if args.drain.is_empty() || !is_emptying {
+            stalled.check(&next)?;
+        }
+        let moves = next.moves;
         check_sole_copies(client, &moves)?;
         let is_done = moves.is_empty() && moves_in_progress(&layout).next().is_none();
         catalogs::move_votes(client, &layout, if is_done { Groups::Settled } else { Groups::Moving })?;
@@ -166,7 +179,7 @@ fn balance(
             return Ok(moved);
         }
         // The first plan omits groups that were already moving. Only that plan uses the measured loads, which go stale.
-        moved.extend(execute(client, (&layout, &std::mem::take(&mut loads)), moves.into(), args)?);
+        moved.extend(execute(client, (&layout, &std::mem::take(&mut loads)), moves.into(), &mut stalled, args)?);
     }
 }
 
@@ -226,15 +239,13 @@ fn measure(client: &mut Client, layout: &Layout) -> BTreeMap<GroupId, Load> {
     after.into_iter().map(load).collect()
 }
 
-fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Result<Vec<Move>, ToolError> {
+/// Fails if a group cannot move, unless a drain can move others first.
+fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Result<Plan, ToolError> {
     let plan = plan(layout, loads, args.copies.map(usize::from));
-    match &plan.obstacles[..] {
-        [] => Ok(plan.moves),
-        [(group, why)] => Err(ToolError::Failed(format!("group {group} cannot move: {why}"))),
-        [(group, why), more @ ..] => {
-            Err(ToolError::Failed(format!("group {group} and {} more cannot move: {why}", more.len())))
-        }
+    if args.drain.is_empty() || !advances_drain(layout, &plan) {
+        Stalled::default().check(&plan)?;
     }
+    Ok(plan)
 }
 
 fn check_sole_copies(client: &mut Client, moves: &[Move]) -> Result<(), ToolError> {
@@ -266,6 +277,7 @@ fn execute(
     client: &mut Client,
     (layout, loads): (&Layout, &BTreeMap<GroupId, Load>),
     mut moves: VecDeque<Move>,
+    stalled: &mut Stalled,
     args: &Args,
 ) -> Result<Vec<GroupId>, ToolError> {
     let mut moving: BTreeMap<GroupId, u64> = moves_in_progress(layout).collect();
@@ -273,6 +285,7 @@ fn execute(
     let mut waiting = Waiting::new(client.connector(), WaitFor::All, "to finish a move");
     let (mut started, mut free, mut progressed, mut progress) =
         (Vec::new(), Instant::now(), Instant::now(), Progress::new());
+    let mut surveyed = Instant::now();
     while !moves.is_empty() || !moving.is_empty() {
         while moving.len() < args.at_once.into()
             && free <= Instant::now()
@@ -299,6 +312,12 @@ fn execute(
         moving.retain(|group, version| {
             moved(client, *group, *version).is_none() && !matches!(client.locate(*group), Ok(None))
         });
+        if progressed.max(surveyed).elapsed() >= STALL.min(args.timeout() / 2) {
+            for (group, _) in moving.extract_if(.., |group, _| quorum::lost(client, *group).is_some()) {
+                stalled.add(group);
+            }
+            surveyed = Instant::now();
+        }
         if moving.len() < before {
             progressed = Instant::now();
         }

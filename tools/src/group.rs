@@ -1,5 +1,7 @@
 //! `synod group`: dynamic groups, replica moves, migration between shards, and log retention.
 
+pub(crate) mod quorum;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -40,6 +42,9 @@ respects a group's --zones and --nodes. `synod status --placement` shows where t
 `drop` permanently deletes a group's log, checkpoints and sessions on all nodes. You can reuse the number for a new \
 group, which gets a new uid.
 
+A group that has lost its quorum can neither move nor take part in its drop. If its nodes are gone for good, \
+`drop --accept-loss` drops it anyway. A node that returns deletes its replica once it reaches the catalog.
+
 `keep` sets the group's log retention on all nodes:
   until_trimmed  keep entries until `synod trim`; when the WAL is full,
                  proposals are rejected
@@ -74,7 +79,7 @@ enum Action {
     /// Move a group's replicas to other nodes
     Place(Place),
     /// Delete a dynamic or placed group, with all its entries
-    Drop(Target),
+    Drop(DropGroup),
     /// List the dynamic groups (those created at run time)
     List(List),
     /// Migrate a group to another shard on every node
@@ -108,6 +113,15 @@ struct SetKeep {
     /// The log retention
     #[arg(value_enum, value_name = "HOW_LONG")]
     keep: Keep,
+}
+
+#[derive(clap::Args)]
+struct DropGroup {
+    #[command(flatten)]
+    target: Target,
+    /// Drop a group that has lost its quorum, with all its entries, even those that its archive lacks
+    #[arg(long)]
+    accept_loss: bool,
 }
 
 #[derive(clap::Args)]
@@ -166,6 +180,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Place(Place { target, on, force }) => {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
+            quorum::check_move(&mut client, target.group)?;
             let replicas = on.replicas().expect("one of the flags must be given");
             SoleCopies::find(&mut client)?.check_move(&mut client, target.group, &replicas)?;
             let order = PlacementCommand::Place { group: target.group, replicas: replicas.clone(), force: *force };
@@ -187,9 +202,13 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             }
             show_placed(&layout);
         }
-        Action::Drop(target) => {
+        Action::Drop(DropGroup { target, accept_loss }) => {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to drop group {}", target.group));
+            if *accept_loss {
+                return quorum::abandon(&mut client, target.group);
+            }
+            quorum::check_drop(&mut client, target.group)?;
             let MadeGroupV1 { group, uid, .. } = client.drop_group(target.group)?;
             say(format_args!("group {group}, uid {uid:032x}, is dropped\n"));
         }

@@ -110,6 +110,10 @@ pub(crate) struct ShardTable {
     roster: RwLock<Roster>,
     /// The claims of the catalogs, for new groups that have migrated away from theirs.
     claims: RwLock<BTreeMap<u64, Option<Claim>>>,
+    /// By catalog: whether the node has yet to read it since its start.
+    unread_catalogs: Vec<AtomicBool>,
+    /// A peer has refused this node as forgotten, so the node will not read its catalogs again.
+    is_forgotten: AtomicBool,
 }
 
 impl ShardTable {
@@ -124,7 +128,25 @@ impl ShardTable {
             reservations: Mutex::default(),
             roster: RwLock::default(),
             claims: RwLock::default(),
+            unread_catalogs: (0..shard_map.first_shards).map(|_| AtomicBool::new(false)).collect(),
+            is_forgotten: AtomicBool::new(false),
         }
+    }
+
+    pub(crate) fn set_forgotten(&self) {
+        self.is_forgotten.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_forgotten(&self) -> bool {
+        self.is_forgotten.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_catalog_unread(&self, catalog: u64, is_unread: bool) {
+        self.unread_catalogs[catalog as usize].store(is_unread, Ordering::Release);
+    }
+
+    pub(crate) fn is_catalog_unread(&self, group: GroupId) -> bool {
+        self.unread_catalogs[self.shard_map.catalog(group) as usize].load(Ordering::Acquire)
     }
 
     pub(crate) fn with_roster(self, roster: Roster) -> Self {

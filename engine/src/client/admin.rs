@@ -3,6 +3,7 @@
 //! The leader may change at any time: a disk stall of half a second is enough. So a command is retried at the next
 //! leader if it certainly had no effect, or if it cannot take effect twice.
 
+pub(crate) mod abandon;
 mod create;
 mod forget;
 
@@ -90,7 +91,7 @@ impl Client {
     }
 
     /// Drops a dynamic or placed group and all its data. Retries across leader changes. The command carries the group's
-    /// uid, so it cannot drop a later group with the same id.
+    /// uid, so it cannot drop a later group with the same id. It needs the group's quorum: see [`Client::abandon_group`].
     ///
     /// # Errors
     /// If no leader responds in time, or the group is not dropped yet: the text says why.

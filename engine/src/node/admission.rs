@@ -24,6 +24,9 @@ use crate::data_dir::bootstrap::attach_registrations;
 use crate::data_dir::peers::{Contact, LocalIdentity};
 use crate::shard::peers::peer::PeerHello;
 
+/// Begins the refusal of a forgotten node. That node matches the text, so it must not change.
+pub(super) const FORGOTTEN: &str = "the cluster has forgotten node";
+
 /// The fields of a peer's handshake message that describe its shard.
 pub(super) struct PeerHandshake<'a> {
     pub(super) version: u16,
@@ -158,7 +161,7 @@ impl Shared {
             return Ok(None);
         }
         if !members.contains(&hello.node) && self.introduced.now().is_forgotten(hello.node) {
-            let text = format!("the cluster has forgotten node {}: stop it, and delete its directory", hello.node);
+            let text = format!("{FORGOTTEN} {}: stop it, and delete its directory", hello.node);
             return Err(Refusal { status: HelloStatus::UnknownNode, text });
         }
         self.reject_clone(hello)?;

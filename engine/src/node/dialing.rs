@@ -18,7 +18,7 @@ use synod_transport::peer::Backoff;
 use synod_transport::tls::Proof;
 
 use super::Shared;
-use super::admission::PeerHandshake;
+use super::admission::{FORGOTTEN, PeerHandshake};
 use crate::api::calls::RpcError;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
@@ -347,6 +347,12 @@ impl Shared {
                         && matches!(reply.status, HelloStatus::OtherIncarnation | HelloStatus::ShardCountDiffers)
                     {
                         judge_reply(reply, node, self.peers.founding(), self.peers.known(node).as_ref())?;
+                    }
+                    if let DialError::Refused { reply, .. } = &error
+                        && reply.status == HelloStatus::UnknownNode
+                        && error.to_string().contains(FORGOTTEN)
+                    {
+                        self.shard_table.set_forgotten();
                     }
                     return Err(error.into());
                 }

@@ -15,6 +15,7 @@ pub(crate) mod migration;
 pub(crate) mod openings;
 pub(crate) mod placement;
 pub(crate) mod receipts;
+pub(crate) mod start_reads;
 pub(crate) mod steps;
 
 use synod_core::Slot;
@@ -27,6 +28,7 @@ use migration::{MetaWriter, Migrations, ShardMail};
 use openings::Openings;
 use placement::PlacementState;
 use receipts::Receipts;
+use start_reads::StartReads;
 
 /// A shard's progress in following its catalogs (replicated lists of groups: see [`crate::state::catalog`]).
 pub(crate) struct Catalog {
@@ -37,6 +39,7 @@ pub(crate) struct Catalog {
     pub(crate) lookups: Lookups,
     pub(crate) openings: Openings,
     pub(crate) mail: ShardMail,
+    pub(crate) start_reads: StartReads,
 }
 
 impl Catalog {
@@ -49,6 +52,7 @@ impl Catalog {
             lookups: Lookups::default(),
             openings: Openings::default(),
             mail: ShardMail::default(),
+            start_reads: StartReads::default(),
         }
     }
 

@@ -3,6 +3,7 @@
 //! Invariant: a [`ShardRequest`] from a client is handled on the shard that its target names. If it needs a callback, it
 //! passes through the mailbox even if the connection is on that shard.
 
+mod abandon;
 pub(crate) mod admin;
 mod backup;
 #[cfg(feature = "simulation")]

@@ -14,14 +14,14 @@ use crate::shards::{MS, Told, answer};
 const TOKEN: u64 = 7;
 
 impl World {
-    fn send(&mut self, at: usize, request: AdminRequest) -> Told<Result<AdminReply, String>> {
+    pub(super) fn send(&mut self, at: usize, request: AdminRequest) -> Told<Result<AdminReply, String>> {
         let (told, tell) = answer();
         self.shards.shard(at).admin(catalog_group(0), request, tell);
         told
     }
 
     /// Retries a request until it has an outcome, at node `at` or else at the catalog's leader.
-    fn retry(&mut self, at: Option<usize>, request: &AdminRequest) -> AdminReply {
+    pub(super) fn retry(&mut self, at: Option<usize>, request: &AdminRequest) -> AdminReply {
         let (mut told, mut outcome) = (None::<Told<_>>, None);
         self.wait("an outcome", |world| {
             match told.as_ref().map(|told| told.lock().unwrap().take().map(Result::unwrap)) {

@@ -39,6 +39,8 @@ pub(super) struct Checker {
     pub(super) delivered: Delivered,
     /// The groups whose drop was requested.
     pub(super) dropped: BTreeSet<GroupId>,
+    /// The groups that may lose their voters without a final configuration.
+    pub(super) abandoned: BTreeSet<GroupId>,
     pub(super) committed: u64,
     pub(super) deleted: u64,
     groups: BTreeMap<GroupId, History>,
@@ -125,6 +127,7 @@ impl Checker {
             }
             for (node, replica) in history.configurations.values().next_back().into_iter().flatten() {
                 let is_gone = history.voters.get(replica).is_some_and(|of| of.gone);
+                let is_gone = is_gone && !self.abandoned.contains(&group);
                 assert!(!is_gone, "node {node} has deleted a replica that votes in group {group}");
             }
         }

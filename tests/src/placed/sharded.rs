@@ -16,7 +16,7 @@ const BOTH: [GroupId; 2] = [STATIC, DYNAMIC];
 const LAST: usize = 12;
 
 /// Both groups are on shard 1 of nodes 3 to 5.
-fn begin() -> World {
+pub(super) fn begin() -> World {
     let mut world = World::sharded(&[3; 5], 1, true, |_| ());
     BOTH.into_iter().for_each(|group| world.checker.watch(group));
     let replicas = Replicas::Nodes(vec![3, 4, 5]);

@@ -1,6 +1,7 @@
 //! Groups are created, used, listed and dropped by command.
 
 pub(crate) mod interceptor;
+mod lost_quorum;
 mod races;
 
 use synod::GroupId;

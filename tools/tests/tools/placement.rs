@@ -221,7 +221,7 @@ fn a_running_balancer_fills_a_new_node_and_a_dead_one_is_given_up() {
     text(&cluster, "group place --group 8 --nodes 1,2,3");
     assert!(text(&cluster, "balance --copies 3 --dry-run").ends_with("groups that would move: 7\n"));
     text(&cluster, "balance --copies 3");
-    cluster.run("balance --drain 3").check_failure(&["group 1 and 7 more cannot move", "add a node"]);
+    cluster.run("balance --drain 3").check_failure(&["groups 1, 2, 3, 4, 5, 6, 7, 8 cannot move", "add a node"]);
     cluster.join(4, |_| ());
     let even =
         |all: &BTreeMap<_, Vec<_>>| (1..=4).all(|node| all.values().filter(|of| of.contains(&node)).count() == 6);

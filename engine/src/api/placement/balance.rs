@@ -196,7 +196,8 @@ impl<'a> Planner<'a> {
             // During a move, the voters may differ from these nodes.
             if 2 * up <= on.len() && !was.moving {
                 return Err(format!(
-                    "only {up} of its {} nodes are up, which is not a quorum: bring others back",
+                    "only {up} of its {} nodes are up, which is not a quorum: bring others back, or see `synod help \
+                     group`",
                     on.len()
                 ));
             }

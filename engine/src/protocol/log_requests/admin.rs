@@ -54,6 +54,18 @@ pub enum AdminRequest {
     /// Set the claim that new groups begin with, or release it. Send it to each catalog's leader. The response is
     /// [`AdminReply::Exists`] if another archive has the claim.
     Claim(Option<Claim>),
+    /// Drop a group without its consent. Repeat it at the leader of the group's catalog, until the response is
+    /// [`AdminReply::Done`].
+    Abandon {
+        /// The group.
+        group: GroupId,
+        /// The group's expected uid.
+        uid: u128,
+        /// The group's voters, except those that are known to have lost their votes.
+        voters: Vec<NodeId>,
+        /// The request fails if the catalog's leader reaches this many of the voters.
+        quorum: u16,
+    },
 }
 
 /// A node's response to an [`AdminRequest`].

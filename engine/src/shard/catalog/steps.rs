@@ -318,7 +318,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn propose_catalog_command(
+    pub(crate) fn propose_catalog_command(
         &mut self,
         idx: GroupIdx,
         command: CatalogCommand,

@@ -21,6 +21,7 @@ use crate::codec::wire::{self, ACCEPTS_DATAGRAMS, Heartbeat};
 use crate::marks::{Mark, mark};
 use crate::shard::catalog::placement::layout::node_layouts;
 use crate::shard::catalog::placement::replicas::is_on_roster;
+use crate::shard::catalog::start_reads::awaits_catalog;
 use crate::shard::catch_up::learners::notify_learners;
 use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
@@ -235,6 +236,7 @@ impl Shard {
             // Lease promises are checked only now, since one may have been made while the group was queued.
             let must_not_campaign = self.leadership.must_not_campaign(group, &self.cx, &self.peers)
                 || self.storage.yields_leadership(group, &self.cx, &self.peers)
+                || awaits_catalog(group, &self.cx)
                 || self.leadership.is_leaving();
             // A witness's election is only a leader query, which casts no vote.
             if must_not_campaign && !group.replica.is_witness() {

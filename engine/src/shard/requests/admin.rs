@@ -34,6 +34,9 @@ impl Shard {
                 }
             }
             AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
+            AdminRequest::Abandon { group, uid, voters, quorum } => {
+                respond(self.abandon_group(target, group, uid, &voters, quorum.into()))
+            }
             AdminRequest::Claim(claim) => respond(Ok(self.claim_catalog(target, claim))),
             AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.ban(node, token, deadline(hold_ms)))),
             AdminRequest::Forget { node, token } => respond(self.peers.request_forgetting(node, token, &mut self.cx)),

@@ -4,7 +4,7 @@
 //! in each `cases!`.
 
 use futures_util::StreamExt;
-use synod::admin::MembershipChange;
+use synod::admin::{GroupSurvey, MembershipChange};
 use synod::backup::{Claim, Download, Opening, Restore, Source, Upload};
 use synod::client::protocol::{MadeGroupV1, Request};
 use synod::client::{Appender, AsyncClient, Client, Connector, ErrorKind, NodeClient};
@@ -172,6 +172,8 @@ pub(super) const CLIENT: &[Case<Client>] = cases! { client:
     client.create_group(9, 0).is_err(),
     client.create_group_on(9, 0, &Replicas::Copies(1)).is_err(),
     client.drop_group(9).is_err(),
+    client.survey_group(9).is_err(),
+    client.abandon_group(&GroupSurvey::default()).is_err(),
     client.migrate_group(2, 0).is_err(),
     client.place_replicas(&create()).is_err(),
     client.locate(1).is_err(),

@@ -44,6 +44,7 @@ impl Shard {
     /// Retries deferred reconciliations, advances replica moves and updates the needed peers. Called on ticks.
     pub(crate) fn step_placement(&mut self) {
         self.catalog.placing.changed.append(&mut self.catalog.placing.deferred);
+        self.catalog.start_reads.tick(&self.cx, &self.groups);
         self.step_voters();
         self.step_connections();
     }
