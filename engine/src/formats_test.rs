@@ -23,6 +23,7 @@ use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::placement::{PlacementMessage, Profile};
 use crate::codec::wire::queries::QueryFailure;
+use crate::codec::wire::survivors::{AdoptedBatch, SurvivorCall};
 use crate::data_dir::meta;
 use crate::protocol::log_requests::{AdminReply, AdminRequest};
 use crate::state::apply::ApplyState;
@@ -162,6 +163,8 @@ fn the_steps_of_admin_commands_keep_their_bytes() {
     assert_eq!(requests, "000702010003ac0205\n010901\n0204ac0205\n0304ac02\n04\n");
     let abandon = AdminRequest::Abandon { group: 7, uid: 9, voters: vec![3, 4], quorum: 2 };
     assert_eq!(lines(&[abandon]), "06070902030402\n");
+    let beginning = crate::api::backup::Beginning { token: 3, first_index: 4, has_checkpoint: true };
+    assert_eq!(lines(&[AdminRequest::ExpectRestore { group: 7, beginning, hold_ms: 5 }]), "070703040105\n");
     let replies = lines(&[
         AdminReply::Done,
         AdminReply::Retry { reason: "a".into() },
@@ -297,6 +300,19 @@ fn group_commands_have_the_bytes_of_their_first_version() {
         Rejection::Overloaded { what: Overload::Large, retry_after_ms: 4 }.into(),
     ]);
     assert_eq!(outcomes, "00070901\n0105\n020161\n030d\n030007\n0300010904\n");
+}
+
+#[test]
+fn the_calls_of_a_rebuild_have_the_bytes_of_their_first_version() {
+    let calls = [
+        SurvivorCall::Adoption,
+        SurvivorCall::Body { slot: 5 },
+        SurvivorCall::State { since: 5 },
+        SurvivorCall::Checkpoint { index: 5 },
+        SurvivorCall::Download { slot: 5, id: 6, offset: 7 },
+    ];
+    assert_eq!(lines(&calls.map(Operation::Survivor)), "0900\n090105\n090205\n090305\n0904050607\n");
+    assert_eq!(lines(&[AdoptedBatch { first_index: 4, slots: 5..=6, client: 7, sequence: 8 }]), "0405060708\n");
 }
 
 #[test]

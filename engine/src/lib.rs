@@ -125,6 +125,7 @@ pub mod backup {
     pub use crate::client::async_client::source::Source;
     pub use crate::client::log::download::Download;
     pub use crate::client::log::restore::{Restore, Upload};
+    pub use crate::client::log::survivor::Survivor;
 }
 
 /// Certificate identities and roles, and a CA for development. [`TlsConfig`](config::TlsConfig) enables TLS.

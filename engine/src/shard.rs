@@ -515,6 +515,7 @@ impl Shard {
                 writes.expiry.on_leadership(idx, &group.apply, cx.now_ns);
                 leadership.on_elected(idx, cx);
                 self.inherit_claim(idx);
+                self.begin_expected_restore(idx);
             }
             Action::SteppedDown { ballot } => {
                 tracing::debug!(group = groups[idx].ids.id, %ballot, "stepped down as leader");

@@ -14,6 +14,7 @@ pub mod memory_logs;
 mod node;
 pub mod pipes;
 mod reshard;
+mod survivors;
 mod writers;
 
 pub use self::backup::SimBackup;

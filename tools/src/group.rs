@@ -1,6 +1,8 @@
 //! `synod group`: dynamic groups, replica moves, migration between shards, and log retention.
 
 pub(crate) mod quorum;
+mod rebuild;
+mod saved;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,6 +30,7 @@ Examples:
   synod group place  --cluster demo/cluster.toml --group 9 --nodes 4,5,6
   synod group list   --cluster demo/cluster.toml
   synod group drop   --cluster demo/cluster.toml --group 9
+  synod group rebuild --cluster demo/cluster.toml --group 9
   synod group move   --cluster demo/cluster.toml --group 2 --to-shard 1
   synod group keep   --cluster demo/cluster.toml --group 2 window
 
@@ -43,7 +46,10 @@ respects a group's --zones and --nodes. `synod status --placement` shows where t
 group, which gets a new uid.
 
 A group that has lost its quorum can neither move nor take part in its drop. If its nodes are gone for good, \
-`drop --accept-loss` drops it anyway. A node that returns deletes its replica once it reaches the catalog.
+`drop --accept-loss` drops it anyway. `rebuild` shows what a surviving replica has, and with --accept-loss continues \
+from there as a new group: it saves the replica's entries, checkpoint and cursors in a directory, drops the old group, \
+and restores them. If it is interrupted, keep that directory and run it again. A lost node that returns deletes its \
+replica once it reaches the catalog.
 
 `keep` sets the group's log retention on all nodes:
   until_trimmed  keep entries until `synod trim`; when the WAL is full,
@@ -80,6 +86,8 @@ enum Action {
     Place(Place),
     /// Delete a dynamic or placed group, with all its entries
     Drop(DropGroup),
+    /// Continue a group that has lost its quorum from a surviving replica
+    Rebuild(rebuild::Args),
     /// List the dynamic groups (those created at run time)
     List(List),
     /// Migrate a group to another shard on every node
@@ -209,7 +217,12 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
                 return quorum::abandon(&mut client, target.group);
             }
             quorum::check_drop(&mut client, target.group)?;
-            let MadeGroupV1 { group, uid, .. } = client.drop_group(target.group)?;
+            let dropped = client.drop_group(target.group);
+            if dropped.is_err() {
+                // The quorum may have been lost since.
+                quorum::check_drop(&mut client, target.group)?;
+            }
+            let MadeGroupV1 { group, uid, .. } = dropped?;
             say(format_args!("group {group}, uid {uid:032x}, is dropped\n"));
         }
         Action::Move(Move { target, to_shard }) => {
@@ -219,6 +232,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             retry_unknown(target.timeout(), None, || client.migrate_group(target.group, *to_shard))?;
             say(format_args!("group {} goes to shard {to_shard} on every node\n", target.group));
         }
+        Action::Rebuild(args) => rebuild::run(args)?,
         Action::List(args) => show(&list(args)?),
     }
     Ok(())

@@ -5,6 +5,7 @@
 
 pub(crate) mod abandon;
 mod create;
+mod create_hidden;
 mod forget;
 
 use std::time::Duration;

@@ -6,6 +6,7 @@ mod merged;
 pub(crate) mod pipeline;
 mod query;
 pub(crate) mod restore;
+pub(crate) mod survivor;
 pub(crate) mod writer;
 
 use std::collections::HashSet;

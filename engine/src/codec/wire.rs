@@ -29,6 +29,7 @@ pub(crate) mod placement;
 pub(crate) mod queries;
 pub(crate) mod read_index;
 pub(crate) mod registrations;
+pub(crate) mod survivors;
 
 use condition::Condition;
 

@@ -64,6 +64,7 @@ impl SubmitRequest {
                 Operation::Backup(_) | Operation::Append(Stamp::Exclusive { writer_epoch: RESTORER, .. }) => {
                     Access::Admin
                 }
+                Operation::Survivor(_) => Access::Admin,
                 Operation::OpenSession | Operation::CloseSession(_) | Operation::Append(_) => Access::Write,
                 // None of them can be undone.
                 Operation::Command(_) | Operation::GroupCommand => Access::Admin,

@@ -8,6 +8,7 @@
 //! - Only a catalog's leader proposes changes. Each node then reconciles its replicas with its own copy of the catalog.
 
 pub(crate) mod dynamic_groups;
+mod expected_restores;
 pub(crate) mod handle_commands;
 mod initial_members;
 pub(crate) mod lookups;
@@ -22,6 +23,7 @@ use synod_core::Slot;
 
 use crate::api::outcome::{GroupId, NodeId};
 use dynamic_groups::DynamicGroups;
+use expected_restores::ExpectedRestores;
 use handle_commands::HandleCommands;
 use lookups::Lookups;
 use migration::{MetaWriter, Migrations, ShardMail};
@@ -39,6 +41,7 @@ pub(crate) struct Catalog {
     pub(crate) lookups: Lookups,
     pub(crate) openings: Openings,
     pub(crate) mail: ShardMail,
+    pub(crate) expected_restores: ExpectedRestores,
     pub(crate) start_reads: StartReads,
 }
 
@@ -52,6 +55,7 @@ impl Catalog {
             lookups: Lookups::default(),
             openings: Openings::default(),
             mail: ShardMail::default(),
+            expected_restores: ExpectedRestores::default(),
             start_reads: StartReads::default(),
         }
     }

@@ -16,6 +16,7 @@ mod queries;
 mod relaying;
 pub(crate) mod sleepers;
 pub(crate) mod status;
+mod survivors;
 pub(crate) mod translation;
 
 use super::Shard;

@@ -3,7 +3,10 @@
 use synod::placement::{PlacementCommand, Replicas};
 use synod::{Entries, RequestId};
 
-use super::abandoned::{a_group_restarts_without_its_catalog, an_abandoned_group_never_commits_again};
+use super::abandoned::{
+    a_group_restarts_without_its_catalog, a_rebuild_adopts_all_that_the_survivor_has_accepted,
+    an_abandoned_group_never_commits_again, an_announced_restore_begins_before_any_entry,
+};
 use super::admin::{
     a_banned_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
     one_of_two_creates_wins_whenever_the_leader_dies,
@@ -40,6 +43,8 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_lagging_replica_turns_to_the_follower_that_can_take_a_checkpoint shows LearnersAskOnlyTheLeader,
     an_abandoned_group_never_commits_again shows QuorumsAreAbandoned StartingNodesCampaign,
     a_group_restarts_without_its_catalog,
+    a_rebuild_adopts_all_that_the_survivor_has_accepted shows RebuildsTakeOnlyTheChosen,
+    an_announced_restore_begins_before_any_entry shows RestoresBeginLate,
     a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,
     a_placement_waits_for_the_profile_of_a_node_that_has_just_connected,

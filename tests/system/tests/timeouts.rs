@@ -150,6 +150,8 @@ impl Calls {
         block_on(connected.submit(1, b"x")).unwrap();
         self.add_logs(|group| connected.open_log(group));
         self.add_clients(file, &[1, 2, 3], || connected.clone());
+        let uid = client(file, &[1], PATIENCE).log(1, 2, PATIENCE).unwrap().unwrap().uid;
+        self.add(table::SURVIVOR, || insist(|| block_on(connected.with_timeout(TIMEOUT).open_survivor(1, 2, uid))));
         let connector = Connector::from(file.clone());
         self.add(table::NODE_CLIENT, || insist(|| connector.connect(file.members[0], 1, PATIENCE)));
     }

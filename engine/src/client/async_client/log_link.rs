@@ -15,7 +15,7 @@ use super::waiter::Lost;
 use crate::api::batch::Entries;
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::log::LogError;
-use crate::api::outcome::GroupId;
+use crate::api::outcome::{GroupId, NodeId};
 use crate::client::ErrorKind;
 use crate::client::budget::Budget;
 use crate::client::flow::PROBE_INTERVAL;
@@ -24,6 +24,7 @@ use crate::client::retry::Failure;
 use crate::clock::now_ns;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation};
+use crate::codec::wire::survivors::SurvivorCall;
 use crate::protocol::message::Response;
 use crate::protocol::submissions::{SubmitResponse, encode_log_call};
 use crate::protocol::v1::ReplyV1;
@@ -125,12 +126,54 @@ impl Link for ClientLink {
     }
 }
 
+/// Carries the calls of a backup to one replica, instead of the leader.
+pub(super) struct SurvivorLink {
+    link: ClientLink,
+    node: NodeId,
+}
+
+impl SurvivorLink {
+    pub(super) fn new(link: ClientLink, node: NodeId) -> Self {
+        Self { link, node }
+    }
+}
+
+impl Link for SurvivorLink {
+    fn budget(&self) -> &Budget {
+        &self.link.budget
+    }
+
+    fn call(&self, mut call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome> {
+        call.operation = Operation::Survivor(match call.operation {
+            Operation::Survivor(call) => call,
+            Operation::Backup(BackupCall::State { since }) => SurvivorCall::State { since },
+            Operation::Backup(BackupCall::Checkpoint { index }) => SurvivorCall::Checkpoint { index },
+            Operation::Backup(BackupCall::Download { slot, id, offset }) => SurvivorCall::Download { slot, id, offset },
+            _ => unreachable!("a survivor is only copied"),
+        });
+        Box::pin(async move {
+            let ended = match self.link.router.connection(self.node, self.link.group, Purpose::Reads) {
+                Ok(to) => self.link.attempt(&to, call, &entries, None, &mut None).await,
+                Err(error) => Err(error),
+            };
+            ended.unwrap_or_else(|error| match error.kind() {
+                ErrorKind::NeedsUpgrade => LogOutcome::Rejected(LogError::Unavailable(format!(
+                    "the release of node {} cannot copy a replica without a quorum: upgrade that node",
+                    self.node
+                ))),
+                _ => without_effect(&error),
+            })
+        })
+    }
+}
+
 fn response_bytes(operation: Operation) -> usize {
     match operation {
         Operation::Backup(BackupCall::State { since }) if since < u64::MAX && operation.refused_entry().is_none() => {
             REQUEST_CLIENTS_MAX * REQUEST_BYTES as usize
         }
         Operation::Backup(BackupCall::Download { .. }) => PULL_BYTES_MAX as usize,
+        Operation::Survivor(_) => PULL_BYTES_MAX as usize,
         _ => 0,
     }
 }

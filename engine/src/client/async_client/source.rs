@@ -1,14 +1,30 @@
-//! One group as an archiver sees it.
+//! One group as an archiver sees it, or one replica as a rebuild does.
+
+use std::sync::Arc;
 
 use futures_util::Stream;
 
+use super::log_link::{ClientLink, SurvivorLink};
 use super::{AsyncClient, CallError, reading};
 use crate::api::backup::{Claim, GroupState};
 use crate::api::log::LogError;
-use crate::api::outcome::GroupId;
+use crate::api::outcome::{GroupId, NodeId};
 use crate::api::reads::CommittedEntries;
 use crate::client::log::Log;
+use crate::client::log::survivor::Survivor;
 use crate::state::backup::BackupCommand;
+
+impl AsyncClient {
+    /// Opens a node's replica of a group that has [lost its quorum](crate::client::Client::survey_group), to copy it.
+    ///
+    /// # Errors
+    /// If the node does not respond in time, or has no replica with this uid; or [`LogError::Conflict`] if that replica
+    /// cannot be copied.
+    pub async fn open_survivor(&self, node: NodeId, group: GroupId, uid: u128) -> Result<Survivor, LogError> {
+        let link = SurvivorLink::new(ClientLink::new(Arc::clone(&self.router), self.budget.clone(), group), node);
+        Survivor::open(Log::new(link, Arc::clone(&self.background), self.timeout).bound_to(uid)).await
+    }
+}
 
 /// A group that is being backed up. No call reaches another group with its id.
 #[derive(Clone, Debug)]

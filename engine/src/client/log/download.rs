@@ -32,7 +32,12 @@ impl Log {
         // Unlike the bounds, the state is served while a drop waits for the archive. The bounds wait for a restore.
         let state = self.state(u64::MAX).await?;
         let bounds = if state.is_restoring { self.bounds().await? } else { state.bounds };
-        let call = BackupCall::Checkpoint { index: bounds.next_index - 1 };
+        self.fetch_checkpoint_from(bounds.next_index - 1).await
+    }
+
+    /// Fetches a checkpoint that covers at least this index.
+    pub(super) async fn fetch_checkpoint_from(&self, index: u64) -> Result<Download, LogError> {
+        let call = BackupCall::Checkpoint { index };
         let offer_in = |outcome: &LogOutcome| match *outcome {
             LogOutcome::Checkpoint { slot, id, bytes } => Some((slot, id, bytes)),
             _ => None,

@@ -8,6 +8,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use super::queries::{ConsistencyTwin, QueryFailure};
+use super::survivors::SurvivorCall;
 use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::limits::QUERY_BYTES_MAX;
@@ -44,6 +45,8 @@ pub(crate) enum Operation {
     GroupCommand,
     /// The entry is a request for the state machine. Any replica that stores entries serves it.
     Query(#[serde(with = "ConsistencyTwin")] Consistency),
+    /// Never relayed.
+    Survivor(SurvivorCall),
 }
 
 /// The most requests in one [`BackupCall::Remember`].
@@ -122,6 +125,7 @@ impl Operation {
             Self::Bounds
                 | Self::Read { .. }
                 | Self::Query(_)
+                | Self::Survivor(_)
                 | Self::Backup(State { .. } | Checkpoint { .. } | Download { .. })
         )
     }

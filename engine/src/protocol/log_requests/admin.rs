@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::backup::Claim;
+use crate::api::backup::{Beginning, Claim};
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Replicas;
@@ -65,6 +65,16 @@ pub enum AdminRequest {
         voters: Vec<NodeId>,
         /// The request fails if the catalog's leader reaches this many of the voters.
         quorum: u16,
+    },
+    /// Temporarily make a group that is created with this id begin a restore. Send it to each node, for the group's
+    /// catalog.
+    ExpectRestore {
+        /// The group.
+        group: GroupId,
+        /// Where the group begins.
+        beginning: Beginning,
+        /// How long the node expects the restore; 0 ends that.
+        hold_ms: u32,
     },
 }
 

@@ -38,7 +38,7 @@ impl Shard {
         id: GroupId,
         index: u64,
         part: u32,
-        mut client: ClientLiveness,
+        client: ClientLiveness,
         reply: ReplyTo<ReplyV1>,
     ) {
         let failed = |text: &str| ReplyV1::Failed { text: text.into() };
@@ -69,6 +69,21 @@ impl Shard {
         }
         let slot = Slot(first_slot.0 + u64::from(part));
         let response = |bytes| ReplyV1::Part { index, part, parts: slots as u32, next_index, bytes };
+        self.read_slot(idx, slot, index, response, client, reply);
+    }
+
+    /// Responds with the body of a batch in memory, or of a part of the large entry at `index`.
+    pub(crate) fn read_slot(
+        &mut self,
+        idx: GroupIdx,
+        slot: Slot,
+        index: u64,
+        response: impl Fn(Vec<u8>) -> ReplyV1,
+        mut client: ClientLiveness,
+        reply: ReplyTo<ReplyV1>,
+    ) {
+        let failed = |text: &str| ReplyV1::Failed { text: text.into() };
+        let group = &self.groups[idx];
         let log = group.replica.log();
         if slot > log.floor() {
             let entry = log.get(slot).expect("chosen slots above the floor are in memory");

@@ -15,6 +15,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::shard::writes::sessions::SessionRequest;
+use crate::state::backup::BackupCommand;
 
 impl Shard {
     /// `target` is the group, catalog or shard that the request was sent to.
@@ -36,6 +37,13 @@ impl Shard {
             AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
             AdminRequest::Abandon { group, uid, voters, quorum } => {
                 respond(self.abandon_group(target, group, uid, &voters, quorum.into()))
+            }
+            AdminRequest::ExpectRestore { beginning, .. } if !BackupCommand::Begin(beginning).is_valid() => {
+                respond(Err("the beginning's index is out of range".into()))
+            }
+            AdminRequest::ExpectRestore { group, beginning, hold_ms } => {
+                self.catalog.expected_restores.set(group, beginning, deadline(hold_ms), now_ns);
+                respond(Ok(AdminReply::Done))
             }
             AdminRequest::Claim(claim) => respond(Ok(self.claim_catalog(target, claim))),
             AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.ban(node, token, deadline(hold_ms)))),

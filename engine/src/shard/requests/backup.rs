@@ -119,7 +119,7 @@ impl Shard {
             Some(Ok(_)) => AdminReply::Done,
             Some(Err(_)) => AdminReply::Exists { is_foreign: true },
             None => {
-                self.queue_claim(idx, command);
+                self.queue_command(idx, command);
                 retry("the claim is not committed yet")
             }
         }
@@ -141,13 +141,25 @@ impl Shard {
             && !group.dropping
             && let Some(claim) = inherited()
         {
-            self.queue_claim(idx, BackupCommand::Claim(Claim { next_index: 0, ..claim }));
+            self.queue_command(idx, BackupCommand::Claim(Claim { next_index: 0, ..claim }));
             self.writes.require_first_batch(idx);
         }
     }
 
+    /// Makes a new leader begin its unused group before any entry, if a client has announced a restore.
+    #[cold]
+    pub(crate) fn begin_expected_restore(&mut self, idx: GroupIdx) {
+        let group = &self.groups[idx];
+        let Some(beginning) = self.catalog.expected_restores.get(group.ids.id, self.cx.now_ns) else { return };
+        let command = BackupCommand::Begin(beginning);
+        let is_unused = group.apply.backup().result(command, group.apply.next_index, group.apply.control()).is_none();
+        if is_unused && !group.dropping && mismatch(group, beginning).is_none() {
+            self.queue_command(idx, command);
+        }
+    }
+
     /// Bypasses admission, so that an overload leaves no group unprotected.
-    fn queue_claim(&mut self, idx: GroupIdx, command: BackupCommand) {
+    fn queue_command(&mut self, idx: GroupIdx, command: BackupCommand) {
         let reply = ProposalReply::Callback(Box::new(drop));
         let submitted_ns = self.cx.now_ns;
         let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };

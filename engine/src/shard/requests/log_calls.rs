@@ -46,6 +46,7 @@ impl Shard {
         match request.call.operation {
             Operation::GroupCommand => self.serve_group_command(id, request),
             Operation::Query(consistency) => self.on_query(id, consistency, request),
+            Operation::Survivor(call) => self.serve_survivor(id, call, request),
             _ => self.on_call_for_leader(id, request),
         }
     }
@@ -103,7 +104,9 @@ impl Shard {
                 let proposed = self.propose_header(idx, BatchKind::Log(command), run);
                 return self.report_rejection(proposed);
             }
-            Operation::GroupCommand | Operation::Query(_) => unreachable!("it is not for the group's leader"),
+            Operation::GroupCommand | Operation::Query(_) | Operation::Survivor(_) => {
+                unreachable!("it is not for the group's leader")
+            }
             Operation::Backup(call) => return self.serve_backup(idx, call, entries, deadline_ns, caller),
             Operation::OpenSession => ShardRequest::Write(WriteRequest::Session {
                 request: SessionRequest::Open,
@@ -239,7 +242,8 @@ fn decided_outcome(state: &ApplyState, operation: Operation, count: usize) -> Op
         | Operation::CloseSession(_)
         | Operation::Backup(_)
         | Operation::GroupCommand
-        | Operation::Query(_) => None,
+        | Operation::Query(_)
+        | Operation::Survivor(_) => None,
     }
 }
 

@@ -5,7 +5,7 @@
 
 use futures_util::StreamExt;
 use synod::admin::{GroupSurvey, MembershipChange};
-use synod::backup::{Claim, Download, Opening, Restore, Source, Upload};
+use synod::backup::{Claim, Download, Opening, Restore, Source, Survivor, Upload};
 use synod::client::protocol::{MadeGroupV1, Request};
 use synod::client::{Appender, AsyncClient, Client, Connector, ErrorKind, NodeClient};
 use synod::config::{Bootstrap, Member, Retention};
@@ -133,6 +133,11 @@ pub(super) const SOURCE: &[Case<Source>] = cases! { source:
     block_on(source.release(1)).is_err(),
 };
 
+pub(super) const SURVIVOR: &[Case<Survivor>] = cases! { survivor:
+    block_on(survivor.check_unchanged()).is_err(),
+    block_on(survivor.fetch_checkpoint()).is_err(),
+};
+
 pub(super) const ASYNC_CLIENT: &[Case<AsyncClient>] = cases! { client:
     block_on(client.submit(1, b"x")).is_err(),
     block_on(client.submit(1, &vec![7; 8 << 20])).is_err(),
@@ -147,6 +152,7 @@ pub(super) const ASYNC_CLIENT: &[Case<AsyncClient>] = cases! { client:
     block_on(client.create_group(9, None)).is_err(),
     block_on(client.drop_group(9)).is_err(),
     block_on(client.groups()).is_err(),
+    block_on(client.open_survivor(1, 1, 1)).is_err(),
 };
 
 pub(super) const CLIENT: &[Case<Client>] = cases! { client:
@@ -171,6 +177,7 @@ pub(super) const CLIENT: &[Case<Client>] = cases! { client:
     { client.set_timeout(PATIENCE); client.transfer_leadership(1, 2, TIMEOUT).is_err() },
     client.create_group(9, 0).is_err(),
     client.create_group_on(9, 0, &Replicas::Copies(1)).is_err(),
+    client.create_group_for_restore(9, 0, &Replicas::Copies(1), BEGINNING).is_err(),
     client.drop_group(9).is_err(),
     client.survey_group(9).is_err(),
     client.abandon_group(&GroupSurvey::default()).is_err(),

@@ -103,8 +103,8 @@ fn a_move_that_another_order_replaces_fails() {
     let cluster = start(3, 1, 1);
     cluster.run("group create --group 9 --nodes 1,2").success();
     let is_wait = |step| matches!(step, LogRequest::Layout { count: 1, .. });
-    // The first look at the group precedes the order.
-    let first = Held::at(&cluster, "group place --group 9 --nodes 2,3", is_wait).next(is_wait);
+    let is_order = |step| matches!(step, LogRequest::Place { .. });
+    let first = Held::at(&cluster, "group place --group 9 --nodes 2,3", is_order).next(is_wait);
     cluster.run("group place --group 9 --nodes 1,3 --force").success();
     first.release().check_failure(&["a concurrent command has replaced this move", "nodes 1, 3"]);
 }
