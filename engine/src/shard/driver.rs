@@ -165,7 +165,7 @@ impl Shard {
 
     /// The id and uid of each group that has no state machine.
     pub(crate) fn bare_groups(&self) -> impl Iterator<Item = (GroupId, u128)> {
-        self.groups.iter().filter(|group| !group.has_machine()).map(|group| (group.ids.id, group.ids.uid))
+        self.groups.iter().filter(|group| !group.role.has_machine()).map(|group| (group.ids.id, group.ids.uid))
     }
 
     pub(crate) fn set_apply_scheduler(&mut self, scheduler: ApplyScheduler) {

@@ -9,6 +9,7 @@ pub(crate) mod checkpoints;
 pub(crate) mod delivery;
 pub(crate) mod move_pacer;
 mod requests;
+pub(crate) mod role;
 pub(crate) mod routes;
 pub(crate) mod stored;
 
@@ -30,9 +31,10 @@ use crate::state::payload::Payload;
 use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::{Assignment, Stage};
 use crate::state::requests::table::RequestTable;
-use checkpoints::GroupCheckpoints;
+use checkpoints::{GroupCheckpoints, Restored};
 use delivery::GroupDelivery;
 use move_pacer::MovePacer;
+use role::LogRole;
 use routes::VoterRoutes;
 use stored::{GroupRecords, GroupRetention, LogExtent};
 
@@ -115,6 +117,7 @@ pub(crate) struct Group {
     /// Set when the group enters the table.
     pub(crate) idx: GroupIdx,
     pub(crate) kind: GroupKind,
+    pub(crate) role: LogRole,
     /// The group is being dropped and rejects proposals.
     pub(crate) dropping: bool,
     /// Frozen for migration to another shard: the group neither sends nor receives.
@@ -174,20 +177,22 @@ impl Group {
         )
     }
 
-    /// A static group whose state machine was restored up to index `restored`.
+    /// A replica with the given log and state machine.
     pub(crate) fn new(
         ids: GroupIds,
+        kind: GroupKind,
         replica: Replica<Payload>,
         apply: ApplyState,
         log: LogExtent,
         machine: Option<Box<dyn StateMachine>>,
-        checkpoints: GroupCheckpoints,
-        restored: u64,
+        Restored { newest, index: restored }: Restored,
     ) -> Self {
         Self {
+            checkpoints: GroupCheckpoints::new(ids.uid, newest),
             ids,
             idx: GroupIdx::new(0),
-            kind: GroupKind::Static,
+            kind,
+            role: LogRole::of(kind, replica.is_witness(), machine.as_deref()),
             dropping: false,
             frozen: false,
             has_peer_checksums: false,
@@ -198,7 +203,6 @@ impl Group {
             replica,
             apply,
             indexes: log.indexes,
-            checkpoints,
             retention: GroupRetention::new(log.reclaimed_to),
             requests: RequestTable::default(),
             migration: 0,
@@ -263,6 +267,11 @@ impl Group {
     /// The last index that survives a restart without the WAL: in the state machine's storage or in a checkpoint.
     pub(crate) fn restored_index(&self) -> u64 {
         self.durable_index().max(self.checkpoints.index())
+    }
+
+    /// When the last periodic checkpoint was taken (0 if before startup); `None` if nothing was applied since.
+    pub(crate) fn checkpoint_outdated_since_ns(&self) -> Option<u64> {
+        (self.role.checkpoints_periodically() && self.checkpoints.entries > 0).then_some(self.checkpoints.taken_ns)
     }
 
     /// The node that leads the group, if known.

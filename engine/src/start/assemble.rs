@@ -24,7 +24,7 @@ use crate::shard::catalog::dynamic_groups::GroupFactory;
 use crate::shard::catalog::openings::OldData;
 use crate::shard::catch_up::checkpoints::CheckpointPolicy;
 use crate::shard::catch_up::limit::RateLimit;
-use crate::shard::group::checkpoints::GroupCheckpoints;
+use crate::shard::group::checkpoints::Restored;
 use crate::shard::group::stored::LogExtent;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::storage::cache::MemoryLimits;
@@ -119,14 +119,6 @@ pub(crate) enum AssembleError {
     /// The WAL is unusable, but shows no sign of damage.
     #[error("{0}")]
     Refused(String),
-}
-
-/// A group's newest intact checkpoint, if any.
-#[derive(Default)]
-struct Restored {
-    newest: Option<CheckpointInfo>,
-    /// The index to which the state machine was restored, or 0.
-    index: u64,
 }
 
 /// Finds a group's newest intact checkpoint, and restores the state machine from it if the state machine is empty or
@@ -296,16 +288,15 @@ impl GroupBuilder<'_> {
             GroupKind::Catalog | GroupKind::Vacant => None,
         };
         let first_index = recovered.indexes.get(0).map_or(recovered.apply.next_index, |(_, index)| index);
-        let Restored { newest, index: restored } = restore(self.store, id, uid, machine.as_mut(), first_index)?;
-        let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), newest);
+        let restored = restore(self.store, id, uid, machine.as_mut(), first_index)?;
         let written = recovered.written();
         let counted = recovered.counted;
         let copied = recovered.copied;
         let anchors = recovered.anchors;
         let bases = recovered.bases;
         let log = LogExtent { indexes: recovered.indexes, reclaimed_to: recovered.reclaimed_to };
-        let group = Group::new(ids, replica, recovered.apply, log, machine, checkpoints, restored);
-        let mut group = Group { kind, migration, incarnation, requests: recovered.requests, ..group };
+        let group = Group::new(ids, kind, replica, recovered.apply, log, machine, restored);
+        let mut group = Group { migration, incarnation, requests: recovered.requests, ..group };
         group.records.resume(written, counted);
         group.retention.resume(anchors, bases, copied);
         self.groups.push(group);

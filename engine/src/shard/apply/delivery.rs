@@ -119,7 +119,7 @@ impl Applier {
         let Some(QueueLimits { queue_bytes, total_bytes }) = self.scheduler.limits else { return true };
         let is_full = group.delivery.queue.as_ref().is_some_and(|queue| queue.bytes() > queue_bytes);
         let is_within_limits = !is_full && self.scheduler.bytes <= total_bytes;
-        let has_room = is_within_limits || !group.has_machine();
+        let has_room = is_within_limits || !group.role.has_machine();
         if !has_room {
             mark(Mark::ApplyQueueFull);
             self.scheduler.blocked.insert(group.idx);
@@ -136,7 +136,7 @@ impl Applier {
         body: &[u8],
         cx: &mut Context,
     ) {
-        if !group.has_machine() {
+        if !group.role.has_machine() {
             return;
         }
         let needed_index = group.delivery.machine_next;
@@ -227,12 +227,12 @@ impl Applier {
         if self.scheduler.has_threads() {
             // A delivered entry may still be in a queue or a job, so only `applied_next` shows that it is applied.
             let is_unapplied = group.applied_next() <= index;
-            is_unapplied && group.has_machine() && (!group.checkpoints.needs_fetch || awaits_repair())
+            is_unapplied && group.role.has_machine() && (!group.checkpoints.needs_fetch || awaits_repair())
         } else {
             // On the shard's thread an entry is applied as it is delivered.
             let is_unapplied = group.delivery.machine_next <= index;
             let is_catching_up = || group.delivery.replaying || group.checkpoints.is_restore_pending();
-            is_unapplied && (is_catching_up() || (group.has_machine() && awaits_repair()))
+            is_unapplied && (is_catching_up() || (group.role.has_machine() && awaits_repair()))
         }
     }
 

@@ -29,7 +29,7 @@ impl Applier {
         let is_paused = group.frozen && !self.scheduler.has_threads();
         let must_wait = group.delivery.replaying || group.checkpoints.is_restore_pending() || is_paused;
         let is_caught_up = group.delivery.machine_next >= group.apply.next_index;
-        if !group.has_machine() || must_wait || is_caught_up || cx.has_failed() {
+        if !group.role.has_machine() || must_wait || is_caught_up || cx.has_failed() {
             return;
         }
         if !self.has_apply_room(group) {
@@ -81,9 +81,9 @@ fn on_needed_entries_trimmed(group: &mut Group, cx: &mut Context, peers: &Peers)
     let id = group.ids.id;
     let next = group.delivery.machine_next;
     let first = group.first_index();
-    if group.checkpoints.supported && group.is_loading() {
+    if group.role.has_checkpoints() && group.is_loading() {
         group.checkpoints.needs_fetch = true;
-    } else if group.checkpoints.supported && !peers.is_empty() {
+    } else if group.role.has_checkpoints() && !peers.is_empty() {
         mark(Mark::CheckpointLacks);
         tracing::error!(
             group = id,
@@ -95,7 +95,7 @@ fn on_needed_entries_trimmed(group: &mut Group, cx: &mut Context, peers: &Peers)
         group.checkpoints.needs_fetch = true;
     } else if group.dropping || group.replica.configuration().is_end() {
         // `dropped` may have deleted the data just before a crash.
-    } else if group.checkpoints.supported {
+    } else if group.role.has_checkpoints() {
         cx.fail(group.describe_missing_state());
     } else {
         cx.fail(format!(

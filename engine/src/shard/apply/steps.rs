@@ -201,7 +201,7 @@ impl Shard {
             if group.delivery.machine_next == first_index {
                 applier.replay_to_machine(idx, cx, groups, peers, storage);
             }
-        } else if group.has_machine()
+        } else if group.role.has_machine()
             && applier.has_apply_room(group)
             && let Some(Body::Batch(payload)) = group.replica.log().get(slot).map(|entry| &entry.value.body)
         {

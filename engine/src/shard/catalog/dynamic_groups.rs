@@ -35,7 +35,7 @@ use crate::shard::clients::Clients;
 use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Context;
 use crate::shard::context::due::Part;
-use crate::shard::group::checkpoints::GroupCheckpoints;
+use crate::shard::group::checkpoints::Restored;
 use crate::shard::group::stored::LogExtent;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::groups::Groups;
@@ -93,8 +93,7 @@ impl GroupFactory {
         };
         let replica = Replica::new(config, Recovered::default());
         let log = LogExtent::default();
-        let tombstone = Group::new(ids, replica, ApplyState::default(), log, None, GroupCheckpoints::default(), 0);
-        Group { kind: GroupKind::Vacant, ..tombstone }
+        Group::new(ids, GroupKind::Vacant, replica, ApplyState::default(), log, None, Restored::default())
     }
 
     /// [Opens](open) a group's state machine on this thread.
@@ -358,11 +357,9 @@ impl Catalog {
         };
         let replica_id = replica_in(factory.replica_id(uid, home), incarnation);
         let replica = factory.replica(replica_id, genesis, Recovered::default());
-        let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), None);
         let ids = GroupIds { id, uid, home };
         let log = LogExtent::default();
-        let mut group = Group::new(ids, replica, ApplyState::default(), log, machine, checkpoints, 0);
-        group.kind = kind;
+        let mut group = Group::new(ids, kind, replica, ApplyState::default(), log, machine, Restored::default());
         group.incarnation = incarnation;
         group.retention.first_generation = storage.writer().newest_generation();
         group.migration =

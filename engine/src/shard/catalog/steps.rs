@@ -113,7 +113,7 @@ impl Shard {
                 new.push((slot, id));
             }
         }
-        for idx in gone.iter().filter(|idx| groups[**idx].has_machine()) {
+        for idx in gone.iter().filter(|idx| groups[**idx].role.has_machine()) {
             dynamic.lingering.entry(*idx).or_insert_with(|| self.storage.persist_catalog_slot(&groups[catalog_idx]));
         }
 
@@ -270,7 +270,7 @@ impl Shard {
         self.leadership.end_transfer(&groups[idx], Err(transfer), cx, clients, peers);
         self.reads.forget_reads(idx, waiters, read, cx, clients, storage);
         self.fail_group_index_reads(idx, read);
-        self.catch_up.forget_checkpoints(uid, checkpoints);
+        self.catch_up.forget_checkpoints(uid, self.groups[idx].role, checkpoints);
         self.catch_up.forget_learning(idx);
         self.leadership.forget_group(idx);
         self.storage.forget_records(idx, uid);

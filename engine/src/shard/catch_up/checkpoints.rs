@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use synod_core::Slot;
 
+use crate::shard::group::role::LogRole;
 use super::CatchUp;
 use super::fetch::CheckpointTransfers;
 use super::limit::RateLimit;
@@ -115,7 +116,7 @@ impl CatchUp {
     pub(crate) fn count_towards_checkpoint(&mut self, group: &mut Group, entries: u64, bytes: u64, cx: &Context) {
         let policy = &self.checkpoints.policy;
         let checkpoints = &mut group.checkpoints;
-        if checkpoints.is_periodic() {
+        if group.role.checkpoints_periodically() {
             checkpoints.entries += entries;
             checkpoints.bytes += bytes;
             if checkpoints.entries >= checkpoints.scaled(policy.entries)
@@ -129,7 +130,7 @@ impl CatchUp {
     /// Queues a checkpoint of the group, unless one is pending or the group is backing off.
     pub(crate) fn schedule_checkpoint(&mut self, group: &mut Group, cx: &Context) {
         let checkpoints = &mut group.checkpoints;
-        if checkpoints.supported
+        if group.role.has_checkpoints()
             && !checkpoints.queued
             && !checkpoints.writing
             && checkpoints.not_before_ns <= cx.now_ns
@@ -150,8 +151,8 @@ impl CatchUp {
         let Some(idx) = groups.find(id) else {
             return reply(Err(Error::new(ErrorKind::NotFound, format!("there is no group {id} on this node"))));
         };
-        let checkpoints = &mut groups[idx].checkpoints;
-        if !checkpoints.supported {
+        let Group { role, checkpoints, .. } = &mut groups[idx];
+        if !role.has_checkpoints() {
             return reply(Err(Error::new(
                 ErrorKind::Invalid,
                 format!("the state machine of group {id} takes no checkpoints"),
@@ -181,10 +182,10 @@ impl CatchUp {
                 storage.expire_pins(&mut groups[idx], cx);
                 storage.attend_archive(&mut groups[idx], cx);
                 let checkpoints = &groups[idx].checkpoints;
-                if !checkpoints.supported && checkpoints.retained.is_empty() {
+                if !groups[idx].role.has_checkpoints() && checkpoints.retained.is_empty() {
                     continue;
                 }
-                let age_ns = checkpoints.outdated_since_ns().map(|since_ns| cx.now_ns.saturating_sub(since_ns));
+                let age_ns = groups[idx].checkpoint_outdated_since_ns().map(|since_ns| cx.now_ns.saturating_sub(since_ns));
                 let is_old = age_ns.is_some_and(|age_ns| age_ns >= checkpoints.scaled(self.checkpoints.policy.age_ns));
                 if is_old || !checkpoints.waiters.is_empty() {
                     self.schedule_checkpoint(&mut groups[idx], cx);
@@ -259,7 +260,7 @@ impl CatchUp {
             for (uid, slot) in storage.index().segment_slots(generation) {
                 let Some(idx) = groups.find_uid(uid) else { continue };
                 let group = &groups[idx];
-                if !group.checkpoints.is_periodic() {
+                if !group.role.checkpoints_periodically() {
                     continue;
                 }
                 let anchor = group.retention.anchors.first_from(Slot(slot), generation, durable);
@@ -285,7 +286,7 @@ impl CatchUp {
         let large = self.may_be_large(&groups[idx]);
         let is_ahead = may_checkpoint_ahead(&groups[idx]);
         let group = &mut groups[idx];
-        let has_machine = group.has_machine();
+        let has_machine = group.role.has_machine();
         let checkpoints = &mut group.checkpoints;
         // An apply thread snapshots the state machine when it reaches this apply state, however far it lags now.
         let will_reach = applier.scheduler().has_threads()
@@ -427,9 +428,9 @@ impl CatchUp {
     }
 
     /// Deletes a removed group's checkpoints and fails its waiters.
-    pub(crate) fn forget_checkpoints(&mut self, uid: u128, checkpoints: GroupCheckpoints) {
+    pub(crate) fn forget_checkpoints(&mut self, uid: u128, role: LogRole, checkpoints: GroupCheckpoints) {
         self.delete_damaged_checkpoints(uid, Slot(u64::MAX));
-        if checkpoints.supported {
+        if role.has_checkpoints() {
             self.checkpoints.ops.push(StoreOp::RemoveGroup { uid });
         }
         for reply in checkpoints.waiters {

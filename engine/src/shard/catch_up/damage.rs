@@ -120,7 +120,7 @@ impl CatchUp {
         }
         let damage = &mut self.damage;
         let survives_restart =
-            |group: &Group| !group.checkpoints.supported || group.restored_index() + 1 >= group.first_index();
+            |group: &Group| !group.role.has_checkpoints() || group.restored_index() + 1 >= group.first_index();
         if damage.rewritten < damage.found && damage.checkpoints.is_empty() && groups.iter().all(survives_restart) {
             damage.packs = 0;
             damage.rewritten = damage.found;

@@ -30,11 +30,11 @@ impl CatchUp {
     ) -> bool {
         let group = &mut groups[idx];
         let checkpoints = &group.checkpoints;
-        let is_log_trimmed_past = checkpoints.on_demand && checkpoints.slot() < group.retention.reclaimed_to;
+        let is_log_trimmed_past = group.role.checkpoints_on_demand() && checkpoints.slot() < group.retention.reclaimed_to;
         if is_recent && !is_log_trimmed_past {
             return true;
         }
-        if checkpoints.on_demand && !checkpoints.writing {
+        if group.role.checkpoints_on_demand() && !checkpoints.writing {
             mark(Mark::CheckpointDemanded);
             // Retain the log after the new checkpoint while it is being written.
             let slot = group.apply.entry_boundary();
@@ -51,7 +51,7 @@ impl CatchUp {
             && checkpoints.served.is_empty()
             && !checkpoints.retained.iter().any(|kept| checkpoints.streams.retains(kept.slot(), cx))
             && checkpoints.durable_ns + SERVED_NS <= cx.now_ns;
-        if !checkpoints.on_demand || checkpoints.retained.is_empty() || !is_unused {
+        if !group.role.checkpoints_on_demand() || checkpoints.retained.is_empty() || !is_unused {
             return;
         }
         // A restart needs the checkpoint until the state machine has persisted all entries that it covers.
@@ -66,7 +66,7 @@ impl CatchUp {
 /// Offers a new checkpoint to the waiting peers at once. By their next retry a short log may have been trimmed past
 /// it, and likewise past every later checkpoint.
 pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: &mut Peers) {
-    if group.checkpoints.on_demand {
+    if group.role.checkpoints_on_demand() {
         let waiting: Vec<PeerIdx> = group.checkpoints.served.keys().copied().collect();
         for peer in waiting {
             offer_newest(group, peer, cx, peers);
@@ -77,5 +77,5 @@ pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: 
 /// Whether to checkpoint a state machine that is ahead of its log, as after a crash. Waiting for the log could
 /// deadlock: the group may have no quorum without the peer that needs the checkpoint.
 pub(super) fn may_checkpoint_ahead(group: &Group) -> bool {
-    group.checkpoints.on_demand && group.delivery.machine_next > group.apply.next_index
+    group.role.checkpoints_on_demand() && group.delivery.machine_next > group.apply.next_index
 }

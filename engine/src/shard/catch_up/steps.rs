@@ -36,7 +36,7 @@ impl Shard {
             return; // A witness has neither values nor checkpoints.
         }
         let checkpoints = &groups[idx].checkpoints;
-        if !checkpoints.supported || peers.replica_of(&groups[idx], peer).is_witness() {
+        if !groups[idx].role.has_checkpoints() || peers.replica_of(&groups[idx], peer).is_witness() {
             return send_state(idx, peer, cx, groups, peers, storage);
         }
         let group = &groups[idx];
@@ -83,7 +83,7 @@ impl Shard {
         self.groups[idx].record_offer(self.peers[peer].node, offer.index());
         let group = &self.groups[idx];
         let is_behind = group.replica.can_install(offer.slot());
-        if is_behind && !group.checkpoints.supported && !group.has_machine() {
+        if is_behind && !group.role.has_machine() {
             // Only a state machine offers checkpoints. This replica would count as a copy of data that it lacks.
             return self.cx.fail(format!(
                 "group {} has a state machine on node {}, and this program cannot restore its checkpoint: run the \
@@ -100,7 +100,7 @@ impl Shard {
         // the log.
         let durable = group.restored_index();
         let is_needed = group.delivery.machine_next <= offer.index() || durable < offer.index();
-        if !group.checkpoints.supported || !is_needed {
+        if !group.role.has_checkpoints() || !is_needed {
             // The state machine takes no checkpoints or already has these entries: install only the apply state.
             return self.on_peer_state(idx, peer, offer.state);
         }
@@ -322,12 +322,12 @@ impl Shard {
             return;
         }
         // The first index that this replica lacks. If this peer has trimmed it, another peer may still have it.
-        let first_missing = if group.has_machine() { group.delivery.machine_next } else { group.apply.next_index };
+        let first_missing = if group.role.has_machine() { group.delivery.machine_next } else { group.apply.next_index };
         let skips_entries = first_missing < state.next_index && !group.replica.is_witness();
         if skips_entries {
             let is_new_report =
                 self.catch_up.missing[idx].on_trimmed(first_missing, peer, state.next_index, self.cx.now_ns);
-            if group.has_machine() {
+            if group.role.has_machine() {
                 // A state machine must apply every entry, so the state is not installed.
                 return self.report_if_trimmed_everywhere(idx, first_missing, state.next_index, is_new_report);
             }
@@ -409,7 +409,7 @@ impl Shard {
         state.keep = state.keep.or(group.apply.keep);
         let slot = state.slot;
         let configuration = state.configuration.clone().unwrap_or_default();
-        if !group.has_machine() {
+        if !group.role.has_machine() {
             group.delivery.machine_next = state.next_index;
         }
         group.apply = state;

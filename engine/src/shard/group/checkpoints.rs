@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 use synod_core::{RecordSeq, Slot};
 
 use crate::api::error::Error;
-use crate::api::machine::StateMachine;
 use crate::checkpoint::CheckpointInfo;
 use crate::shard::context::Context;
 use crate::state::peer_idx::PeerIdx;
@@ -21,15 +20,20 @@ pub(crate) struct PeerRetention {
     pub(crate) until_ns: u64,
 }
 
+/// The state with which a replica opens.
+#[derive(Default)]
+pub(crate) struct Restored {
+    /// The newest intact checkpoint.
+    pub(crate) newest: Option<CheckpointInfo>,
+    /// The index to which the state machine was restored, or 0.
+    pub(crate) index: u64,
+}
+
 /// A group's checkpoints and the operations in progress on them.
 #[derive(Default)]
 #[repr(C, align(64))]
 pub(crate) struct GroupCheckpoints {
     // The fields used for every slot come first, in one cache line.
-    /// The state machine supports checkpoints.
-    pub(crate) supported: bool,
-    /// Checkpoints are taken only when a replica needs one.
-    pub(crate) on_demand: bool,
     /// The checkpoint store holds the state machine and is restoring it.
     pub(crate) restoring: bool,
     /// Entries and bytes applied since the last checkpoint.
@@ -68,22 +72,10 @@ impl std::fmt::Debug for GroupCheckpoints {
 }
 
 impl GroupCheckpoints {
-    /// When the last checkpoint was taken (0 if before startup); `None` if nothing was applied since.
-    pub(crate) fn outdated_since_ns(&self) -> Option<u64> {
-        (self.is_periodic() && self.entries > 0).then_some(self.taken_ns)
-    }
-
-    /// Whether checkpoints are taken regularly, so that the newest covers all trimmed entries.
-    pub(crate) fn is_periodic(&self) -> bool {
-        self.supported && !self.on_demand
-    }
-
-    pub(crate) fn new(uid: u128, machine: Option<&dyn StateMachine>, newest: Option<CheckpointInfo>) -> Self {
-        let supported = machine.is_some_and(StateMachine::takes_checkpoints);
-        let on_demand = supported && machine.is_some_and(StateMachine::checkpoints_on_demand);
+    pub(crate) fn new(uid: u128, newest: Option<CheckpointInfo>) -> Self {
         // Any uniform hash will do.
         let scale = 750 + (uid.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u64 % 500;
-        Self { retained: newest.into_iter().collect(), supported, on_demand, scale, ..Self::default() }
+        Self { retained: newest.into_iter().collect(), scale, ..Self::default() }
     }
 
     /// Whether a checkpoint is being written or restored.

@@ -101,11 +101,6 @@ impl GroupDelivery {
 }
 
 impl Group {
-    /// Whether the group has a state machine: on the shard, on an apply thread, or being restored.
-    pub(crate) fn has_machine(&self) -> bool {
-        self.delivery.machine.is_some() || self.checkpoints.restoring || self.is_machine_in_job()
-    }
-
     /// Whether the state machine is in an apply job.
     pub(crate) fn is_machine_in_job(&self) -> bool {
         self.delivery.queue.as_deref().is_some_and(ApplyQueue::has_job)

@@ -39,7 +39,7 @@ impl NewLeaders {
             }
             let ready_at = *next_index.get_or_insert(group.apply.next_index);
             let is_behind = group.applied_next() < ready_at;
-            let waits = group.has_machine() && (is_behind || group.checkpoints.restoring || group.lacks_state());
+            let waits = group.role.has_machine() && (is_behind || group.checkpoints.restoring || group.lacks_state());
             if !waits {
                 cx.emit_event(Event::LeaderReady { group: group.ids.id, epoch: *epoch });
             }

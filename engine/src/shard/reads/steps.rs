@@ -151,7 +151,7 @@ impl Shard {
         let applied = read_position(group);
         // An entry counts as applied only once the state machine has applied it.
         let machine_next = group.applied_next();
-        let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
+        let ready = if group.role.has_machine() { applied.min(machine_next - 1) } else { applied };
         // A migrating group must not start an apply job.
         let defers_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
         let is_restoring = group.checkpoints.restoring || group.lacks_state() || group.apply.backup().hides(ready + 1);

@@ -228,7 +228,7 @@ impl Shard {
             BackupCall::Upload { upload, offset, is_last } => {
                 Ok(Work::Store(StreamOp::Upload { uid, upload, offset: offset.get(), bytes: data, is_last }))
             }
-            BackupCall::Checkpoint { .. } if !group.checkpoints.supported => {
+            BackupCall::Checkpoint { .. } if !group.role.has_checkpoints() => {
                 Err(conflict("the group has no state machine that takes checkpoints"))
             }
             BackupCall::Checkpoint { index } => match group.checkpoints.newest().filter(|kept| kept.index() >= index) {
@@ -263,8 +263,8 @@ impl Group {
         GroupState {
             bounds: self.bounds(),
             keep: self.keep(cx),
-            has_machine: self.has_machine(),
-            takes_checkpoints: self.checkpoints.supported,
+            has_machine: self.role.has_machine(),
+            takes_checkpoints: self.role.has_checkpoints(),
             formats: Vec::new(),
             has_large_entries: self
                 .indexes
@@ -298,9 +298,9 @@ fn remember_together(requests: &[LastRequest]) -> Option<Work> {
 
 /// Why the group's state machine cannot start from the backup's beginning.
 fn mismatch(group: &Group, beginning: Beginning) -> Option<&'static str> {
-    if beginning.has_checkpoint && !group.checkpoints.supported {
+    if beginning.has_checkpoint && !group.role.has_checkpoints() {
         Some("the backup is a checkpoint, but the group has no state machine that takes one")
-    } else if !beginning.has_checkpoint && group.has_machine() && beginning.first_index > 1 {
+    } else if !beginning.has_checkpoint && group.role.has_machine() && beginning.first_index > 1 {
         Some("the group's state machine needs a checkpoint, or the log from index 1")
     } else {
         None

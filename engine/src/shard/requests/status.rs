@@ -124,8 +124,8 @@ impl Shard {
                 .storage
                 .overload_for(group, self.writes.queued_bytes(), &self.cx)
                 .map(|why| (why, self.storage.full_for_ns(&self.cx) / 1_000_000_000)),
-            has_machine: group.has_machine(),
-            room_bytes: if group.checkpoints.supported { None } else { room_bytes },
+            has_machine: group.role.has_machine(),
+            room_bytes: if group.role.has_checkpoints() { None } else { room_bytes },
             health: self.replica_health(idx),
             writer_epoch: group.apply.control().writer_epoch(),
             is_sealed: group.apply.control().is_sealed(),
@@ -297,12 +297,12 @@ impl Shard {
             if lacks_room.is_some() || leader_refuses(group, &self.cx, &self.peers) {
                 metrics.groups_refusing_writes += 1;
             }
-            if let Some(since_ns) = checkpoints.outdated_since_ns() {
+            if let Some(since_ns) = group.checkpoint_outdated_since_ns() {
                 let age_ns = self.cx.now_ns.saturating_sub(since_ns.max(self.cx.counters.started_ns));
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));
             }
             if each_group || (state.is_trouble() && metrics.groups.len() < UNHEALTHY_GROUPS_MAX) {
-                let applied_next = if group.has_machine() { group.applied_next() } else { group.apply.next_index };
+                let applied_next = if group.role.has_machine() { group.applied_next() } else { group.apply.next_index };
                 metrics.groups.push(GroupMetrics {
                     group: group.ids.id,
                     state,

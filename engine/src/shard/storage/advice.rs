@@ -122,7 +122,7 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
         TrimBlocker::Voter => "an unreachable voter still needs its entries: restart or replace that node".into(),
         TrimBlocker::Unchosen | TrimBlocker::Summary => "old proposals are undecided: start a quorum of voters".into(),
         TrimBlocker::Requests => "it remembers many request ids: lower `request_id_seconds`".into(),
-        TrimBlocker::StateMachine if group.checkpoints.is_periodic() => {
+        TrimBlocker::StateMachine if group.role.checkpoints_periodically() => {
             "its state machine needs a newer checkpoint: see the node's log for why none is taken".into()
         }
         TrimBlocker::StateMachine => {

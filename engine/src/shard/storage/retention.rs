@@ -18,6 +18,7 @@
 
 use synod_core::Slot;
 
+use crate::shard::group::role::LogRole;
 use super::Storage;
 use super::space::Pressure;
 use crate::api::keep::Retention;
@@ -76,7 +77,7 @@ pub(super) struct BlockingGroup {
 impl Group {
     /// The group's own retention policy, or else the default. An exclusive writer truncates its log itself.
     pub(crate) fn keep(&self, cx: &Context) -> Retention {
-        self.apply.retention(cx.config.keep.resolve(self.has_machine()))
+        self.apply.retention(cx.config.keep.resolve(self.role.has_machine()))
     }
 
     /// The entries before this index are trimmed or truncated, so no retention policy covers them.
@@ -102,7 +103,7 @@ impl Group {
         let next = self.delivery.machine_next;
         let is_replayed = || next < up_to.next_index && next >= self.first_index();
         up_to.slot > self.apply.slot
-            || self.has_machine() && (self.restored_index() + 1 < up_to.next_index || is_replayed())
+            || self.role.has_machine() && (self.restored_index() + 1 < up_to.next_index || is_replayed())
     }
 
     /// The last slot that neither readers nor peers catching up from a checkpoint need.
@@ -111,7 +112,7 @@ impl Group {
             return Slot::ZERO;
         }
         let held = if hold_entries > 0 {
-            let covered = if self.checkpoints.on_demand { self.restored_index() } else { self.checkpoints.index() };
+            let covered = if self.role.checkpoints_on_demand() { self.restored_index() } else { self.checkpoints.index() };
             Some((covered + 1).saturating_sub(hold_entries))
         } else {
             None
@@ -388,7 +389,7 @@ impl Storage {
         window: RetentionWindow,
         cx: &Context,
     ) -> Option<TrimBlocker> {
-        if self.is_only_purging() && group.kind.is_user_group() && !group.replica.is_witness() {
+        if self.is_only_purging() && group.role.has_entries() {
             return Some(TrimBlocker::Retention);
         }
         self.retainer(group, up_to, window, cx)
@@ -425,20 +426,21 @@ impl Storage {
         cx: &Context,
     ) -> Option<TrimBlocker> {
         let slot = up_to.slot;
-        let checkpoints = &group.checkpoints;
         // A replica that needs trimmed entries gets the newest checkpoint. If the log began after that checkpoint, the
         // replica would be stuck until the next one, which might never be taken while it is stuck. On-demand
         // checkpoints are exempt: they are taken for that replica.
-        let uncovered = checkpoints.is_periodic() && slot > checkpoints.slot();
+        let uncovered = group.role.checkpoints_periodically() && slot > group.checkpoints.slot();
         if uncovered || group.machine_needs(up_to) {
             return Some(TrimBlocker::StateMachine);
         }
         // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
         // to learn that a value it holds is chosen, so a witness retains such slots, and the newest even without space.
-        let has_machine = group.has_machine();
         let is_newest = slot.0 + WITNESS_SLOTS_MIN > group.replica.log().chosen().0;
-        let informs_voters = group.replica.is_witness() && (is_newest || self.pressure() < Pressure::Full);
-        let serves_voters = has_machine && !checkpoints.supported || informs_voters;
+        let serves_voters = match group.role {
+            LogRole::Replayed => true,
+            LogRole::Witness => is_newest || self.pressure() < Pressure::Full,
+            LogRole::Catalog | LogRole::Plain | LogRole::Checkpointed { .. } => false,
+        };
         if serves_voters && slot > group.replica.low() {
             return Some(TrimBlocker::Voter);
         }
@@ -558,8 +560,7 @@ impl Storage {
 
 /// A group's retention policy; `None` if the replica need not retain entries.
 pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Retention> {
-    let retains = group.kind.is_user_group() && !group.replica.is_witness() && !group.checkpoints.supported;
-    if retains { Some(group.keep(cx)) } else { None }
+    if group.role.retains_entries() { Some(group.keep(cx)) } else { None }
 }
 
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
@@ -567,7 +568,7 @@ fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
     let is_window = retention_policy(group, cx) == Some(Retention::Window);
     let first = first_before.max(group.retention.unread.next).max(group.released_index());
     let end = group.first_index();
-    if first < end && is_window && !group.has_machine() {
+    if first < end && is_window && group.role == LogRole::Plain {
         let unreported = group.retention.unread.lost;
         let has_unreported = unreported.end > 0;
         let first = if has_unreported { unreported.first.min(first) } else { first };

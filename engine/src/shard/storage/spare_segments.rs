@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use synod_core::{Body, Message, Slot};
 use synod_wal::PAGE_BYTES;
 
+use crate::shard::group::role::LogRole;
 use super::Storage;
 use super::summaries::summaries_bytes;
 use crate::api::limits::SUMMARY_SPACING;
@@ -176,7 +177,7 @@ impl Storage {
     fn room_for_checkpoints(&self, groups: &Groups) -> u64 {
         let next_bytes =
             |group: &Group| group.checkpoints.newest().map_or(0, |kept| kept.bytes) + group.retained_bytes();
-        let sizes = groups.user_groups().filter(|group| group.checkpoints.supported).map(next_bytes);
+        let sizes = groups.user_groups().filter(|group| group.role.has_checkpoints()).map(next_bytes);
         sizes.reduce(u64::saturating_add).map_or(0, |bytes| bytes + 2 * self.writer.segment_bytes())
     }
 
@@ -228,7 +229,7 @@ impl Storage {
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
         // Only a leader learns that the voters no longer need such a log, so compaction waits for the election.
         let frees_log =
-            group.has_machine() && !group.checkpoints.supported && group.replica.low() <= group.retention.reclaimed_to;
+            group.role == LogRole::Replayed && group.replica.low() <= group.retention.reclaimed_to;
         let needed = if frees_log { 3 * self.margin_bytes() } else { self.spares.reserve_bytes };
         let is_too_costly =
             |bytes| bytes > PAGE_BYTES as u64 && self.writer.room_bytes() + self.margin_bytes() < needed + bytes;

@@ -212,7 +212,7 @@ impl Shard {
         let mut retaining = Vec::new();
         for BlockingGroup { idx, blocker } in &blockers {
             match blocker {
-                TrimBlocker::StateMachine if self.groups[*idx].checkpoints.is_periodic() => {
+                TrimBlocker::StateMachine if self.groups[*idx].role.checkpoints_periodically() => {
                     self.catch_up.schedule_checkpoint(&mut self.groups[*idx], &self.cx);
                     // A checkpoint may need the space that compaction frees.
                     if self.storage.writer.out_of_space().is_some() {

@@ -29,7 +29,7 @@ use crate::shard::catalog::dynamic_groups::CreationKey;
 use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
-use crate::shard::group::checkpoints::GroupCheckpoints;
+use crate::shard::group::checkpoints::Restored;
 use crate::shard::group::stored::LogExtent;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::peers::identity::Identity;
@@ -274,13 +274,12 @@ impl Shard {
             None => initial_members.and_then(|members| members.with_phase_2(self.cx.config.phase_2)),
         };
         factory.replica_ids.set_override(uid, replica.0);
-        let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), checkpoint);
+        let restored = Restored { newest: checkpoint, index: machine_next - 1 };
         let replica_id = replica.0;
         let replica = factory.replica(replica_in(replica, incarnation), genesis, state);
         let log = LogExtent { indexes, reclaimed_to };
-        let mut group = Group::new(ids, replica, apply, log, machine, checkpoints, machine_next - 1);
         let kind = creation.as_ref().map_or(GroupKind::Static, |(slot, _)| GroupKind::Dynamic(*slot));
-        group.kind = kind;
+        let mut group = Group::new(ids, kind, replica, apply, log, machine, restored);
         group.migration = number;
         group.dropping = dropping;
         group.incarnation = incarnation;
@@ -446,7 +445,7 @@ impl Shard {
         let group = &self.groups[idx];
         if self.catch_up.awaits_checkpoint_repair(group) {
             self.abort_departure(id, number, "its damaged checkpoint is not replaced yet");
-        } else if group.checkpoints.supported
+        } else if group.role.has_checkpoints()
             && let Some(kept) = group.checkpoints.newest()
         {
             let slot = kept.slot();

@@ -59,7 +59,7 @@ impl Sample {
 
     fn is_pending(&self, group: &Group) -> bool {
         let is_away = group.checkpoints.restoring || (self.job.is_some() && self.job == group.job_in_flight());
-        self.uid == group.ids.uid && group.has_machine() && (is_away || group.applied_next() < self.next_index)
+        self.uid == group.ids.uid && group.role.has_machine() && (is_away || group.applied_next() < self.next_index)
     }
 }
 

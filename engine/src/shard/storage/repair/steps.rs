@@ -124,7 +124,7 @@ impl Shard {
             {
                 cx.fail(cannot_replay(group.ids.id, index));
             }
-            Some(_) => group.checkpoints.needs_fetch = group.checkpoints.supported,
+            Some(_) => group.checkpoints.needs_fetch = group.role.has_checkpoints(),
             None => {
                 group.retention.replay_awaits_repair = false;
                 if index >= group.first_index() {
@@ -231,7 +231,7 @@ impl Shard {
         // Entries that only the log has are skipped only once no replica can have them. A state machine without
         // checkpoints cannot skip any.
         if state == RepairState::Failed
-            && !group.has_machine()
+            && !group.role.has_machine()
             && let Some(anchor) = group.retention.anchors.first_durable_from(slot, storage.writer.durable_through())
         {
             let location = anchor.location;

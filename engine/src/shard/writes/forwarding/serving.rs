@@ -47,7 +47,7 @@ impl ForwardedAttempt {
 impl Group {
     /// Whether the state machine skipped these entries, for example by restoring a checkpoint, and so has no responses.
     pub(super) fn has_skipped(&self, committed: Committed) -> bool {
-        let is_behind = self.has_machine() && self.applied_next() <= committed.first_index;
+        let is_behind = self.role.has_machine() && self.applied_next() <= committed.first_index;
         is_behind || self.is_vacant() || committed.first_index < self.delivery.responses_from()
     }
 
@@ -279,7 +279,7 @@ pub(super) fn has_applied(group: &Group, committed: Committed, applier: &Applier
 
 /// The cached responses to a request that this replica has applied.
 pub(super) fn cached_responses(group: &Group, committed: Committed, cx: &Context) -> Option<RequestResponses> {
-    if !group.has_machine() {
+    if !group.role.has_machine() {
         if cx.is_witness() {
             return None;
         }
