@@ -81,9 +81,10 @@ use reads::Reads;
 use requests::producers::Producers;
 use requests::sleepers::Sleepers;
 use storage::Storage;
-use storage::cache::MemoryLimits;
-use storage::frames::{InFlightFrame, LastRecord};
-use storage::retention::RetentionState;
+use storage::space::Space;
+use storage::wal::Wal;
+use storage::wal::cache::MemoryLimits;
+use storage::wal::frames::{InFlightFrame, LastRecord};
 use writes::Writes;
 use writes::admission::Admission;
 use writes::sessions::Expiry;
@@ -160,7 +161,7 @@ impl Shard {
     pub(crate) fn new(parts: ShardParts<'_>) -> Self {
         let cx = Context::new(parts.config, parts.shard, parts.shard_table, parts.seed);
         let dynamic = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, cx.shard_map, cx.shard);
-        let retention = RetentionState::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
+        let wal = Wal::new(parts.writer, parts.index, parts.index_bytes_max, parts.memory);
         let groups = Groups::new(parts.groups, cx.shard_map, cx.shard);
         let mut leadership = Leadership::new(parts.clock_drift_percent);
         for group in groups.iter() {
@@ -170,7 +171,7 @@ impl Shard {
             groups,
             clients: Clients::new(cx.config.connection_bytes()),
             peers: Peers::new(&parts.peers, parts.seen, parts.seed, &cx),
-            storage: Storage::new(parts.writer, parts.index, parts.memory, retention),
+            storage: Storage::new(wal, Space::new(parts.retain_bytes)),
             applier: Applier::default(),
             catch_up: CatchUp::new(parts.checkpoints, parts.catch_up_limit),
             writes: Writes::new(parts.admission, parts.split_limits, parts.expiry),
@@ -191,9 +192,9 @@ impl Shard {
     pub(crate) fn start(&mut self, spares: usize) {
         self.cx.counters.started_ns = self.cx.now_ns;
         self.ticked_ns = self.cx.now_ns;
-        self.storage.wait_before_voting(&self.cx);
+        self.storage.wal.wait_before_voting(&self.cx);
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
-        self.storage.open_wal(spares, &self.groups);
+        self.storage.space.open_wal(spares, &self.groups, &mut self.storage.wal);
         self.catalog.schedule_all_placed(&self.groups);
         self.catalog.start_reads.start(&self.cx, &self.groups, &mut self.peers, &mut self.reads);
         self.cx.due.mark(Part::Catalog);
@@ -247,7 +248,7 @@ impl Shard {
         self.clients.send_ready_responses(&mut self.cx);
 
         // Not in `flush`, where a vote or an Accept would wait for it.
-        self.storage.evict_cache(&self.cx, &mut self.groups);
+        self.storage.wal.evict_cache(&self.cx, &mut self.groups);
         self.groups.recycle(|idx| self.catalog.is_arriving(idx));
         Ok(())
     }
@@ -303,9 +304,9 @@ impl Shard {
         self.send_queued_learns();
 
         // Close batches into slots, and submit WAL frames. Their Accepts are queued for the followers.
-        self.storage.write_summaries(&self.groups);
-        self.storage.write_pages(&mut self.groups);
-        if self.storage.is_compaction_urgent() {
+        self.storage.summaries.write_summaries(&self.groups, &mut self.storage.wal);
+        self.storage.pages.write_pages(&mut self.groups, &mut self.storage.wal, &mut self.storage.scan);
+        if self.storage.compaction.is_compaction_urgent(&self.storage.wal) {
             self.step_urgent_compaction();
         }
         self.start_wal_frames();
@@ -320,7 +321,7 @@ impl Shard {
 
     /// Packs the messages for a peer into wire frames. Replication to the peer pauses while its outbox is full.
     fn flush_peer(&mut self, peer: PeerIdx) {
-        let log_end = self.storage.essential_end();
+        let log_end = self.storage.wal.essential_end();
         let fits = self.peers[peer].flush(log_end);
         if self.peers[peer].send_stalled
             && let Some(connection) = self.peers[peer].connection
@@ -352,8 +353,8 @@ impl Shard {
         if !self.cx.started {
             return;
         }
-        self.storage.replenish_spares(&self.cx, &self.peers);
-        self.peers.adapt_to_links(!self.storage.is_memory_low(), &mut self.cx);
+        self.storage.space.replenish_spares(&self.cx, &self.peers, &mut self.storage.wal);
+        self.peers.adapt_to_links(!self.storage.wal.is_memory_low(), &mut self.cx);
         self.writes.scheduler.on_tick(&self.peers, self.cx.now_ns);
 
         // Detect failures, elect leaders, and maintain leadership.
@@ -383,15 +384,15 @@ impl Shard {
         let Self { cx, groups, peers, storage, applier, catch_up, writes, catalog, .. } = self;
         writes.forwarding.upkeep.tick(cx, groups, peers);
         catch_up.take_checkpoints(cx, groups, storage, applier);
-        storage.step_compaction(catalog.is_migrating(), cx, groups);
-        storage.step_scrub(cx, groups);
+        storage.compaction.step_compaction(catalog.is_migrating(), cx, groups, &mut storage.wal, &mut storage.scan);
+        storage.scrub.step_scrub(cx, groups, &mut storage.wal);
         storage.cursor_exchange.tick(cx, groups, peers);
-        storage.step_interim_summaries(cx, groups);
+        storage.summaries.step_interim_summaries(cx, groups, &storage.wal, &storage.space);
         catch_up.tick_checkpoint_transfers(cx, groups, peers);
         self.reconcile_migrations();
         self.step_migrations();
         self.step_placement();
-        self.storage.append_idle_marker(&self.cx);
+        self.storage.wal.append_idle_marker(&self.cx);
     }
 
     /// The maintenance tick: checks leaders' quorums, announces commit indexes, and reclaims memory and WAL space.
@@ -399,7 +400,7 @@ impl Shard {
         self.check_quorums();
         self.announce_commits();
         self.leadership.send_resignations(&self.cx, &self.groups, &mut self.peers);
-        self.storage.reclaim_memory(&self.cx, &mut self.groups);
+        self.storage.wal.reclaim_memory(&self.cx, &mut self.groups);
         self.leadership.watch_machines(&self.cx, &self.groups, &mut self.peers);
         self.leadership.return_to_preferred_leaders(&self.cx, &self.groups, &self.peers);
         self.scan_retention();
@@ -422,7 +423,7 @@ impl Shard {
             }
         }
         let maintenance_ns = if self.is_replicating() { self.maintenance_due_ns } else { u64::MAX };
-        due_ns.min(maintenance_ns).min(self.storage.idle_marker_due_ns().unwrap_or(u64::MAX))
+        due_ns.min(maintenance_ns).min(self.storage.wal.idle_marker_due_ns().unwrap_or(u64::MAX))
     }
 
     /// Whether a group has a membership change or a leadership transfer, for which a caller may wait.
@@ -432,7 +433,7 @@ impl Shard {
 
     /// Whether rounds are in progress. Messages and completions drive them, so maintenance ticks are enough.
     fn is_replicating(&self) -> bool {
-        self.leadership.has_active_groups() || self.writes.has_slots_in_flight() || !self.storage.frames().is_idle()
+        self.leadership.has_active_groups() || self.writes.has_slots_in_flight() || !self.storage.wal.frames().is_idle()
     }
 
     /// Whether any component has work in progress that needs every tick.
@@ -488,10 +489,10 @@ impl Shard {
                         writes.on_accepted(&groups[idx], batch.header(), cx.now_ns);
                     }
                 }
-                storage.persist(seq, chosen, &record, received, cx, &mut groups[idx]);
+                storage.wal.persist(seq, chosen, &record, received, cx, &mut groups[idx]);
             }
             Action::Send { to, message: accept @ Message::Accept { .. } } => {
-                storage.send_accept(&mut groups[idx], to, accept, peers)
+                storage.wal.send_accept(&mut groups[idx], to, accept, peers)
             }
             Action::Send { to, message: Message::LearnRequest { .. } } => {
                 catch_up.request_learn(idx, to, cx, groups, peers)
@@ -499,7 +500,7 @@ impl Shard {
             Action::Send { to, message } => peers.send_message(&groups[idx], to, &message),
             Action::SendAfter { to, vote } => {
                 let Some(peer) = peers.peer_of(&groups[idx], to) else { return };
-                storage.send_vote_when_durable(&groups[idx], peer, vote, peers);
+                storage.wal.send_vote_when_durable(&groups[idx], peer, vote, peers);
             }
             Action::Chosen { up_to } => self.on_chosen(idx, up_to),
             Action::ServeLearn { to, from, bytes } => {
@@ -571,8 +572,8 @@ impl Shard {
     /// Handles a wire frame of records: Paxos messages and votes, and catch-up traffic.
     fn on_records(&mut self, peer: PeerIdx, body: &[u8]) -> Result<(), wire::Malformed> {
         let may_vote = self.storage.may_vote(&self.cx, &self.peers);
-        let takes_accepts = may_vote && self.storage.has_disk_for_all(&self.cx);
-        self.storage.expect_records(body.len());
+        let takes_accepts = may_vote && self.storage.space.has_disk_for_all(&self.cx, &self.storage.wal);
+        self.storage.wal.expect_records(body.len());
         let resolved = self.groups.resolve(unchecked_uids(body).map(|uid| self.groups.find_uid(uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, record) in Records::new(body).enumerate() {
@@ -590,7 +591,7 @@ impl Shard {
                 self.on_record(idx, peer, may_vote, body, range)?;
             }
         }
-        self.storage.expect_records(0);
+        self.storage.wal.expect_records(0);
         Ok(())
     }
 
@@ -639,7 +640,7 @@ impl Shard {
             Incoming::Damaged(_) | Incoming::Doubtful => {}
             Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {}
             Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
-            Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.is_reserve_spent() => {}
+            Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.space.is_reserve_spent(&self.storage.wal) => {}
             Incoming::Hint(hint) => self.step_replica(idx, &[], |replica, out| replica.receive_hint(member, hint, out)),
             Incoming::Vote(vote, _)
                 if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
@@ -683,10 +684,10 @@ impl Shard {
         if leadership.withholds_message(&groups[idx], peer, &message, cx, peers, storage) {
             return;
         }
-        if !storage.has_disk_for(&groups[idx], &message, cx) {
+        if !storage.space.has_disk_for(&groups[idx], &message, cx, &storage.wal) {
             return catch_up.on_dropped_for_room(&groups[idx], member, &message);
         }
-        if !storage.has_memory_for(&groups[idx], &message) {
+        if !storage.wal.has_memory_for(&groups[idx], &message) {
             return mark(Mark::MemoryFull);
         }
         let progress = CatchUpProgress::from_message(&message, record.header);
@@ -716,7 +717,7 @@ impl Shard {
     pub(crate) fn on_disk(&mut self, done: DiskDone) -> Result<(), WalError> {
         if let DiskDone::Read { request, result } = done {
             self.storage.check_read(request, &result, &mut self.cx, &mut self.groups);
-            if let Some(purpose) = self.storage.finish_read(request) {
+            if let Some(purpose) = self.storage.wal.finish_read(request) {
                 self.on_read(purpose, result);
             }
             return Ok(());
@@ -751,7 +752,7 @@ impl Shard {
 
     /// Reports durable records to their replicas, and sends the votes that waited for them.
     fn on_durable(&mut self, through: u64) {
-        while let Some(InFlightFrame { id, submitted_ns, waiters, .. }) = self.storage.pop_durable(through) {
+        while let Some(InFlightFrame { id, submitted_ns, waiters, .. }) = self.storage.wal.pop_durable(through) {
             self.catalog.on_durable(id);
             self.writes.scheduler.on_frame_durable(self.cx.now_ns);
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
@@ -771,7 +772,7 @@ impl Shard {
                 }
             }
             self.catch_up.restore_installed(&mut self.groups);
-            self.storage.release_votes(waiters, wal_us, &self.groups, &mut self.peers);
+            self.storage.wal.release_votes(waiters, wal_us, &self.groups, &mut self.peers);
         }
     }
 
@@ -780,7 +781,7 @@ impl Shard {
         self.cx.stopping = true;
         // In case the proposals outlast the timeout, and the WAL is not closed.
         if self.cx.started && !self.writes.is_idle() {
-            self.storage.queue_interim_summaries(&self.groups);
+            self.storage.summaries.queue_interim_summaries(&self.groups, &self.storage.wal, &self.storage.space);
         }
         self.stopped_ns = self.cx.now_ns;
     }

@@ -603,12 +603,12 @@ impl SimShard {
 
     /// Whether the shard rejects all proposals for lack of space.
     pub fn is_full(&self) -> bool {
-        self.shard.probe().storage.is_full()
+        self.shard.probe().storage.wal.is_full()
     }
 
     /// The size of the WAL's live segments.
     pub fn log_bytes(&self) -> u64 {
-        self.shard.probe().storage.writer().bytes_live()
+        self.shard.probe().storage.wal.writer().bytes_live()
     }
 
     /// Tells the shard which registrations the node has persisted.
@@ -789,6 +789,6 @@ impl SimShard {
 
     /// Every WAL frame up to this sequence is durable.
     pub fn durable_through(&self) -> u64 {
-        self.shard.probe().storage.writer().durable_through()
+        self.shard.probe().storage.wal.writer().durable_through()
     }
 }

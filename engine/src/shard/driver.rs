@@ -29,7 +29,7 @@ use super::context::events::OnEvent;
 use super::group::apply_job::{ApplyDone, ApplyJob};
 use super::peers::peer::PeerOutbox;
 use super::peers::udp_heartbeats::{OutgoingDatagram, TokenGenerator};
-use super::storage::formats::RecordFormat;
+use super::storage::wal::formats::RecordFormat;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{ShardOf, Target};
 use crate::checkpoint::StoreOp;
@@ -141,15 +141,15 @@ impl Shard {
     /// Sets how the data directory records a format, and records the formats of the recovered state: the node may have
     /// crashed between storing a peer's checkpoint and restoring it.
     pub(crate) fn record_formats_with(&mut self, record: RecordFormat) {
-        self.storage.set_format_recorder(record);
+        self.storage.wal.set_format_recorder(record);
         for group in self.groups.iter() {
-            self.storage.require_formats_of_state(group, &mut self.cx);
+            self.storage.wal.require_formats_of_state(group, &mut self.cx);
         }
     }
 
     /// Continues from the superblock that a start has found, for the WAL `log` and this process's `boot`.
     pub(crate) fn restore_superblock(&mut self, found: &Superblock, log: u128, boot: u64) {
-        self.storage.restore_superblock(found, log, boot, &mut self.groups);
+        self.storage.wal.restore_superblock(found, log, boot, &mut self.groups);
         self.peers.restore_watermarks(&found.watermarks);
     }
 
@@ -214,7 +214,7 @@ impl Shard {
         // A frame that is already due waits for another event, such as a vote.
         let next_frame_ns = self.writes.next_frame_ns(&self.storage, now_ns);
         let frame_ns = if next_frame_ns > now_ns { next_frame_ns } else { u64::MAX };
-        let reads_ns = self.storage.next_read_ns().min(self.reads.read_index_requests_due_ns());
+        let reads_ns = self.storage.wal.next_read_ns().min(self.reads.read_index_requests_due_ns());
         let at_ns = due_ns.min(reads_ns).min(self.tick_due_ns()).min(frame_ns);
         Wake { at_ns, proposals }
     }
@@ -240,7 +240,7 @@ impl Shard {
     pub(crate) fn drain_outputs(&mut self, mut take: impl FnMut(Output)) {
         drain(self.applier.jobs(), |job| take(Output::Job(Job::Apply(job))));
         drain(self.catalog.openings.jobs(), |job| take(Output::Job(Job::Open(job))));
-        self.storage.drain_disk_ops(self.cx.now_ns, |op| take(Output::Disk(op)));
+        self.storage.wal.drain_disk_ops(self.cx.now_ns, |op| take(Output::Disk(op)));
         if let Some(superblock) = self.storage.take_superblock(&self.cx, &self.groups, &self.peers) {
             take(Output::Superblock(superblock));
         }
@@ -322,28 +322,28 @@ impl Shard {
 
     /// The last [`Output::Superblock`] is durable, or the file is deleted.
     pub(crate) fn on_superblock_written(&mut self) {
-        self.storage.on_superblock_written();
+        self.storage.wal.on_superblock_written();
     }
 
     /// The superblock names a segment that has no file.
     pub(crate) fn on_segment_missing(&mut self, generation: u64) {
-        self.storage.on_segment_missing(generation, &mut self.cx);
+        self.storage.repairs.on_segment_missing(generation, &mut self.cx, &mut self.storage.wal);
     }
 
     /// This is the first segment after the newest that has no file.
     pub(crate) fn on_spares_end(&mut self, generation: u64) {
-        self.storage.on_spares_end(generation, &self.cx);
+        self.storage.wal.on_spares_end(generation, &self.cx);
     }
 
     /// Another file has a segment's name. A copy of a sealed segment is as good as the original.
     pub(crate) fn on_segment_replaced(&mut self, generation: u64) {
-        if self.storage.writer().open_generation() == Some(generation) {
+        if self.storage.wal.writer().open_generation() == Some(generation) {
             self.on_segment_missing(generation);
         }
     }
 
     pub(crate) fn on_free_space(&mut self, bytes: u64) {
-        self.storage.on_free_space(bytes, &self.cx, &self.groups);
+        self.storage.space.on_free_space(bytes, &self.cx, &self.groups, &mut self.storage.wal);
     }
 
     /// Another thread has work for the producers.
@@ -401,7 +401,7 @@ impl Shard {
 
     /// Whether a peer has shown that the WAL has lost votes.
     pub(crate) fn has_lost_votes(&self) -> bool {
-        self.storage.has_lost_votes()
+        self.storage.wal.has_lost_votes()
     }
 
     /// Whether this turn has committed a proposal of this shard.

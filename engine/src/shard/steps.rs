@@ -7,7 +7,7 @@ use synod_wal::record::RecordHeader;
 
 use super::Shard;
 use super::groups::prefetch::PrefetchFor;
-use super::storage::frames::LastRecord;
+use super::storage::wal::frames::LastRecord;
 use crate::api::outcome::GroupId;
 use crate::codec::wire::{Ack, accept_header, decode_accept};
 use crate::state::group_idx::GroupIdx;
@@ -69,7 +69,7 @@ impl Shard {
         let recipients = group.replica.propose_next(|seq, record| {
             let last = LastRecord { group: idx, seq, is_awaited: true };
             let header = accept_header(group.ids.uid, record, batch);
-            let (payload, span) = storage.append_value(last, &mut group.records, &header, body, cx);
+            let (payload, span) = storage.wal.append_value(last, &mut group.records, &header, body, cx);
             appended = Some(span);
             payload
         })?;
@@ -77,7 +77,7 @@ impl Shard {
         writes.on_accepted(group, batch, cx.now_ns);
         for position in recipients {
             match peers.routes(group).peer_at(position) {
-                Some(peer) => storage.send_appended(peer, appended.expect("the core has called `append`")),
+                Some(peer) => storage.wal.send_appended(peer, appended.expect("the core has called `append`")),
                 None => group.replica.disconnected(group.replica.members()[position]),
             }
         }
@@ -99,7 +99,7 @@ impl Shard {
     ) -> Option<()> {
         let Self { cx, groups, peers, storage, catch_up, writes, applier, reads, .. } = self;
         let accept = decode_accept(header, body)?;
-        if storage.memory_full() {
+        if storage.wal.memory_full() {
             return None;
         }
         let group = &mut groups[idx];
@@ -112,13 +112,13 @@ impl Shard {
             |seq, record| {
                 let last = LastRecord { group: idx, seq, is_awaited: false };
                 let header = accept_header(header.uid, record, batch);
-                let (payload, _span) = storage.append_value(last, &mut group.records, &header, &[body], cx);
+                let (payload, _span) = storage.wal.append_value(last, &mut group.records, &header, &[body], cx);
                 payload
             },
         )?;
         catch_up.record_live_traffic(cx);
         writes.on_accepted(group, batch, cx.now_ns);
-        storage.send_vote_when_durable(group, peer, vote, peers);
+        storage.wal.send_vote_when_durable(group, peer, vote, peers);
         if chosen.is_some() {
             applier.schedule(idx, group);
         }

@@ -1,144 +1,94 @@
-//! The shard's write-ahead log (WAL), which all its groups share: frames, the index, the value cache, retention and
-//! compaction.
+//! The shard's write-ahead log (WAL), which all its groups share, and its upkeep. [`Storage`] decides what to reclaim,
+//! and passes events between its parts. Each part borrows only those that precede it in the struct.
 //!
 //! The storage performs no I/O. It queues disk operations for the driver, and learns their results through
 //! [`Shard::on_disk`](super::Shard::on_disk).
 //!
 //! Invariants:
-//! - A group's records are appended, and become durable, in sequence order ([`records`]).
-//! - A vote is sent only after the frame with its record, and every earlier frame, is durable ([`frames`]).
-//! - A value leaves memory only after it is applied and can be read back ([`cache`]).
+//! - A group's records are appended, and become durable, in sequence order ([`wal::records`]).
+//! - A vote is sent only after the frame with its record, and every earlier frame, is durable ([`wal::frames`]).
+//! - A value leaves memory only after it is applied and can be read back ([`wal::cache`]).
 //! - A segment is reclaimed only when a restart needs nothing from it ([`retention`]).
 //! - A slot whose record is damaged has no location until a good copy is durable ([`repair`]).
 
 mod account;
 mod advice;
-mod archive;
-mod background;
-pub(crate) mod batches;
-pub(crate) mod cache;
+pub(crate) mod archive;
 mod closing;
 pub(crate) mod compaction;
 pub(crate) mod cursor_sharing;
-pub(crate) mod disk_reads;
-pub(crate) mod formats;
-pub(crate) mod frames;
 pub(crate) mod pins;
-mod position;
-pub(crate) mod read_ahead;
-pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod repair;
 mod request_pages;
 pub(crate) mod retention;
-mod scattered;
+mod scan;
 mod scrub;
 pub(crate) mod sole_copies;
 pub(crate) mod space;
-pub(crate) mod spare_segments;
-mod stalled;
 pub(crate) mod steps;
 pub(crate) mod summaries;
-mod superblock;
 pub(crate) mod trim_requests;
-mod votes;
-pub(crate) mod wal_end;
+pub(crate) mod wal;
 
-use std::collections::VecDeque;
-
-use synod_wal::buf::BufPool;
-use synod_wal::index::Index;
-use synod_wal::ops::{DiskDone, DiskOp};
-use synod_wal::writer::{WalError, WalEvent, Writer};
+use synod_core::Slot;
+use synod_wal::ops::{DiskDone, DiskError};
+use synod_wal::writer::{WalError, WalEvent};
 
 use super::context::Context;
 use super::groups::Groups;
+use super::peers::Peers;
+use crate::data_dir::superblock::Superblock;
+use crate::state::anchors::Anchor;
 use crate::state::group_idx::GroupIdx;
-use cache::{CachedFrame, MemoryLimits};
+use crate::state::requests::pages::PagePlace;
 use closing::Closing;
 use compaction::Compaction;
 use cursor_sharing::CursorExchange;
-use disk_reads::DiskReads;
-use formats::FormatGuard;
-use frames::WalFrames;
 use repair::Repairs;
 use request_pages::PageQueue;
-use retention::RetentionState;
-use scattered::ScatteredRecords;
+use scan::RetentionScan;
 use scrub::Scrub;
-use space::SpaceUsage;
-use spare_segments::SpareSegments;
-use stalled::StalledValues;
+use space::Space;
 use summaries::SummaryQueue;
-use superblock::SuperblockUpdates;
 use trim_requests::TrimRequest;
-use wal_end::WalEnd;
+use wal::Wal;
+use wal::disk_reads::ReadPurpose;
+use wal::frames::TrackedRecord;
+use wal::records::{LandedRecord, SubmittedFrame};
 
 pub(crate) struct Storage {
-    writer: Writer,
-    index: Index,
-    frames: WalFrames,
-    disk_ops: Vec<DiskOp>,
-    /// The submitted WAL frames whose Paxos values may still be in memory, oldest first.
-    cached: VecDeque<CachedFrame>,
-    stalled: StalledValues,
-    memory: MemoryLimits,
-    retention: RetentionState,
-    space: SpaceUsage,
-    summaries: SummaryQueue,
-    pages: PageQueue,
+    pub(crate) wal: Wal,
+    pub(crate) scan: RetentionScan,
+    pub(crate) space: Space,
+    pub(crate) summaries: SummaryQueue,
+    pub(crate) pages: PageQueue,
+    pub(crate) scrub: Scrub,
+    pub(crate) repairs: Repairs,
+    pub(crate) compaction: Compaction,
+    pub(crate) cursor_exchange: CursorExchange,
+    trim_requests: Vec<TrimRequest>,
     closing: Closing,
-    compaction: Compaction,
-    scattered: ScatteredRecords,
-    spares: SpareSegments,
     /// The WAL has opened a new segment since the last [`Self::take_rolled`].
     rolled: bool,
-    wal_end: WalEnd,
-    superblock: SuperblockUpdates,
-    formats: FormatGuard,
-    trim_requests: Vec<TrimRequest>,
-    disk_reads: DiskReads,
-    repairs: Repairs,
-    scrub: Scrub,
-    pub(crate) cursor_exchange: CursorExchange,
-    /// The value cache may use its full size until this time.
-    full_cache_until_ns: u64,
 }
 
 impl Storage {
-    pub(crate) fn new(writer: Writer, index: Index, memory: MemoryLimits, retention: RetentionState) -> Self {
+    pub(crate) fn new(wal: Wal, space: Space) -> Self {
         Self {
-            frames: WalFrames::new(BufPool::new(memory.pool_bytes()), writer.frame_bytes_max()),
-            wal_end: WalEnd::ending_at(writer.durable_through()),
-            writer,
-            index,
-            memory,
-            retention,
-            disk_ops: Vec::new(),
-            disk_reads: DiskReads::default(),
-            repairs: Repairs::default(),
+            wal,
+            scan: RetentionScan::default(),
+            space,
+            summaries: SummaryQueue::default(),
             pages: PageQueue::default(),
             scrub: Scrub::default(),
-            cursor_exchange: CursorExchange::default(),
-            cached: VecDeque::new(),
-            stalled: StalledValues::default(),
-            full_cache_until_ns: 0,
-            space: SpaceUsage::default(),
-            summaries: SummaryQueue::default(),
-            closing: Closing::default(),
+            repairs: Repairs::default(),
             compaction: Compaction::default(),
-            scattered: ScatteredRecords::default(),
-            spares: SpareSegments::default(),
-            rolled: false,
-            superblock: SuperblockUpdates::default(),
-            formats: FormatGuard::default(),
+            cursor_exchange: CursorExchange::default(),
             trim_requests: Vec::new(),
+            closing: Closing::default(),
+            rolled: false,
         }
-    }
-
-    /// Estimated memory for the slots' WAL locations and first entry indexes, in bytes.
-    pub(crate) fn index_bytes(&self) -> usize {
-        self.index.memory_bytes() / 3 * 5
     }
 
     /// Removes every reference to a group's records. They stay in their segments until those are reclaimed.
@@ -146,59 +96,44 @@ impl Storage {
         self.compaction.remove_group(idx);
         self.repairs.remove_group(idx);
         self.pages.remove_group(idx);
-        for frame in &mut self.cached {
-            frame.retain(|value| value.idx != idx);
+        self.wal.forget_group(idx, uid);
+    }
+
+    /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
+    /// votes. They also end before they take the last room on a full disk, and when the WAL closes.
+    pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
+        !self.space.is_reserve_spent(&self.wal) && !self.is_closing() && self.wal.has_waited_for_peers(cx, peers)
+    }
+
+    /// [Submits](Wal::submit_oldest) the oldest open frame, and returns its size.
+    pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) -> usize {
+        let SubmittedFrame { bytes, has_votes, landed } = self.wal.submit_oldest(alone, cx, groups, peers);
+        if has_votes {
+            self.summaries.on_votes();
         }
-        self.stalled.take(|value| value.idx == idx);
-        self.frames.remove_group(idx);
-        self.index.remove(uid);
+        for record in landed {
+            self.on_landed(record, groups);
+        }
+        bytes
     }
 
-    pub(crate) fn writer(&self) -> &Writer {
-        &self.writer
-    }
-
-    pub(crate) fn index(&self) -> &Index {
-        &self.index
-    }
-
-    pub(crate) fn frames(&self) -> &WalFrames {
-        &self.frames
-    }
-
-    pub(crate) fn memory(&self) -> &MemoryLimits {
-        &self.memory
-    }
-
-    /// The disk operations that the driver must submit, in order.
-    #[cfg(test)]
-    pub(crate) fn disk_ops(&mut self) -> &mut Vec<DiskOp> {
-        &mut self.disk_ops
-    }
-
-    /// Whether the WAL frame with this id, and every frame before it, is durable.
-    pub(crate) fn is_durable(&self, frame: u64) -> bool {
-        !self.frames.is_pending(frame)
-    }
-
-    /// Whether a peer has seen votes that this WAL has lost. Its replicas must not vote again.
-    pub(crate) fn has_lost_votes(&self) -> bool {
-        self.wal_end.lost_votes
-    }
-
-    /// The sequence number of the last WAL frame that recovery found.
-    pub(crate) fn recovered_end(&self) -> u64 {
-        self.wal_end.recovered_end
-    }
-
-    /// The last durable WAL frame that votes may depend on.
-    pub(crate) fn essential_end(&self) -> u64 {
-        self.wal_end.essential
-    }
-
-    /// The oldest live segment; 0 before the first.
-    fn oldest_generation(&self) -> u64 {
-        self.writer.oldest().map_or(0, |oldest| oldest.generation)
+    fn on_landed(&mut self, landed: LandedRecord, groups: &mut Groups) {
+        let LandedRecord { idx, record, location, sequence, written } = landed;
+        let generation = location.generation;
+        match record {
+            TrackedRecord::State { slot, next_index } => {
+                let previous = groups[idx].retention.anchors.last().map_or(Slot::ZERO, |anchor| anchor.slot);
+                self.space.count_summarized(&groups[idx], previous, slot, generation, &self.wal);
+                groups[idx].retention.anchors.insert(Anchor { slot, next_index, written, location, sequence });
+                self.scan.on_summary(sequence);
+            }
+            TrackedRecord::Replacement { slot } => self.repairs.on_submitted(idx, slot, location, sequence),
+            TrackedRecord::Page { first_index } => {
+                groups[idx].requests.saved.on_submitted(first_index, PagePlace { generation, sequence });
+                self.scan.on_summary(sequence);
+            }
+            TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => self.compaction.on_landed(landed),
+        }
     }
 
     /// Whether a new segment was opened since the last call.
@@ -213,38 +148,68 @@ impl Storage {
         cx: &Context,
         groups: &Groups,
     ) -> Result<Vec<WalEvent>, WalError> {
-        let mut events = Vec::new();
-        self.writer.on_done(done, &mut self.disk_ops, &mut events)?;
+        let events = self.wal.on_disk_done(done)?;
         self.report_disk_full(cx, groups);
         Ok(events)
     }
 
     /// Begins a new WAL segment with the group summaries that are due.
     pub(crate) fn on_rolled(&mut self, groups: &Groups) {
-        self.size_reserve(groups);
-        self.schedule_summaries(groups);
+        self.space.size_reserve(groups, &mut self.wal);
+        self.summaries.schedule_summaries(groups, &mut self.wal);
         self.rolled = true;
-        self.superblock.schedule();
-        self.repeat_downgrade_blocker(groups);
+        self.wal.on_segment_opened(groups);
+    }
+
+    /// Starts the repair of the damaged records in the result of a read.
+    pub(crate) fn check_read(
+        &mut self,
+        request: u64,
+        result: &[Result<Vec<u8>, DiskError>],
+        cx: &mut Context,
+        groups: &mut Groups,
+    ) {
+        let damaged = self.wal.damaged_records(request, result);
+        if !damaged.is_empty() {
+            self.repairs.on_damage(&damaged, cx, groups, &mut self.wal);
+        }
+    }
+
+    /// Cancels the reads for a group that is removed.
+    pub(crate) fn cancel_reads(&mut self, idx: GroupIdx) -> Vec<ReadPurpose> {
+        let mut cancelled = self.wal.take_reads(idx);
+        cancelled.extend(self.repairs.waiting.extract_if(.., |purpose| purpose.group() == Some(idx)));
+        cancelled
+    }
+
+    /// The superblock for the shard's present state.
+    pub(crate) fn superblock(&self, groups: &Groups, peers: &Peers) -> Superblock {
+        self.wal.superblock_for(self.repairs.is_damage_unsummarized(&self.wal, &self.summaries), groups, peers)
+    }
+
+    /// The update of the superblock that the driver must write now, if any.
+    #[inline]
+    pub(crate) fn take_superblock(&mut self, cx: &Context, groups: &Groups, peers: &Peers) -> Option<Box<Superblock>> {
+        let has_unsummarized_damage = self.repairs.is_damage_unsummarized(&self.wal, &self.summaries);
+        self.wal.next_superblock(has_unsummarized_damage, cx, groups, peers)
     }
 
     /// Whether storage work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
         // The scrub never ends, so its one read does not count.
         let scrub_reads = if self.scrub.is_reading() { 1 } else { 0 };
-        self.writer.open_generation().is_none()
-            || self.writer.out_of_space().is_some()
-            || self.disk_reads.in_flight.len() > scrub_reads
+        self.wal.writer().open_generation().is_none()
+            || self.wal.writer().out_of_space().is_some()
+            || self.wal.reads().len() > scrub_reads
             || self.repairs.is_busy()
             || !self.trim_requests.is_empty()
-            || self.wal_end.votes_from_ns.is_some()
+            || self.wal.waits_for_peers()
             || self.compaction.is_active()
     }
 
     /// Drops the disk reads in flight, so that their callers see that no response will come.
     pub(crate) fn abandon(&mut self) {
-        self.disk_reads.in_flight.clear();
-        self.disk_reads.ahead.clear();
+        self.wal.abandon_reads();
         self.repairs.waiting.clear();
     }
 }

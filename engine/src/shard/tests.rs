@@ -20,9 +20,9 @@ use super::peers::peer::PeerHello;
 use super::peers::udp_heartbeats::HeartbeatPath;
 use super::peers::{PEER_LOST_NS, PEER_SILENT_NS};
 use super::reads::read_index::{IndexRead, IndexReadReply};
-use super::storage::cache::MemoryLimits;
-use super::storage::spare_segments::SPARE_EVERY_NS;
-use super::storage::wal_end::VOTE_WAIT_NS;
+use super::storage::space::spare_segments::SPARE_EVERY_NS;
+use super::storage::wal::cache::MemoryLimits;
+use super::storage::wal::wal_end::VOTE_WAIT_NS;
 use super::writes::batches::{ProposalReply, ProposalRun};
 use crate::api::limits::*;
 use crate::api::placement::Policy;
@@ -79,8 +79,8 @@ pub(super) fn started_with(groups: u64) -> Shard {
 /// Like [`started`], with an open WAL.
 pub(super) fn opened() -> Shard {
     let mut shard = started_with(1);
-    while shard.storage.writer().open_generation().is_none() {
-        let done = match shard.storage.disk_ops().remove(0) {
+    while shard.storage.wal.writer().open_generation().is_none() {
+        let done = match shard.storage.wal.disk_ops().remove(0) {
             DiskOp::Prepare { generation, .. } => DiskDone::Prepared { generation, result: Ok(()) },
             DiskOp::Write { ticket, .. } => DiskDone::Written { ticket, result: Ok(()) },
             op => panic!("{op:?} is no part of opening a WAL"),
@@ -139,7 +139,7 @@ fn connect(shard: &mut Shard, node: u64, seen: u64) {
 
 /// How many segment preallocations the shard has requested since the last call.
 fn preallocations(shard: &mut Shard) -> usize {
-    shard.storage.disk_ops().drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
+    shard.storage.wal.disk_ops().drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn after_a_restart_spare_segments_are_added_one_at_a_time() {
     let all = preallocations(&mut new);
     assert!(all >= 8, "a new log has them at once");
     let mut shard = assembled(1);
-    shard.storage.set_recovered_end(1);
+    shard.storage.wal.set_recovered_end(1);
     shard.start(8);
     shard.cx.started = true;
     let mut requested = preallocations(&mut shard);
@@ -241,11 +241,11 @@ fn a_leader_whose_directory_is_replaced_leads_no_longer() {
 #[test]
 fn a_wal_that_ends_before_a_frame_seen_by_a_peer_has_lost_votes() {
     let mut shard = started();
-    shard.storage.set_recovered_end(7);
+    shard.storage.wal.set_recovered_end(7);
     connect(&mut shard, 2, 7);
-    assert!(!shard.storage.has_lost_votes() && shard.complete().is_ok());
+    assert!(!shard.storage.wal.has_lost_votes() && shard.complete().is_ok());
     connect(&mut shard, 3, 8);
-    assert!(shard.storage.has_lost_votes());
+    assert!(shard.storage.wal.has_lost_votes());
     let fatal = shard.complete().unwrap_err();
     assert!(fatal.contains("ends with frame 7, but node 3 has seen votes that depend on frame 8"), "{fatal}");
 }
@@ -254,23 +254,23 @@ fn a_wal_that_ends_before_a_frame_seen_by_a_peer_has_lost_votes() {
 fn on_first_contact_only_recovered_frames_count() {
     // This process has written nothing durably yet, and recovery has found nine frames.
     let mut shard = started();
-    shard.storage.set_recovered_end(9);
-    assert_eq!(shard.storage.writer().durable_through(), 0);
-    shard.storage.check_own_log(2, 9, true, &mut shard.cx);
-    assert!(!shard.storage.has_lost_votes());
+    shard.storage.wal.set_recovered_end(9);
+    assert_eq!(shard.storage.wal.writer().durable_through(), 0);
+    shard.storage.wal.check_own_log(2, 9, true, &mut shard.cx);
+    assert!(!shard.storage.wal.has_lost_votes());
     // On later connections, the peer's claim is compared with the WAL's current end.
-    shard.storage.check_own_log(2, 1, false, &mut shard.cx);
-    assert!(shard.storage.has_lost_votes());
+    shard.storage.wal.check_own_log(2, 1, false, &mut shard.cx);
+    assert!(shard.storage.wal.has_lost_votes());
 }
 
 #[test]
 fn a_reconnecting_peer_is_compared_with_the_current_wal_end() {
     let mut shard = started();
-    shard.storage.set_recovered_end(9);
+    shard.storage.wal.set_recovered_end(9);
     connect(&mut shard, 2, 9);
     shard.disconnected(2);
     connect(&mut shard, 2, 1);
-    assert!(shard.storage.has_lost_votes(), "this process has made nothing durable, and a vote has left");
+    assert!(shard.storage.wal.has_lost_votes(), "this process has made nothing durable, and a vote has left");
 }
 
 fn heartbeat(sent_ns: u64, full: bool) -> [u8; 32] {

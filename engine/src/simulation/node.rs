@@ -21,7 +21,7 @@ use crate::shard::context::Notice;
 use crate::shard::context::request_address::RequestAddress;
 use crate::shard::driver::Output;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
-use crate::shard::storage::cache::MemoryLimits;
+use crate::shard::storage::wal::cache::MemoryLimits;
 use crate::start::assemble::{AssembleError, ShardSpec, assemble};
 use crate::state::large::{LargeBudget, SplitLimits};
 

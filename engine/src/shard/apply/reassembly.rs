@@ -18,8 +18,8 @@ use crate::shard::group::apply_job::Delivery;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
-use crate::shard::storage::disk_reads::ReadPurpose;
-use crate::shard::storage::records::split_value_record;
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
+use crate::shard::storage::wal::records::split_value_record;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::PART;
 
@@ -160,13 +160,13 @@ impl Applier {
             }
             // Slots above the log's floor (the last slot evicted from memory) may not be on disk yet.
             let end = job.last.min(log.floor()).min(Slot(job.next.0 + GATHER_PARTS_PER_TURN as u64 - 1));
-            let locate = |slot| Some(storage.index().get(group.ids.uid, slot)?.record());
+            let locate = |slot| Some(storage.wal.index().get(group.ids.uid, slot)?.record());
             let Some(locations) = (job.next.0..=end.0).map(locate).collect::<Option<Vec<RecordPlace>>>() else {
                 return ReassemblyStep::Missing;
             };
             mark(Mark::LargeFromLog);
             job.reading = true;
-            storage.read_disk(locations, ReadPurpose::Reassembly { group: job.group, number: job.number });
+            storage.wal.read_disk(locations, ReadPurpose::Reassembly { group: job.group, number: job.number });
             return ReassemblyStep::Pending;
         }
         if job.reading { ReassemblyStep::Pending } else { ReassemblyStep::Done }

@@ -11,7 +11,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
-use crate::shard::storage::disk_reads::ReadPurpose;
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 
 impl Applier {
@@ -36,7 +36,7 @@ impl Applier {
             return;
         }
         let group = &mut groups[idx];
-        if storage.repair_of_entry(idx, group.delivery.machine_next, group).is_some() {
+        if storage.repairs.repair_of_entry(idx, group.delivery.machine_next, group).is_some() {
             group.retention.replay_awaits_repair = true;
             return;
         }
@@ -54,8 +54,8 @@ impl Applier {
         }
         mark(Mark::MachineFromLog);
         group.delivery.replaying = true;
-        let (slots, locations) = storage.locations_from(&groups[idx], start, READ_BYTES_MAX);
-        storage.read_disk(locations, ReadPurpose::StateMachine { group: idx, slots });
+        let (slots, locations) = storage.wal.locations_from(&groups[idx], start, READ_BYTES_MAX);
+        storage.wal.read_disk(locations, ReadPurpose::StateMachine { group: idx, slots });
     }
 
     fn replay_from_memory(&mut self, idx: GroupIdx, start: usize, cx: &mut Context, groups: &mut Groups) {

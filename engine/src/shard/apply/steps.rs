@@ -14,9 +14,9 @@ use crate::shard::context::due::Part;
 use crate::shard::group::apply_job::{ApplyDone, TakenSnapshot};
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor};
-use crate::shard::storage::batches::{batches_within, expansion_of};
-use crate::shard::storage::records::split_value_record;
-use crate::shard::storage::repair::is_damage;
+use crate::shard::storage::wal::batches::{batches_within, expansion_of};
+use crate::shard::storage::wal::disk_reads::is_damage;
+use crate::shard::storage::wal::records::split_value_record;
 use crate::shard::writes::Writes;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::state::apply::Effect;
@@ -292,7 +292,7 @@ impl Shard {
 
     /// Returns a large entry with a damaged part to its consumer, which waits for the repair and then starts over.
     fn restart_reassembly(&mut self, job: ReassemblyJob) {
-        if self.storage.repair_of_entry(job.group, job.index, &self.groups[job.group]).is_none() {
+        if self.storage.repairs.repair_of_entry(job.group, job.index, &self.groups[job.group]).is_none() {
             return self.abort_reassembly(job, Some("a part of a large entry is missing from the WAL index".into()));
         }
         match job.consumer {

@@ -279,7 +279,7 @@ impl DynamicGroups {
 
     /// Whether a dropped group's state machine, if any, may delete its data now.
     pub(super) fn may_delete(&self, idx: GroupIdx, groups: &Groups, storage: &Storage) -> bool {
-        !groups[idx].is_machine_in_use() && self.lingering.get(&idx).is_none_or(|frame| storage.is_durable(*frame))
+        !groups[idx].is_machine_in_use() && self.lingering.get(&idx).is_none_or(|frame| storage.wal.is_durable(*frame))
     }
 
     /// Schedules a retry of the catalogs whose reconciliation is incomplete.
@@ -361,7 +361,7 @@ impl Catalog {
         let log = LogExtent::default();
         let mut group = Group::new(ids, kind, replica, ApplyState::default(), log, machine, Restored::default());
         group.incarnation = incarnation;
-        group.retention.first_generation = storage.writer().newest_generation();
+        group.retention.first_generation = storage.wal.writer().newest_generation();
         group.migration =
             self.dynamic.vacated.get(&CreationKey::new(home, slot)).map_or(0, |vacated| vacated.migration);
         let idx = groups.push(group);

@@ -234,8 +234,8 @@ impl Catalog {
         }
         // Persist the catalog first. Otherwise recovery would look for the deleted group on its home shard.
         let frame = self.migrations.dropped_frames.entry(CreationKey::new(number, created_slot));
-        let frame = *frame.or_insert_with(|| storage.push_summary(idx, groups));
-        storage.is_durable(frame).then_some(DropStatus::Dropped)
+        let frame = *frame.or_insert_with(|| storage.wal.push_summary(&groups[idx]));
+        storage.wal.is_durable(frame).then_some(DropStatus::Dropped)
     }
 
     /// Schedules the deletion of a dropped group's entry in the `meta` file, once the WAL has made the drop durable.
@@ -247,7 +247,7 @@ impl Catalog {
 
     fn submit_meta_deletions(&mut self, storage: &mut Storage, catch_up: &mut CatchUp) {
         for deletion in &mut self.migrations.meta_deletions {
-            if !deletion.submitted && storage.is_durable(deletion.after) {
+            if !deletion.submitted && storage.wal.is_durable(deletion.after) {
                 deletion.submitted = true;
                 let update = MigrationUpdate::Gone { group: deletion.group, made: deletion.created_slot };
                 catch_up.store_ops().push(meta_op(self.migrations.write_meta.as_ref(), deletion.idx, update));

@@ -114,7 +114,10 @@ impl Shard {
             }
         }
         for idx in gone.iter().filter(|idx| groups[**idx].role.has_machine()) {
-            dynamic.lingering.entry(*idx).or_insert_with(|| self.storage.persist_catalog_slot(&groups[catalog_idx]));
+            dynamic
+                .lingering
+                .entry(*idx)
+                .or_insert_with(|| self.storage.wal.persist_catalog_slot(&groups[catalog_idx]));
         }
 
         // Defer a group that is migrating or waits for its state machine, and a new group whose id is still in use.
@@ -138,7 +141,7 @@ impl Shard {
         // The catalog's slot enters the WAL before a new group's first record, so recovery knows each group whose votes
         // it finds. After a deletion, `deleting` keeps all segments until that record is durable.
         if !gone.is_empty() || !new.is_empty() || !orphans.is_empty() {
-            let frame = self.storage.persist_catalog_slot(&groups[catalog_idx]);
+            let frame = self.storage.wal.persist_catalog_slot(&groups[catalog_idx]);
             if !gone.is_empty() || !orphans.is_empty() {
                 dynamic.deleting = Some(frame);
             }
@@ -253,7 +256,7 @@ impl Shard {
     ) {
         let Self { cx, groups, peers, clients, storage, .. } = self;
         let GroupIds { id, uid, home } = groups[idx].ids;
-        storage.account_departure(&groups[idx]);
+        storage.space.account_departure(&groups[idx], &storage.wal, &mut storage.scan);
         self.catalog.dynamic.lingering.remove(&idx);
         self.catalog.migrations.retry_ns.remove(&id);
         self.leadership.cancel_election(idx);
@@ -264,13 +267,14 @@ impl Shard {
         self.catch_up.cancel_queued_checkpoint(idx, groups);
         self.applier.drop_apply_queue(idx, cx, groups, peers, storage);
         let waiters = self.reads.take_waiters(idx);
+        let role = groups[idx].role;
         let checkpoints = std::mem::take(&mut groups[idx].checkpoints);
         self.leadership.cancel_change(idx, change, cx, clients);
         storage.fail_group_trims(idx, cx, clients);
         self.leadership.end_transfer(&groups[idx], Err(transfer), cx, clients, peers);
         self.reads.forget_reads(idx, waiters, read, cx, clients, storage);
         self.fail_group_index_reads(idx, read);
-        self.catch_up.forget_checkpoints(uid, self.groups[idx].role, checkpoints);
+        self.catch_up.forget_checkpoints(uid, role, checkpoints);
         self.catch_up.forget_learning(idx);
         self.leadership.forget_group(idx);
         self.storage.forget_records(idx, uid);

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use synod_core::Slot;
 
-use crate::shard::group::role::LogRole;
 use super::CatchUp;
 use super::fetch::CheckpointTransfers;
 use super::limit::RateLimit;
@@ -27,9 +26,12 @@ use crate::shard::context::events::Event;
 use crate::shard::group::Group;
 use crate::shard::group::apply_job::{MachineSnapshot, take_snapshot};
 use crate::shard::group::checkpoints::{CheckpointReply, GroupCheckpoints, PeerRetention};
+use crate::shard::group::role::LogRole;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
+use crate::shard::storage::archive::attend_archive;
+use crate::shard::storage::pins::expire_pins;
 use crate::state::apply::ApplyState;
 use crate::state::formats::EXTENDED_CHECKPOINTS;
 use crate::state::group_idx::GroupIdx;
@@ -179,13 +181,14 @@ impl CatchUp {
         if cx.now_ns >= self.checkpoints.sweep_ns {
             self.checkpoints.sweep_ns = groups.next_sweep_ns(SWEEP_NS, cx);
             for idx in groups.indexes() {
-                storage.expire_pins(&mut groups[idx], cx);
-                storage.attend_archive(&mut groups[idx], cx);
+                expire_pins(&mut groups[idx], cx, &storage.wal);
+                attend_archive(&mut groups[idx], cx, &mut storage.wal);
                 let checkpoints = &groups[idx].checkpoints;
                 if !groups[idx].role.has_checkpoints() && checkpoints.retained.is_empty() {
                     continue;
                 }
-                let age_ns = groups[idx].checkpoint_outdated_since_ns().map(|since_ns| cx.now_ns.saturating_sub(since_ns));
+                let age_ns =
+                    groups[idx].checkpoint_outdated_since_ns().map(|since_ns| cx.now_ns.saturating_sub(since_ns));
                 let is_old = age_ns.is_some_and(|age_ns| age_ns >= checkpoints.scaled(self.checkpoints.policy.age_ns));
                 if is_old || !checkpoints.waiters.is_empty() {
                     self.schedule_checkpoint(&mut groups[idx], cx);
@@ -223,7 +226,7 @@ impl CatchUp {
             let idx = self.checkpoints.due.remove(position).expect("the position is in the queue");
             debug_assert!(groups[idx].checkpoints.queued || groups[idx].is_vacant(), "a group is queued once");
             groups[idx].checkpoints.queued = false;
-            if groups[idx].checkpoints.newest().is_some_and(|newest| storage.disk_lacks(2 * newest.bytes)) {
+            if groups[idx].checkpoints.newest().is_some_and(|newest| storage.space.disk_lacks(2 * newest.bytes)) {
                 // The older checkpoint's space may be the only way to a shorter log.
                 self.drop_old_checkpoints(&mut groups[idx], 1, cx);
             }
@@ -238,13 +241,13 @@ impl CatchUp {
     /// Takes checkpoints early, so that the WAL stays within its budget. This affects groups with entries in the
     /// segments that must be reclaimed once the last quarter of the budget is written.
     pub(crate) fn take_checkpoints_ahead(&mut self, cx: &Context, groups: &mut Groups, storage: &Storage) {
-        let threshold = storage.retain_bytes() / 4 * 3;
-        if storage.writer().bytes_live() <= threshold || cx.now_ns < self.checkpoints.ahead_ns {
+        let threshold = storage.space.retain_bytes() / 4 * 3;
+        if storage.wal.writer().bytes_live() <= threshold || cx.now_ns < self.checkpoints.ahead_ns {
             return;
         }
         self.checkpoints.ahead_ns = groups.next_sweep_ns(0, cx);
-        let mut remaining = storage.writer().bytes_live();
-        let expiring = storage.writer().segments().take_while(|segment| {
+        let mut remaining = storage.wal.writer().bytes_live();
+        let expiring = storage.wal.writer().segments().take_while(|segment| {
             remaining = remaining.saturating_sub(segment.segment_bytes);
             segment.sealed && remaining >= threshold
         });
@@ -254,10 +257,10 @@ impl CatchUp {
         let expiring: Vec<u64> =
             expiring.map(|segment| segment.generation).filter(|generation| *generation >= checked).collect();
         self.checkpoints.ahead_generation = expiring.last().copied().unwrap_or(checked);
-        let durable = storage.writer().durable_through();
+        let durable = storage.wal.writer().durable_through();
         let mut blocking = Vec::new();
         for generation in expiring {
-            for (uid, slot) in storage.index().segment_slots(generation) {
+            for (uid, slot) in storage.wal.index().segment_slots(generation) {
                 let Some(idx) = groups.find_uid(uid) else { continue };
                 let group = &groups[idx];
                 if !group.role.checkpoints_periodically() {
@@ -339,9 +342,9 @@ impl CatchUp {
             }
         };
         for format in formats {
-            storage.require_format(format, cx);
+            storage.wal.require_format(format, cx);
         }
-        if storage.format_failed() {
+        if storage.wal.format_failed() {
             return;
         }
         let group = &mut groups[idx];
@@ -398,7 +401,7 @@ impl CatchUp {
         storage: &mut Storage,
     ) {
         if kept.is_extended {
-            storage.require_format(EXTENDED_CHECKPOINTS, cx);
+            storage.wal.require_format(EXTENDED_CHECKPOINTS, cx);
         }
         if kept.slot() <= group.checkpoints.slot() {
             return;

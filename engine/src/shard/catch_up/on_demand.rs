@@ -30,7 +30,8 @@ impl CatchUp {
     ) -> bool {
         let group = &mut groups[idx];
         let checkpoints = &group.checkpoints;
-        let is_log_trimmed_past = group.role.checkpoints_on_demand() && checkpoints.slot() < group.retention.reclaimed_to;
+        let is_log_trimmed_past =
+            group.role.checkpoints_on_demand() && checkpoints.slot() < group.retention.reclaimed_to;
         if is_recent && !is_log_trimmed_past {
             return true;
         }

@@ -18,9 +18,9 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
 use crate::shard::storage::Storage;
-use crate::shard::storage::disk_reads::ReadPurpose;
-use crate::shard::storage::records::{split_record, split_value_record};
 use crate::shard::storage::retention::retention_policy;
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
+use crate::shard::storage::wal::records::{split_record, split_value_record};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{Payload, PayloadLocation};
@@ -127,10 +127,10 @@ pub(super) fn send_state(
     let retains_entries = retention_policy(group, cx).is_some() && !peers.replica_of(group, peer).is_witness();
     let log_start = group
         .anchor_at(group.retention.reclaimed_to)
-        .filter(|anchor| retains_entries && anchor.sequence <= storage.writer().durable_through());
+        .filter(|anchor| retains_entries && anchor.sequence <= storage.wal.writer().durable_through());
     match log_start {
         Some(anchor) => {
-            storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: true })
+            storage.wal.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: true })
         }
         None => send_newest_state(group, peer, peers),
     }

@@ -22,7 +22,8 @@ use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::GroupKind;
 use crate::shard::storage::cursor_sharing::send_readers;
-use crate::shard::storage::disk_reads::ReadPurpose;
+use crate::shard::storage::retention::skip_to;
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::state::apply::ApplyState;
 use crate::state::backup::Phase;
 use crate::state::group_idx::GroupIdx;
@@ -45,6 +46,7 @@ impl Shard {
             && let Some(start) = group.anchor_at(group.retention.reclaimed_to).filter(|start| start.next_index == 1)
         {
             return storage
+                .wal
                 .read_disk(vec![start.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
         if !catch_up.demand_checkpoint(idx, peer, checkpoints.slot().0 >= from, cx, groups) {
@@ -191,7 +193,7 @@ impl Shard {
                 mark(Mark::MachineRestored);
                 group.checkpoints.needs_fetch = false;
                 tracing::info!(group = id, index, "restored the state machine from a checkpoint");
-                self.storage.require_formats_of_state(group, &mut self.cx);
+                self.storage.wal.require_formats_of_state(group, &mut self.cx);
                 group.on_machine_progress();
                 self.cx.emit_event(Event::CheckpointInstalled { group: id, index });
                 self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
@@ -413,9 +415,9 @@ impl Shard {
             group.delivery.machine_next = state.next_index;
         }
         group.apply = state;
-        self.storage.skip_to(group, slot);
+        skip_to(group, slot, &mut self.storage.wal);
         // A restart would not replay the requests before the skipped slots if their segment were reclaimed.
-        self.storage.save_requests(group, group.apply.next_index);
+        self.storage.pages.save_requests(group, group.apply.next_index);
         self.writes.forwarding.upkeep.schedule(group);
         tracing::info!(group = group.ids.id, %slot, "installed a peer's state in place of trimmed slots");
         self.step_replica(idx, &[], |replica, out| {
@@ -460,7 +462,7 @@ impl Shard {
     /// Sends a peer about `bytes` of chosen values starting at `from`: from memory, or from the WAL if evicted.
     pub(crate) fn serve_learn(&mut self, idx: GroupIdx, peer: PeerIdx, from: Slot, bytes: usize) {
         if from <= self.groups[idx].replica.log().chosen() {
-            self.storage.enable_full_cache(&self.cx);
+            self.storage.wal.enable_full_cache(&self.cx);
         }
         // The rest of a long link's outbox holds a window of replication.
         let outbox = &self.peers[peer].outbox;
@@ -474,7 +476,7 @@ impl Shard {
         send_readers(group, peer, &mut self.peers);
         let log = group.replica.log();
         if from <= log.floor() {
-            let records = self.storage.index().range(group.ids.uid, from.0, bytes_max as u64);
+            let records = self.storage.wal.index().range(group.ids.uid, from.0, bytes_max as u64);
             // Stop at a gap, and at the last slot evicted from memory: later slots may not be on disk yet.
             let locations: Vec<RecordPlace> = (from.0..=log.floor().0)
                 .zip(records)
@@ -495,7 +497,7 @@ impl Shard {
             let left = bytes_max.saturating_sub(locations.iter().map(|location| location.bytes as usize).sum());
             let continues = next > log.floor() && left > 0 && !is_for_repair;
             let cached = if continues { cached_values(group, next, left) } else { Vec::new() };
-            self.storage.read_disk(locations, ReadPurpose::Learn { group: idx, peer, cached });
+            self.storage.wal.read_disk(locations, ReadPurpose::Learn { group: idx, peer, cached });
             return;
         }
         mark(Mark::LearnFromMemory);

@@ -37,8 +37,12 @@ impl Shard {
             .iter()
             .filter(|peer| peer.connection.is_some())
             .flat_map(|peer| peer.identity().incarnations.keys());
-        let mut indexed =
-            self.storage.writer().segments().flat_map(|segment| self.storage.index().segment_slots(segment.generation));
+        let mut indexed = self
+            .storage
+            .wal
+            .writer()
+            .segments()
+            .flat_map(|segment| self.storage.wal.index().segment_slots(segment.generation));
         let uses = [
             ("groups", self.groups.user_groups().any(|group| group.ids.id > statics)),
             ("migrated groups", !self.cx.shard_table.migrated_dynamic_groups().is_empty()),

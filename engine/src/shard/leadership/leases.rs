@@ -209,7 +209,7 @@ impl Leadership {
     /// At startup: waits out the lease promises that the restart has erased.
     pub(crate) fn wait_before_promising(&mut self, cx: &Context, peers: &Peers, storage: &Storage) {
         // An empty WAL has cast no votes.
-        if storage.recovered_end() > 0 && !peers.is_empty() {
+        if storage.wal.recovered_end() > 0 && !peers.is_empty() {
             // A leader counts a lease promise only while the grant lasts, and the last grant began before the restart.
             // The wait is stretched in case this clock runs faster than the leader's.
             self.promises_from_ns = cx.now_ns + self.drift.stretched(LEASE_GRANT_NS);
@@ -243,7 +243,7 @@ impl Leadership {
             Message::PreVote { .. }
                 if !self.may_promise(group, cx)
                     || self.active_promise(group, cx, peers).is_some()
-                    || storage.wal_stuck(cx) =>
+                    || storage.space.wal_stuck(cx, &storage.wal) =>
             {
                 mark(Mark::PreVoteWithheld);
                 true
@@ -347,12 +347,13 @@ impl Leadership {
         // A voter that has promised a higher ballot may have elected another leader, and a voter that has lost votes
         // may have forgotten such a promise.
         let is_current = ballot.member() == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
-        if !is_current || !group.replica.votes() || storage.has_lost_votes() {
+        if !is_current || !group.replica.votes() || storage.wal.has_lost_votes() {
             return None;
         }
         let granted = peers[peer].issued_grant;
         // A restarted voter waits out its lease promises only if its WAL is not empty, so an empty WAL makes none.
-        let promises = wants_promise && granted.holds(granted.id, cx.now_ns) && storage.writer().durable_through() > 0;
+        let promises =
+            wants_promise && granted.holds(granted.id, cx.now_ns) && storage.wal.writer().durable_through() > 0;
         if promises {
             let until_ns = cx.now_ns + LEASE_PROMISE_NS;
             self.leases[group.idx].promise = Some(LeasePromise { peer, ballot, grant_id: granted.id, until_ns });

@@ -25,7 +25,7 @@ pub(crate) struct Refusals {
 impl Leadership {
     /// Out-of-space flags for heartbeats: the retention classes of the groups led here that have no space.
     pub(super) fn refusal_flags(&self, cx: &Context, groups: &Groups, storage: &Storage, writes: &Writes) -> u8 {
-        if storage.full_for_ns(cx) == 0 {
+        if storage.space.full_for_ns(cx) == 0 {
             return 0;
         }
         let cached = &self.refusals;
@@ -33,7 +33,7 @@ impl Leadership {
             let is_refused = |group: &&Group| {
                 group.kind.is_user_group()
                     && group.replica.leads()
-                    && storage.overload_for(group, writes.queued_bytes(), cx).is_some()
+                    && storage.space.overload_for(group, writes.queued_bytes(), cx, &storage.wal).is_some()
             };
             let flags = groups.iter().filter(is_refused).fold(0, |flags, group| flags | refusal_flag(group, cx));
             cached.flags.set(flags);

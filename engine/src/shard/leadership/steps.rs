@@ -185,7 +185,7 @@ impl Shard {
         let is_election = timer == Timer::Election;
         // The preferred leader is queued even while votes are blocked, so that it goes first.
         let is_early = is_election && self.leadership.timers[idx].early_tries > 0;
-        let must_wait = self.storage.wal_stuck(&self.cx)
+        let must_wait = self.storage.space.wal_stuck(&self.cx, &self.storage.wal)
             || (!self.storage.may_vote(&self.cx, &self.peers) && !is_early)
             || self.catch_up.is_learn_queued(idx, timer);
         if must_wait {
@@ -212,7 +212,7 @@ impl Shard {
     fn begin_elections(&mut self) {
         if !self.leadership.elections.has_due()
             || !self.storage.may_vote(&self.cx, &self.peers)
-            || self.storage.wal_stuck(&self.cx)
+            || self.storage.space.wal_stuck(&self.cx, &self.storage.wal)
         {
             return;
         }
@@ -235,7 +235,7 @@ impl Shard {
             self.leadership.timers[idx].state = ElectionState::None;
             // Lease promises are checked only now, since one may have been made while the group was queued.
             let must_not_campaign = self.leadership.must_not_campaign(group, &self.cx, &self.peers)
-                || self.storage.yields_leadership(group, &self.cx, &self.peers)
+                || self.storage.space.yields_leadership(group, &self.cx, &self.peers, &self.storage.wal)
                 || awaits_catalog(group, &self.cx)
                 || self.leadership.is_leaving();
             // A witness's election is only a leader query, which casts no vote.
@@ -258,7 +258,7 @@ impl Shard {
 
     /// CheckQuorum: steps down in groups whose phase-2 quorum is unresponsive, or if the WAL is stalled.
     pub(crate) fn check_quorums(&mut self) {
-        let is_wal_stuck = self.storage.wal_stuck(&self.cx);
+        let is_wal_stuck = self.storage.space.wal_stuck(&self.cx, &self.storage.wal);
         let is_silent = |peer: &Peer| {
             peer.need.by_this_shard
                 && self.cx.now_ns >= peer.liveness.acked_ns + peer.timeouts(&self.cx).scaled(QUORUM_LOST_NS)
@@ -267,7 +267,7 @@ impl Shard {
         // Do not rescan all groups on every maintenance tick while the same peers stay down.
         let last_check = &self.leadership.elections.quorum_check;
         let is_checked = silent == last_check.silent_peers && self.cx.now_ns < last_check.repeat_ns;
-        let is_wal_usable = !is_wal_stuck && self.storage.writer().out_of_space().is_none();
+        let is_wal_usable = !is_wal_stuck && self.storage.wal.writer().out_of_space().is_none();
         if is_wal_usable && (silent.is_empty() || is_checked) {
             return;
         }
@@ -280,7 +280,7 @@ impl Shard {
                 continue;
             }
             let must_step_down = is_wal_stuck
-                || self.storage.yields_leadership(group, &self.cx, &self.peers)
+                || self.storage.space.yields_leadership(group, &self.cx, &self.peers, &self.storage.wal)
                 || self.peers.reachable(group, replica.configuration(), &self.cx) < replica.quorums().phase_2;
             if must_step_down {
                 self.step_replica(idx, &[], |replica, out| replica.quorum_lost(out));
@@ -472,7 +472,7 @@ impl Shard {
 
     fn send_heartbeat(&mut self, peer: PeerIdx) {
         self.peers[peer].liveness.heartbeat_due_ns = self.cx.now_ns + HEARTBEAT_NS;
-        if self.storage.wal_stuck(&self.cx) {
+        if self.storage.space.wal_stuck(&self.cx, &self.storage.wal) {
             mark(Mark::LogStuck);
             return;
         }
@@ -495,7 +495,7 @@ impl Shard {
         if path == HeartbeatPath::Connection && heartbeat.support == ACCEPTS_DATAGRAMS {
             self.peers.offer_udp(peer);
         }
-        if !self.storage.wal_stuck(&self.cx) {
+        if !self.storage.space.wal_stuck(&self.cx, &self.storage.wal) {
             let mut ack = self.heartbeat_for(peer, heartbeat.sent_ns);
             ack.support = self.peers.renew_lease_grant(peer, &self.cx);
             self.peers.push_heartbeat_ack(peer, &ack.encode(), path);
@@ -509,7 +509,7 @@ impl Shard {
 
     fn heartbeat_for(&self, peer: PeerIdx, sent_ns: u64) -> Heartbeat {
         let Self { cx, groups, peers, storage, writes, leadership, .. } = self;
-        let full = storage.writer().out_of_space().is_some();
+        let full = storage.wal.writer().out_of_space().is_some();
         let condition = leadership.condition_for(peer, cx, groups, peers, storage, writes);
         Heartbeat { sent_ns, condition, full, support: 0 }
     }

@@ -238,7 +238,7 @@ impl Leadership {
             consents_to_shutdown,
             refusals,
             unreachable: peers.unreachable(cx),
-            wal_full: storage.is_at_limit(),
+            wal_full: storage.wal.is_at_limit(),
         }
     }
 

@@ -210,8 +210,8 @@ impl Shard {
             self.peers.revoke_lease_grants(peer);
         }
         self.peers.mark_peer_up(peer, &self.cx);
-        self.storage.check_own_log(node, seen, !self.peers[peer].liveness.has_connected, &mut self.cx);
-        self.storage.check_resharded_log(node, lost, &mut self.cx);
+        self.storage.wal.check_own_log(node, seen, !self.peers[peer].liveness.has_connected, &mut self.cx);
+        self.storage.wal.check_resharded_log(node, lost, &mut self.cx);
         self.peers.identity_mut(peer).replica_ids = replica_ids;
         let state = &mut self.peers[peer];
         if let Some(replaced) = state.connection {

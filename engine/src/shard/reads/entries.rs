@@ -19,8 +19,8 @@ use crate::shard::clients::sending::UNCOUNTED_BYTES;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::storage::Storage;
-use crate::shard::storage::batches::append_stored;
-use crate::shard::storage::disk_reads::ReadPurpose;
+use crate::shard::storage::wal::batches::append_stored;
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::state::compression;
 use crate::state::group_idx::GroupIdx;
 

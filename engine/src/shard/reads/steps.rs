@@ -27,7 +27,7 @@ use crate::shard::clients::replies::{ReadRequest, ReplyTo};
 use crate::shard::context::request_address::RequestAddress;
 use crate::shard::group::apply_job::Query;
 use crate::shard::leadership::leases::{Confirmation, ConfirmationRequest};
-use crate::shard::storage::disk_reads::ReadPurpose;
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
 
@@ -90,11 +90,11 @@ impl Shard {
             let Body::Batch(payload) = &entry.value.body else { unreachable!("parts are batches") };
             return self.clients.send_response(reply, response(payload.with_body(<[u8]>::to_vec)), &mut self.cx);
         }
-        if let Some(repair) = self.storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) {
+        if let Some(repair) = self.storage.repairs.repair_of_slots(idx, slot.0..slot.0 + 1, group) {
             client.set_charge(0);
-            return match self.storage.damage_error(repair, group, index) {
+            return match self.storage.repairs.damage_error(repair, group, index) {
                 Some(error) => self.clients.send_response(reply, failed(&error.to_string()), &mut self.cx),
-                None => self.storage.await_repair(ReadPurpose::Part {
+                None => self.storage.repairs.await_repair(ReadPurpose::Part {
                     group: idx,
                     slot,
                     response: response(Vec::new()),
@@ -103,11 +103,11 @@ impl Shard {
                 }),
             };
         }
-        match self.storage.index().get(group.ids.uid, slot.0) {
+        match self.storage.wal.index().get(group.ids.uid, slot.0) {
             Some(location) => {
                 client.set_charge(PART_BYTES_MAX);
                 let purpose = ReadPurpose::Part { group: idx, slot, response: response(Vec::new()), client, reply };
-                self.storage.read_disk(vec![location.record()], purpose);
+                self.storage.wal.read_disk(vec![location.record()], purpose);
             }
             None => self.clients.send_response(reply, ReplyV1::Trimmed { first_index: index + 1 }, &mut self.cx),
         }
@@ -395,7 +395,7 @@ impl Shard {
     /// Like [`Self::read`], in a group that has been looked up.
     pub(crate) fn read_at(&mut self, idx: GroupIdx, mut request: ReadRequest) {
         let Self { cx, groups, clients, peers, storage, applier, reads, .. } = self;
-        storage.enable_full_cache(cx);
+        storage.wal.enable_full_cache(cx);
         let group = &mut groups[idx];
         let next_index = group.apply.next_index;
         if group.apply.backup().hides(next_index) {
@@ -422,8 +422,8 @@ impl Shard {
             }
             return;
         }
-        if let Some(repair) = storage.repair_of_entry(idx, request.from_index, group) {
-            let error = match storage.damage_error(repair, group, request.from_index) {
+        if let Some(repair) = storage.repairs.repair_of_entry(idx, request.from_index, group) {
+            let error = match storage.repairs.damage_error(repair, group, request.from_index) {
                 Some(error) => error,
                 None if cx.stopping => ReadError::Stopping,
                 None if group.frozen => ReadError::Moving,
@@ -461,10 +461,10 @@ impl Shard {
             return clients.send_response(request.reply, response, cx);
         }
         let bytes_max = request.bytes_max;
-        let (slots, locations) = storage.locations_from(group, start, bytes_max);
+        let (slots, locations) = storage.wal.locations_from(group, start, bytes_max);
         // A reader that continues from its last response starts at a batch's first entry.
         let skip = (request.from_index - index) as usize;
-        let ahead = if skip == 0 { storage.take_read_ahead(&locations) } else { None };
+        let ahead = if skip == 0 { storage.wal.take_read_ahead(&locations) } else { None };
         match ahead.filter(|(entries, _)| entries.body_bytes() <= bytes_max || slots.len() == 1) {
             Some((entries, expansion)) => {
                 group.records.expansion = expansion;
@@ -475,12 +475,12 @@ impl Shard {
                 // A batch is read whole, even if it exceeds the request's limit.
                 let first_batch_bytes = locations.first().map_or(0, |first| first.bytes as usize);
                 request.client.set_charge(bytes_max.max(first_batch_bytes));
-                storage.read_disk_or_join(locations, ReadPurpose::Entries { group: idx, request, skip });
+                storage.wal.read_disk_or_join(locations, ReadPurpose::Entries { group: idx, request, skip });
             }
         }
         if skip == 0 && !slots.is_empty() {
-            let (_, next_locations) = storage.locations_from(group, start + slots.len(), bytes_max);
-            storage.read_ahead(next_locations);
+            let (_, next_locations) = storage.wal.locations_from(group, start + slots.len(), bytes_max);
+            storage.wal.read_ahead(next_locations);
         }
     }
 
@@ -510,7 +510,7 @@ impl Shard {
 
     /// Completes waiting reads that have timed out or whose caller is gone. Visits only groups with readers.
     pub(crate) fn expire_reads(&mut self) {
-        self.storage.expire_reads_ahead(self.cx.now_ns);
+        self.storage.wal.expire_reads_ahead(self.cx.now_ns);
         let mut waiting = std::mem::take(&mut self.reads.tailing.waiting);
         waiting.sort_unstable();
         waiting.dedup();

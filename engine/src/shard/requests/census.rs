@@ -37,12 +37,13 @@ impl Shard {
             let log = group.replica.log();
             (log.last().0 - log.chosen().0) as usize
         };
-        let votes = self.storage.frames().waiting_votes();
+        let votes = self.storage.wal.frames().waiting_votes();
         let outbox = self.peers.iter().map(|peer| peer.outbox.queued_bytes()).max().unwrap_or(0);
         let unsent = self.peers.iter().map(Peer::unsent_bytes).max().unwrap_or(0);
         // One peer message may overshoot the memory limit by a wire frame's worth of records.
-        let memory =
-            self.storage.memory().full_bytes() + self.storage.memory().replaced_bytes + FRAME_BODY_BYTES_MAX as usize;
+        let memory = self.storage.wal.memory().full_bytes()
+            + self.storage.wal.memory().replaced_bytes
+            + FRAME_BODY_BYTES_MAX as usize;
         let queue_bytes = self.cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX);
         let is_replicating = self.writes.has_slots_in_flight() && self.next_tick_ns() <= self.maintenance_due_ns;
         // For slots in flight, the ticks of a replicating shard are enough.
@@ -58,8 +59,8 @@ impl Shard {
         [
             bound("outbox bytes", outbox, CONTROL_BYTES_MAX + PEER_OUTBOX_BYTES_MAX + OUTBOX_EXTRA_BYTES_MAX),
             bound("unsent bytes after a turn", unsent, FRAME_BODY_BYTES_MAX as usize),
-            bound("log memory bytes", self.storage.memory_bytes(), memory),
-            bound("frames in flight", self.storage.frames().in_flight(), FRAMES_IN_FLIGHT_MAX),
+            bound("log memory bytes", self.storage.wal.memory_bytes(), memory),
+            bound("frames in flight", self.storage.wal.frames().in_flight(), FRAMES_IN_FLIGHT_MAX),
             bound(
                 "votes awaiting durability",
                 votes,
@@ -78,7 +79,7 @@ impl Shard {
             bound("catch-up requests in flight", self.catch_up.limit().in_flight(), REQUESTS_MAX),
             bound("checksums that differ", self.catch_up.most_peer_checksums(), self.peers.len()),
             bound("closed proposers", closed_proposers, CLOSED_PROPOSERS_MAX),
-            bound("disk reads", self.storage.reads_in_flight(), READS_MAX),
+            bound("disk reads", self.storage.wal.reads().len(), READS_MAX),
             bound("ReadIndex reads", index_reads, POINT_READS_MAX),
             bound("reads that wait for entries", tailing_reads, LOG_READS_MAX),
             bound("reads of checkpoints", self.catch_up.checkpoint_reads_in_flight(), TRANSFER_READS_MAX),
@@ -89,7 +90,7 @@ impl Shard {
                 if self.is_busy() { 0 } else { self.groups.indexes().filter(needs_ticks).count() },
                 0,
             ),
-            bound("index bytes", self.storage.index_bytes(), 2 * self.storage.index_bytes_max() + (1 << 20)),
+            bound("index bytes", self.storage.wal.index_bytes(), 2 * self.storage.wal.index_bytes_max() + (1 << 20)),
         ]
     }
 }

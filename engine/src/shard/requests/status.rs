@@ -20,6 +20,7 @@ use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::leadership::refusals::leader_refuses;
 use crate::shard::peers::peer::Peer;
+use crate::shard::storage::pins::hold;
 use crate::shard::storage::pins::{PINS_MAX, pin_stats};
 use crate::state::cursors::READERS_MAX;
 use crate::state::group_idx::GroupIdx;
@@ -50,7 +51,7 @@ impl Shard {
                 let indexes = self.queried_group(group)?;
                 let lease_ns = u64::from(lease_ms) * 1_000_000;
                 for &idx in &indexes {
-                    if let Err(text) = self.storage.hold(&mut self.groups[idx], id, index, lease_ns, &self.cx) {
+                    if let Err(text) = hold(&mut self.groups[idx], id, index, lease_ns, &self.cx, &self.storage.wal) {
                         return Ok(LogReply::Failed { text });
                     }
                 }
@@ -107,7 +108,7 @@ impl Shard {
     }
 
     fn logs_reply(&self, indexes: Vec<GroupIdx>) -> LogReply {
-        let room_bytes = self.storage.room_until_trimmed(&self.cx, &self.groups);
+        let room_bytes = self.storage.space.room_until_trimmed(&self.cx, &self.groups, &self.storage.wal);
         LogReply::Logs { logs: indexes.into_iter().map(|idx| self.log_info(idx, Some(room_bytes))).collect() }
     }
 
@@ -122,8 +123,9 @@ impl Shard {
             bytes: group.retained_bytes(),
             refuses: self
                 .storage
-                .overload_for(group, self.writes.queued_bytes(), &self.cx)
-                .map(|why| (why, self.storage.full_for_ns(&self.cx) / 1_000_000_000)),
+                .space
+                .overload_for(group, self.writes.queued_bytes(), &self.cx, &self.storage.wal)
+                .map(|why| (why, self.storage.space.full_for_ns(&self.cx) / 1_000_000_000)),
             has_machine: group.role.has_machine(),
             room_bytes: if group.role.has_checkpoints() { None } else { room_bytes },
             health: self.replica_health(idx),
@@ -138,7 +140,7 @@ impl Shard {
         let group = &self.groups[idx];
         let is_available = |voter: &&Voter| {
             if voter.node == self.cx.node {
-                return group.replica.votes() && !self.storage.is_full();
+                return group.replica.votes() && !self.storage.wal.is_full();
             }
             let is_fit = |peer: &Peer| peer.lacks_room().is_none() && !peer.fitness.is_leaving();
             self.peers.peers_on(voter.node).any(|peer| {
@@ -149,7 +151,7 @@ impl Shard {
         ReplicaHealth {
             catching_up: self.is_catching_up(idx),
             stopping: self.cx.stopping || self.leadership.is_leaving(),
-            damaged: self.storage.has_damaged_records(idx),
+            damaged: self.storage.repairs.has_damaged_records(idx),
             voters: voters.len(),
             voters_available: voters.iter().filter(is_available).count(),
         }
@@ -244,11 +246,11 @@ impl Shard {
             leaders: BTreeMap::new(),
             groups: Vec::new(),
             followers: BTreeMap::new(),
-            log_bytes: self.storage.writer().bytes_live(),
-            log_bytes_max: self.storage.writer().bytes_max(),
+            log_bytes: self.storage.wal.writer().bytes_live(),
+            log_bytes_max: self.storage.wal.writer().bytes_max(),
             log_live_bytes: self.storage.live_bytes(&self.cx, &self.groups),
             space_advice: None,
-            log_stuck: self.storage.wal_stuck(&self.cx),
+            log_stuck: self.storage.space.wal_stuck(&self.cx, &self.storage.wal),
             slow_disk: self.leadership.slow_disk(),
             lacks_room: None,
             groups_refusing_writes: 0,
@@ -292,7 +294,8 @@ impl Shard {
             if let Some(leader) = leader {
                 *metrics.leaders.entry(leader).or_default() += 1;
             }
-            let lacks_room = self.storage.overload_for(group, self.writes.queued_bytes(), &self.cx);
+            let lacks_room =
+                self.storage.space.overload_for(group, self.writes.queued_bytes(), &self.cx, &self.storage.wal);
             metrics.lacks_room = metrics.lacks_room.or(lacks_room);
             if lacks_room.is_some() || leader_refuses(group, &self.cx, &self.peers) {
                 metrics.groups_refusing_writes += 1;
@@ -318,7 +321,7 @@ impl Shard {
                 metrics.followers.insert(group.ids.id, self.followers(group));
             }
         }
-        let limit = metrics.lacks_room.or(self.storage.shares_full_disk().then_some(Overload::Disk));
+        let limit = metrics.lacks_room.or(self.storage.space.shares_full_disk().then_some(Overload::Disk));
         if let Some(limit) = limit {
             let (_, advice) = self.storage.advice(limit, &self.cx, &self.groups);
             metrics.space_advice = Some(advice);
@@ -351,8 +354,8 @@ impl Shard {
             pinned_index,
             pins,
             pin_seconds,
-            log_bytes: self.storage.writer().bytes_live(),
-            log_bytes_max: self.storage.writer().bytes_max(),
+            log_bytes: self.storage.wal.writer().bytes_live(),
+            log_bytes_max: self.storage.wal.writer().bytes_max(),
             shard: self.cx.shard as u32,
         }
     }

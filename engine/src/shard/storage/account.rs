@@ -10,6 +10,7 @@ use synod_wal::record::RECORD_HEADER_BYTES;
 use super::Storage;
 use super::request_pages::page_bytes;
 use super::summaries::summaries_bytes;
+use super::wal::Wal;
 use crate::api::limits::SUMMARY_SPACING;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -79,98 +80,89 @@ pub(super) struct LiveGroup<'a> {
 }
 
 impl Storage {
-    /// The last durable anchor at which a group's log may begin, or else its start.
-    pub(super) fn cut_anchor(&self, group: &Group, may_begin: impl Fn(LogPosition) -> bool) -> LogPosition {
-        let start = group.log_start();
-        let durable = self.writer.durable_through();
-        let is_fit =
-            |anchor: &Anchor| anchor.slot > start.slot && anchor.sequence <= durable && may_begin(anchor.position());
-        group.last_anchors(is_fit).max_by_key(|anchor| anchor.slot).map_or(start, Anchor::position)
-    }
-
-    /// The last anchor or entry after which a group's log may begin.
-    pub(super) fn cut(&self, group: &Group, may_begin: impl Fn(LogPosition) -> bool) -> Cut {
-        let anchor = self.cut_anchor(group, &may_begin);
-        let Group { retention, apply, indexes, .. } = group;
-        let later = [&retention.anchors, &retention.bases]
-            .map(|anchors| anchors.first_durable_from(anchor.slot.next(), u64::MAX));
-        let log_end = LogPosition { slot: apply.slot, next_index: apply.next_index, written: group.records.written };
-        let end = later.into_iter().flatten().min_by_key(|next| next.slot).map_or(log_end, Anchor::position);
-        let batches = group.batches_to(end.slot);
-        let after_batch = |number: usize| {
-            let (first, _) = indexes.at(number);
-            let slot = Slot(first.0 + indexes.slots(first) - 1);
-            // Counted back from the end, and without padding, so that a window is never cut short.
-            let commands = end.slot.0.saturating_sub(slot.0).saturating_sub((batches - number - 1) as u64);
-            let newer = self.value_bytes(group, slot, end.slot).saturating_sub(commands * COMMAND_BYTES);
-            let next_index = indexes.get(number + 1).map_or(apply.next_index, |(_, index)| index);
-            LogPosition { slot, next_index, written: end.written.saturating_sub(newer).max(anchor.written) }
-        };
-        let mut cut = Cut { anchor, position: anchor, blocked: end };
-        // A binary search among the batches between the anchor and the next one.
-        let mut numbers = group.batches_to(anchor.slot)..batches;
-        while !numbers.is_empty() {
-            let middle = numbers.start.midpoint(numbers.end);
-            let position = after_batch(middle);
-            if may_begin(position) {
-                cut.position = position;
-                numbers.start = middle + 1;
-            } else {
-                cut.blocked = position;
-                numbers.end = middle;
-            }
-        }
-        cut
-    }
-
-    /// The size of the values after one slot up to another.
-    pub(super) fn value_bytes(&self, group: &Group, from: Slot, to: Slot) -> u64 {
-        self.index.bytes_of(group.ids.uid, from.0 + 1, to.0)
-    }
-
-    /// The bytes that compaction writes for the slots after `from` up to `to`: values and intermediate states.
-    pub(super) fn copy_bytes(&self, group: &Group, from: Slot, to: Slot) -> u64 {
-        let states = group.retention.anchors.bytes_within(from..to) + group.retention.bases.bytes_within(from..to);
-        self.value_bytes(group, from, to) + states
-    }
-
     /// Each group with its cut and its live bytes.
     pub(super) fn live_groups<'a>(
         &'a self,
         cx: &'a Context,
         groups: &'a Groups,
     ) -> impl Iterator<Item = LiveGroup<'a>> {
-        let window = self.retention_window(groups);
+        let window = self.space.retention_window(groups, &self.wal);
         groups.iter().filter(|group| !group.is_vacant()).map(move |group| {
-            let cut = self.cut(group, |position| self.retainer(group, position, window, cx).is_none());
-            LiveGroup { group, cut, bytes: self.copy_bytes(group, cut.position.slot, group.replica.log().last()) }
+            let cut = cut(group, |position| self.retainer(group, position, window, cx).is_none(), &self.wal);
+            LiveGroup { group, cut, bytes: self.wal.copy_bytes(group, cut.position.slot, group.replica.log().last()) }
         })
     }
 
     /// Takes the account. That visits the anchors of all groups.
     pub(super) fn account(&self, cx: &Context, groups: &Groups) -> Account {
-        let mut account = Account { size: self.writer.bytes_live(), live: page_bytes(groups), ..Account::default() };
+        let mut account =
+            Account { size: self.wal.writer().bytes_live(), live: page_bytes(groups), ..Account::default() };
         for LiveGroup { group, cut, bytes } in self.live_groups(cx, groups) {
             account.live += bytes;
             account.padding += group.records.written.saturating_sub(cut.position.written + bytes);
         }
-        let sealed = self.writer.segments().filter(|segment| segment.sealed);
+        let sealed = self.wal.writer().segments().filter(|segment| segment.sealed);
         let used: u64 = sealed.map(|segment| segment.bytes_used).sum();
-        let overhead = used / self.writer.segment_capacity() * self.segment_overhead(groups) + summaries_bytes(groups);
+        let overhead =
+            used / self.wal.writer().segment_capacity() * segment_overhead(groups, &self.wal) + summaries_bytes(groups);
         Account { dead: used.saturating_sub(overhead + account.live), ..account }
     }
 
     pub(crate) fn live_bytes(&self, cx: &Context, groups: &Groups) -> u64 {
         self.account(cx, groups).live
     }
+}
 
-    /// Bytes per segment that compaction cannot free: the header, a marker, and apply states.
-    pub(super) fn segment_overhead(&self, groups: &Groups) -> u64 {
-        2 * PAGE_BYTES as u64 + self.state_overhead(groups)
-    }
+/// The last durable anchor at which a group's log may begin, or else its start.
+pub(super) fn cut_anchor(group: &Group, may_begin: impl Fn(LogPosition) -> bool, wal: &Wal) -> LogPosition {
+    let start = group.log_start();
+    let durable = wal.writer().durable_through();
+    let is_fit =
+        |anchor: &Anchor| anchor.slot > start.slot && anchor.sequence <= durable && may_begin(anchor.position());
+    group.last_anchors(is_fit).max_by_key(|anchor| anchor.slot).map_or(start, Anchor::position)
+}
 
-    /// The summaries and bases that are written along with a segment of copies.
-    pub(super) fn state_overhead(&self, groups: &Groups) -> u64 {
-        2 * summaries_bytes(groups).min(self.writer.segment_capacity() / SUMMARY_SPACING)
+/// The last anchor or entry after which a group's log may begin.
+pub(super) fn cut(group: &Group, may_begin: impl Fn(LogPosition) -> bool, wal: &Wal) -> Cut {
+    let anchor = cut_anchor(group, &may_begin, wal);
+    let Group { retention, apply, indexes, .. } = group;
+    let later =
+        [&retention.anchors, &retention.bases].map(|anchors| anchors.first_durable_from(anchor.slot.next(), u64::MAX));
+    let log_end = LogPosition { slot: apply.slot, next_index: apply.next_index, written: group.records.written };
+    let end = later.into_iter().flatten().min_by_key(|next| next.slot).map_or(log_end, Anchor::position);
+    let batches = group.batches_to(end.slot);
+    let after_batch = |number: usize| {
+        let (first, _) = indexes.at(number);
+        let slot = Slot(first.0 + indexes.slots(first) - 1);
+        // Counted back from the end, and without padding, so that a window is never cut short.
+        let commands = end.slot.0.saturating_sub(slot.0).saturating_sub((batches - number - 1) as u64);
+        let newer = wal.value_bytes(group, slot, end.slot).saturating_sub(commands * COMMAND_BYTES);
+        let next_index = indexes.get(number + 1).map_or(apply.next_index, |(_, index)| index);
+        LogPosition { slot, next_index, written: end.written.saturating_sub(newer).max(anchor.written) }
+    };
+    let mut cut = Cut { anchor, position: anchor, blocked: end };
+    // A binary search among the batches between the anchor and the next one.
+    let mut numbers = group.batches_to(anchor.slot)..batches;
+    while !numbers.is_empty() {
+        let middle = numbers.start.midpoint(numbers.end);
+        let position = after_batch(middle);
+        if may_begin(position) {
+            cut.position = position;
+            numbers.start = middle + 1;
+        } else {
+            cut.blocked = position;
+            numbers.end = middle;
+        }
     }
+    cut
+}
+
+/// Bytes per segment that compaction cannot free: the header, a marker, and apply states.
+pub(super) fn segment_overhead(groups: &Groups, wal: &Wal) -> u64 {
+    2 * PAGE_BYTES as u64 + state_overhead(groups, wal)
+}
+
+/// The summaries and bases that are written along with a segment of copies.
+pub(super) fn state_overhead(groups: &Groups, wal: &Wal) -> u64 {
+    2 * summaries_bytes(groups).min(wal.writer().segment_capacity() / SUMMARY_SPACING)
 }

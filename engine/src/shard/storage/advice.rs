@@ -9,6 +9,7 @@ use crate::api::groups::name_of;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, Overload};
 use crate::shard::context::Context;
+use crate::shard::context::events::Event;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 
@@ -18,19 +19,19 @@ impl Storage {
         let (cause, more_room) = match limit {
             Overload::Disk => ("its disk is full", "free disk space"),
             Overload::Index => ("its index has reached twice `index_mib`", "raise `index_mib`"),
-            _ if self.is_at_limit() => ("its WAL has reached `wal_mib_max`", "raise `wal_mib_max`"),
+            _ if self.wal.is_at_limit() => ("its WAL has reached `wal_mib_max`", "raise `wal_mib_max`"),
             _ => (
                 "the groups with `until_trimmed` have used the part of `wal_mib_max` that windows leave",
                 "raise `wal_mib_max`",
             ),
         };
         let account = self.account(cx, groups);
-        let window = self.retention_window(groups);
+        let window = self.space.retention_window(groups, &self.wal);
         let shard = cx.shard;
         let live = account.live >> 20;
         let size = account.size >> 20;
         let state = format!("shard {shard} is out of space: {cause}, with {live} MiB live in a WAL of {size} MiB");
-        if let Some((group, before)) = self.lost_record(groups) {
+        if let Some((group, before)) = self.repairs.lost_record(groups, &self.wal) {
             let id = group.ids.id;
             let node = cx.node;
             let remedy = format!(
@@ -43,10 +44,10 @@ impl Storage {
             return (id, format!("{state}, and {text}"));
         }
         let is_undecided = |group: &&Group| {
-            self.segment_blocker(group, self.oldest_generation(), window, cx) == Some(TrimBlocker::Unchosen)
+            self.segment_blocker(group, self.wal.oldest_generation(), window, cx) == Some(TrimBlocker::Unchosen)
         };
         if let Some(group) = groups.iter().find(is_undecided)
-            && self.is_full()
+            && self.wal.is_full()
         {
             let id = group.ids.id;
             let remedy = remedy(TrimBlocker::Unchosen, group, cx);
@@ -54,7 +55,8 @@ impl Storage {
         }
         let counts = |group: &Group| {
             group.kind.is_user_group()
-                && (self.wal_headroom() == 0 || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
+                && (self.space.wal_headroom(&self.wal) == 0
+                    || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
         };
         let usage = |LiveGroup { group, cut, bytes }: &LiveGroup<'_>| {
             if limit == Overload::Index { group.apply.slot.0.saturating_sub(cut.position.slot.0) } else { *bytes }
@@ -64,11 +66,13 @@ impl Storage {
         let id = group.ids.id;
         let mib = bytes >> 20;
         let text = match self.retainer(group, cut.blocked, window, cx) {
-            _ if self.wal_headroom() == 0 && (self.compaction.is_active() || account.needs_compaction(0)) => {
+            _ if self.space.wal_headroom(&self.wal) == 0
+                && (self.compaction.is_active() || account.needs_compaction(0)) =>
+            {
                 format!("{state}. Compaction is freeing {} MiB: wait, or {more_room}", account.dead >> 20)
             }
             // Only whole segments are freed.
-            Some(blocker) if limit != Overload::Disk || account.size > self.writer.segment_bytes() => {
+            Some(blocker) if limit != Overload::Disk || account.size > self.wal.writer().segment_bytes() => {
                 format!(
                     "{state}. Group {id} is the largest, {mib} MiB, and {}, or {more_room}",
                     remedy(blocker, group, cx)
@@ -81,15 +85,16 @@ impl Storage {
 
     /// If compaction has no room: the group with the oldest entries, and the remedy.
     pub(super) fn advice_without_reserve(&self, cx: &Context, groups: &Groups) -> Option<(GroupId, String)> {
-        if !self.compaction_lacks_room() {
+        if !self.compaction.compaction_lacks_room(&self.wal) {
             return None;
         }
-        let oldest = self.oldest_generation();
-        let window = self.retention_window(groups);
+        let oldest = self.wal.oldest_generation();
+        let window = self.space.retention_window(groups, &self.wal);
         let blocking =
             groups.user_groups().filter_map(|group| Some((group, self.segment_blocker(group, oldest, window, cx)?)));
-        let (group, blocker) = blocking
-            .max_by_key(|(group, _)| self.value_bytes(group, Slot::ZERO, self.last_slot_in_segment(group, oldest)))?;
+        let (group, blocker) = blocking.max_by_key(|(group, _)| {
+            self.wal.value_bytes(group, Slot::ZERO, self.wal.last_slot_in_segment(group, oldest))
+        })?;
         let id = group.ids.id;
         let remedy = remedy(blocker, group, cx);
         // A repair can use up the reserve, and only a new WAL gets it back.
@@ -105,6 +110,30 @@ impl Storage {
                 "compaction has no room. Group {id} holds the oldest segment, and {remedy}, or free disk space{rebuild}"
             ),
         ))
+    }
+
+    /// Reports why a WAL at its limit does not shrink.
+    pub(super) fn report_log_full(&mut self, cx: &Context, groups: &Groups) {
+        if !self.compaction.is_active() && self.space.take_log_full_report(cx, &self.wal) {
+            let (group, why) = self.advice(Overload::Log, cx, groups);
+            tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
+            cx.emit_event(Event::LogFull { shard: cx.shard, group, why });
+        }
+    }
+
+    /// Reports transitions into and out of the disk-full state.
+    pub(super) fn report_disk_full(&mut self, cx: &Context, groups: &Groups) {
+        if !self.space.take_disk_change(cx, &self.wal) {
+            return;
+        }
+        if let Some(cause) = self.wal.writer().out_of_space() {
+            let (_, advice) = self.advice(Overload::Disk, cx, groups);
+            tracing::error!(%cause, advice, "disk full: no room for a further segment of the WAL. Proposals are rejected");
+            cx.emit_event(Event::DiskFull { shard: cx.shard });
+        } else {
+            tracing::info!("there is room for the log again");
+            cx.emit_event(Event::DiskHasRoom { shard: cx.shard });
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Retains the entries that an [archive](crate::backup::Claim) has yet to store, and measures how long they wait.
 
-use super::Storage;
+use super::pins::has_room_for_holds;
+use super::wal::Wal;
 use crate::api::backup::BackupStatus;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -51,27 +52,25 @@ impl Group {
     }
 }
 
-impl Storage {
-    /// Samples a group's lag, and keeps the cache for its archiver: under load, reads from the disk could not keep up.
-    pub(crate) fn attend_archive(&mut self, group: &mut Group, cx: &Context) {
-        let backup = group.apply.backup();
-        let claim = if backup.is_restoring() { None } else { backup.claim() };
-        let Some(claim) = claim else {
-            group.retention.archive_lag = None;
-            return;
-        };
-        // A sample stays until the archive has reached it.
-        let awaits_sample = group.retention.archive_lag.is_some_and(|sample| claim.next_index < sample.next_index);
-        if !awaits_sample {
-            let sample = EndSample { next_index: group.apply.next_index, taken_ns: cx.now_ns };
-            group.retention.archive_lag = if claim.next_index < sample.next_index { Some(sample) } else { None };
-        }
-        self.enable_full_cache(cx);
+/// Samples a group's lag, and keeps the cache for its archiver: under load, reads from the disk could not keep up.
+pub(crate) fn attend_archive(group: &mut Group, cx: &Context, wal: &mut Wal) {
+    let backup = group.apply.backup();
+    let claim = if backup.is_restoring() { None } else { backup.claim() };
+    let Some(claim) = claim else {
+        group.retention.archive_lag = None;
+        return;
+    };
+    // A sample stays until the archive has reached it.
+    let awaits_sample = group.retention.archive_lag.is_some_and(|sample| claim.next_index < sample.next_index);
+    if !awaits_sample {
+        let sample = EndSample { next_index: group.apply.next_index, taken_ns: cx.now_ns };
+        group.retention.archive_lag = if claim.next_index < sample.next_index { Some(sample) } else { None };
     }
+    wal.enable_full_cache(cx);
+}
 
-    /// The index from which the group's log is retained for its archive.
-    pub(super) fn claimed_index(&self, group: &Group) -> Option<u64> {
-        let claim = group.apply.backup().claim()?;
-        if claim.blocks_writes || self.has_room_for_holds() { group.unarchived_index() } else { None }
-    }
+/// The index from which the group's log is retained for its archive.
+pub(super) fn claimed_index(group: &Group, wal: &Wal) -> Option<u64> {
+    let claim = group.apply.backup().claim()?;
+    if claim.blocks_writes || has_room_for_holds(wal) { group.unarchived_index() } else { None }
 }

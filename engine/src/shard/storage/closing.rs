@@ -3,6 +3,8 @@
 //! are in different frames.
 
 use super::Storage;
+use super::space::Space;
+use super::wal::Wal;
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 
@@ -30,27 +32,27 @@ impl Storage {
     pub(super) fn is_closing(&self) -> bool {
         !matches!(self.closing, Closing::Open)
     }
+}
 
-    /// The groups whose unchosen values are copied.
-    pub(super) fn groups_to_copy(&self, groups: &Groups) -> Vec<GroupIdx> {
-        if self.is_memory_low() {
-            return Vec::new();
-        }
-        let mut total = 0;
-        let mut selected = Vec::new();
-        for idx in groups.live_groups() {
-            let group = &groups[idx];
-            let log = group.replica.log();
-            let bytes = total + self.unchosen_bytes(group);
-            let fits = log.last() > log.chosen()
-                && group.records.are_durable()
-                && bytes <= COPY_BYTES_MAX
-                && self.has_room_for_redundancy(|| bytes);
-            if fits {
-                total = bytes;
-                selected.push(idx);
-            }
-        }
-        selected
+/// The groups whose unchosen values are copied.
+pub(super) fn groups_to_copy(groups: &Groups, wal: &Wal, space: &Space) -> Vec<GroupIdx> {
+    if wal.is_memory_low() {
+        return Vec::new();
     }
+    let mut total = 0;
+    let mut selected = Vec::new();
+    for idx in groups.live_groups() {
+        let group = &groups[idx];
+        let log = group.replica.log();
+        let bytes = total + wal.unchosen_bytes(group);
+        let fits = log.last() > log.chosen()
+            && group.records.are_durable()
+            && bytes <= COPY_BYTES_MAX
+            && space.has_room_for_redundancy(|| bytes, wal);
+        if fits {
+            total = bytes;
+            selected.push(idx);
+        }
+    }
+    selected
 }

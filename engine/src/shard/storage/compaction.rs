@@ -26,12 +26,16 @@ use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
 use super::account::Cut;
-use super::disk_reads::ReadPurpose;
-use super::frames::{TrackedRecord, TrackedSpan};
-use super::position::WalPosition;
-use super::records::{split_record, split_value_record};
-use super::retention::RetentionWindow;
-use super::space::Pressure;
+use super::account::cut;
+use super::account::cut_anchor;
+use super::account::state_overhead;
+use super::scan::RetentionScan;
+use super::space::RetentionWindow;
+use super::wal::Wal;
+use super::wal::disk_reads::ReadPurpose;
+use super::wal::frames::TrackedRecord;
+use super::wal::pressure::Pressure;
+use super::wal::records::{LandedRecord, split_record, split_value_record};
 use crate::codec::persist::{base_of, base_record, kept_header, relearned_header};
 use crate::codec::wire::{packed_ballot, record_slot, value_with};
 use crate::marks::{Mark, mark};
@@ -43,7 +47,6 @@ use crate::state::apply::ApplyState;
 use crate::state::compacted::Copied;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::PayloadLocation;
-use crate::state::requests::pages::PagePlace;
 
 /// The byte limit of a compaction batch. A batch has at least one record.
 const BATCH_BYTES_MAX: u64 = 128 << 10;
@@ -97,16 +100,6 @@ struct CompletedSlots {
     copied: Copied,
 }
 
-/// A copy or a base in a submitted WAL frame.
-#[derive(Debug)]
-struct SubmittedCopy {
-    idx: GroupIdx,
-    record: TrackedRecord,
-    location: RecordPlace,
-    /// The sequence number of the frame.
-    sequence: u64,
-}
-
 /// The compaction batch in flight.
 #[derive(Debug, Default)]
 struct CompactionBatch {
@@ -121,12 +114,12 @@ struct CompactionBatch {
 
 /// The state of compaction.
 #[derive(Debug, Default)]
-pub(super) struct Compaction {
+pub(crate) struct Compaction {
     generation: u64,
     queue: VecDeque<CopyPlan>,
     batch: Option<CompactionBatch>,
     /// The WAL locations of copies that may not be durable yet.
-    pending_locations: Vec<SubmittedCopy>,
+    pending_locations: Vec<LandedRecord>,
     resume_ns: u64,
     /// The segment whose copies did not fit on the disk at the last attempt.
     too_large: Option<u64>,
@@ -147,6 +140,11 @@ impl Compaction {
     /// Allows a retry at once.
     pub(super) fn end_pause(&mut self) {
         self.resume_ns = 0;
+    }
+
+    /// Takes the location of a copy or a base.
+    pub(super) fn on_landed(&mut self, landed: LandedRecord) {
+        self.pending_locations.push(landed);
     }
 
     /// Drops the pending copies of a removed group.
@@ -188,7 +186,7 @@ impl Storage {
             return;
         }
         // On a full disk, the repair needs the reserve first.
-        if self.writer.out_of_space().is_some() && self.repairs.is_busy() {
+        if self.wal.writer().out_of_space().is_some() && self.repairs.is_busy() {
             return;
         }
         let storage = &*self;
@@ -197,7 +195,7 @@ impl Storage {
         // For one group: the last slot to copy, and a test for the positions at which its log may begin.
         let bounds = |idx: &GroupIdx| {
             let group = &groups[*idx];
-            let to = self.log_start_without_copies(group, generation).expect("no summary is missing");
+            let to = self.wal.log_start_without_copies(group, generation).expect("no summary is missing");
             let may_begin =
                 move |start: LogPosition| start.slot < to && storage.trim_blocker(group, start, window, cx).is_none();
             (group, to, may_begin)
@@ -205,7 +203,7 @@ impl Storage {
         let mut bytes = 0;
         let mut is_cheap = true;
         for (group, to, may_begin) in retaining.iter().map(bounds) {
-            bytes += self.uncopied_bytes(group, self.cut_anchor(group, may_begin), to, generation);
+            bytes += uncopied_bytes(group, cut_anchor(group, may_begin, &self.wal), to, generation, &self.wal);
             if 4 * bytes > oldest.bytes_used {
                 is_cheap = false;
                 break;
@@ -213,14 +211,14 @@ impl Storage {
         }
         // A trim request waits for any copy that advances the start of its group's log, however little that frees.
         let mut trimmed = retaining.iter().filter(|idx| self.has_trim_request(**idx)).map(bounds);
-        let is_awaited =
-            trimmed.any(|(group, _, may_begin)| self.cut_anchor(group, may_begin).slot > group.retention.reclaimed_to);
-        let free = if is_for_trim { 0 } else { self.wal_headroom() };
+        let is_awaited = trimmed
+            .any(|(group, _, may_begin)| cut_anchor(group, may_begin, &self.wal).slot > group.retention.reclaimed_to);
+        let free = if is_for_trim { 0 } else { self.space.wal_headroom(&self.wal) };
         // Windows keep a WAL just above `retain_mib`, where taking the account all the time would be in vain.
-        let is_large = self.writer.bytes_live() > free.min(self.retain_bytes() / 4 * 5);
+        let is_large = self.wal.writer().bytes_live() > free.min(self.space.retain_bytes() / 4 * 5);
         let is_worthwhile = is_cheap
             || is_awaited
-            || self.is_purging_damage()
+            || self.repairs.is_purging_damage(&self.wal)
             || is_large && self.account(cx, groups).needs_compaction(free);
         if !is_worthwhile {
             for request in &mut self.trim_requests {
@@ -230,19 +228,22 @@ impl Storage {
         }
         let plan = |idx: &GroupIdx| {
             let (group, to, may_begin) = bounds(idx);
-            let cut = self.cut(group, may_begin);
+            let cut = cut(group, may_begin, &self.wal);
             CopyPlan { idx: *idx, uid: group.ids.uid, cut, next: cut.anchor.slot, to }
         };
         let plans: VecDeque<CopyPlan> = retaining.iter().map(plan).collect();
         let planned_bytes = |plan: &CopyPlan| {
             let slots = plan.cut.position.slot.0 + 1..=plan.to.0;
-            let slots = slots.filter(|slot| !self.has_copy_after(&groups[plan.idx], Slot(*slot), generation));
+            let slots = slots.filter(|slot| !self.wal.has_copy_after(&groups[plan.idx], Slot(*slot), generation));
             slots
-                .filter_map(|slot| self.index.get(plan.uid, slot))
+                .filter_map(|slot| self.wal.index().get(plan.uid, slot))
                 .map(|location| u64::from(location.bytes))
                 .sum::<u64>()
         };
-        let fits = self.has_room_to_copy(|| plans.iter().map(planned_bytes).sum::<u64>() + self.state_overhead(groups));
+        let fits = self.space.has_room_to_copy(
+            || plans.iter().map(planned_bytes).sum::<u64>() + state_overhead(groups, &self.wal),
+            &self.wal,
+        );
         if !fits {
             self.compaction.too_large = Some(generation);
             return;
@@ -256,22 +257,24 @@ impl Storage {
     /// Starts re-appending the parts of unfinished large entries that keep the oldest segment of a full disk.
     pub(super) fn move_unfinished_entries(&mut self, oldest: SegmentInfo, cx: &Context, groups: &Groups) {
         let is_paused = self.compaction.is_active() || cx.now_ns < self.compaction.resume_ns || cx.stopping;
-        let can_write = !self.memory_full() && self.writer.open_generation().is_some() && !self.repairs.is_busy();
-        if self.writer.out_of_space().is_none() || is_paused || !can_write {
+        let can_write =
+            !self.wal.memory_full() && self.wal.writer().open_generation().is_some() && !self.repairs.is_busy();
+        if self.wal.writer().out_of_space().is_none() || is_paused || !can_write {
             return;
         }
         let mut parts = Vec::new();
         for (idx, group) in groups.indexed().filter(|(_, group)| group.may_copy(group.ids.uid)) {
             let uid = group.ids.uid;
             for slot in group.apply.entry_boundary().0 + 1..=group.apply.slot.0 {
-                if let Some(location) = self.index.get(uid, slot).filter(|at| at.generation <= oldest.generation) {
+                if let Some(location) = self.wal.index().get(uid, slot).filter(|at| at.generation <= oldest.generation)
+                {
                     parts.push((BatchItem { idx, uid, item: CopyItem::Part(Slot(slot)) }, location.record()));
                 }
             }
         }
         let bytes: u64 = parts.iter().map(|(_, location)| u64::from(location.bytes)).sum();
         let is_worthwhile = || 4 * bytes <= oldest.bytes_used || self.account(cx, groups).needs_compaction(0);
-        if parts.is_empty() || !is_worthwhile() || !self.has_room_to_copy(|| bytes) {
+        if parts.is_empty() || !is_worthwhile() || !self.space.has_room_to_copy(|| bytes, &self.wal) {
             return;
         }
         let mut taken = 0;
@@ -281,63 +284,58 @@ impl Storage {
             has_room
         });
         let (items, locations) = batch.unzip();
-        self.read_compaction_batch(items, locations, Vec::new(), cx, groups);
+        self.compaction.read_compaction_batch(items, locations, Vec::new(), cx, groups, &mut self.wal);
     }
+}
 
-    /// An upper bound on the space that a group's slots after `start` up to `to` take, without those copied before.
-    fn uncopied_bytes(&self, group: &Group, start: LogPosition, to: Slot, generation: u64) -> u64 {
-        let has_copies = self.has_copy_after(group, start.slot.next(), generation);
-        let from = if has_copies { group.retention.copied.to } else { start.slot };
-        let written_at = |slot: Slot| {
-            group
-                .retention
-                .anchors
-                .last_that(|anchor| anchor.slot <= slot)
-                .map_or(start.written, |anchor| anchor.written)
-        };
-        self.copy_bytes(group, from, to).max(written_at(to).saturating_sub(written_at(from)))
-    }
-
+impl Compaction {
     /// Whether the reserve of a full disk is too small to compact the oldest segment.
-    pub(super) fn compaction_lacks_room(&self) -> bool {
-        self.compaction.too_large == Some(self.oldest_generation()) && self.writer.out_of_space().is_some()
+    pub(super) fn compaction_lacks_room(&self, wal: &Wal) -> bool {
+        self.too_large == Some(wal.oldest_generation()) && wal.writer().out_of_space().is_some()
     }
 
     /// Whether compaction should advance in every turn.
     #[inline]
-    pub(crate) fn is_compaction_urgent(&self) -> bool {
-        self.compaction.is_active() && self.pressure() >= Pressure::High
+    pub(crate) fn is_compaction_urgent(&self, wal: &Wal) -> bool {
+        self.is_active() && wal.pressure() >= Pressure::High
     }
 
     /// Advances compaction. Called on every tick.
-    pub(crate) fn step_compaction(&mut self, is_migrating: bool, cx: &Context, groups: &mut Groups) {
-        if !self.compaction.is_active() {
+    pub(crate) fn step_compaction(
+        &mut self,
+        is_migrating: bool,
+        cx: &Context,
+        groups: &mut Groups,
+        wal: &mut Wal,
+        scan: &mut RetentionScan,
+    ) {
+        if !self.is_active() {
             return;
         }
-        self.finish_compaction_batch(cx, groups);
-        let is_paused = self.compaction.batch.is_some() || cx.now_ns < self.compaction.resume_ns || is_migrating;
-        if !is_paused && !self.memory_full() && self.writer.open_generation().is_some() {
-            self.start_compaction_batch(cx, groups);
+        self.finish_compaction_batch(cx, groups, wal, scan);
+        let is_paused = self.batch.is_some() || cx.now_ns < self.resume_ns || is_migrating;
+        if !is_paused && !wal.memory_full() && wal.writer().open_generation().is_some() {
+            self.start_compaction_batch(cx, groups, wal);
         }
     }
 
     /// Once the batch's copies are durable, points the WAL index at them.
-    fn finish_compaction_batch(&mut self, cx: &Context, groups: &mut Groups) {
-        let Some(CompactionBatch { frame: Some(frame), since_ns, .. }) = self.compaction.batch else { return };
+    fn finish_compaction_batch(&mut self, cx: &Context, groups: &mut Groups, wal: &mut Wal, scan: &mut RetentionScan) {
+        let Some(CompactionBatch { frame: Some(frame), since_ns, .. }) = self.batch else { return };
         // Retention trusts the index, the bases and `copied`. Changing them earlier would let it reclaim the originals
         // while a crash can still lose the copies.
-        if !self.is_durable(frame) {
+        if !wal.is_durable(frame) {
             return;
         }
-        let batch = self.compaction.batch.take().expect("a batch is in flight");
-        for copy in std::mem::take(&mut self.compaction.pending_locations) {
-            let SubmittedCopy { idx, record, location, sequence } = copy;
+        let batch = self.batch.take().expect("a batch is in flight");
+        for copy in std::mem::take(&mut self.pending_locations) {
+            let LandedRecord { idx, record, location, sequence, .. } = copy;
             let group = &mut groups[idx];
             match record {
                 TrackedRecord::Copy { slot, ballot } => {
                     let RecordPlace { generation, offset, bytes } = location;
                     let location = SlotLocation { generation, offset, bytes, ballot: ballot.pack() };
-                    self.index.insert(group.ids.uid, slot.0, location);
+                    wal.index_mut().insert(group.ids.uid, slot.0, location);
                 }
                 TrackedRecord::Base { slot, next_index, written } => {
                     group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
@@ -355,21 +353,21 @@ impl Storage {
             }
         }
         let pause_ns =
-            if self.pressure() >= Pressure::High { 0 } else { (3 * (cx.now_ns - since_ns)).min(PAUSE_NS_MAX) };
-        self.compaction.resume_ns = cx.now_ns + pause_ns;
-        if self.compaction.queue.is_empty() {
-            self.schedule_retention_scan();
+            if wal.pressure() >= Pressure::High { 0 } else { (3 * (cx.now_ns - since_ns)).min(PAUSE_NS_MAX) };
+        self.resume_ns = cx.now_ns + pause_ns;
+        if self.queue.is_empty() {
+            scan.schedule();
         }
     }
 
-    fn start_compaction_batch(&mut self, cx: &Context, groups: &Groups) {
-        assert!(self.compaction.batch.is_none(), "one compaction batch at a time");
-        let generation = self.compaction.generation;
+    fn start_compaction_batch(&mut self, cx: &Context, groups: &Groups, wal: &mut Wal) {
+        assert!(self.batch.is_none(), "one compaction batch at a time");
+        let generation = self.generation;
         let mut items = Vec::new();
         let mut locations = Vec::new();
         let mut completed = Vec::new();
         let mut bytes = 0;
-        while let Some(mut plan) = self.compaction.queue.pop_front() {
+        while let Some(mut plan) = self.queue.pop_front() {
             let CopyPlan { idx, uid, cut, to, .. } = plan;
             let group = &groups[idx];
             if !group.may_copy(uid) || group.retention.reclaimed_to > cut.anchor.slot {
@@ -385,7 +383,7 @@ impl Storage {
                     items.push(BatchItem { idx, uid, item });
                 };
                 let anchor = group.anchor_at(slot);
-                let location = self.index.get(uid, slot.0).map(|location| location.record());
+                let location = wal.index().get(uid, slot.0).map(|location| location.record());
                 if slot == cut.anchor.slot {
                     let item = CopyItem::Anchor { position: cut.anchor, is_read: anchor.is_some() };
                     push(item, anchor.map(|anchor| anchor.location));
@@ -395,7 +393,7 @@ impl Storage {
                     return self.fail_compaction(idx, &reason, cx, groups);
                 } else if slot <= cut.position.slot {
                     push(CopyItem::Dead(slot), location);
-                } else if !self.has_copy_after(group, slot, generation) {
+                } else if !wal.has_copy_after(group, slot, generation) {
                     push(CopyItem::Value { slot, first_index: group.index_at(slot) }, location);
                 }
                 if slot == cut.position.slot {
@@ -415,7 +413,7 @@ impl Storage {
                 completed.push(CompletedSlots { idx, uid, copied });
             }
             if plan.next <= to {
-                self.compaction.queue.push_front(plan);
+                self.queue.push_front(plan);
                 break;
             }
             if bytes >= BATCH_BYTES_MAX || items.len() >= BATCH_RECORDS_MAX {
@@ -425,7 +423,7 @@ impl Storage {
         if items.is_empty() && completed.is_empty() {
             return;
         }
-        self.read_compaction_batch(items, locations, completed, cx, groups);
+        self.read_compaction_batch(items, locations, completed, cx, groups, wal);
     }
 
     fn read_compaction_batch(
@@ -435,29 +433,30 @@ impl Storage {
         completed: Vec<CompletedSlots>,
         cx: &Context,
         groups: &Groups,
+        wal: &mut Wal,
     ) {
         let mut records = Vec::with_capacity(locations.len());
         // Only the records that are not in memory are read from the disk.
         locations.retain(|location| {
-            let in_memory = self.scattered.get(location).map(<[u8]>::to_vec);
+            let in_memory = wal.record_in_memory(location).map(<[u8]>::to_vec);
             let needs_read = in_memory.is_none();
             records.push(in_memory);
             needs_read
         });
-        self.compaction.batch = Some(CompactionBatch { items, records, completed, since_ns: cx.now_ns, frame: None });
+        self.batch = Some(CompactionBatch { items, records, completed, since_ns: cx.now_ns, frame: None });
         if locations.is_empty() {
-            self.on_compaction_read(Vec::new(), cx, groups);
+            self.on_compaction_read(Vec::new(), cx, groups, wal);
         } else {
-            self.read_disk(locations, ReadPurpose::Compaction);
+            wal.read_disk(locations, ReadPurpose::Compaction);
         }
     }
 
     fn fail_compaction(&mut self, idx: GroupIdx, reason: &str, cx: &Context, groups: &Groups) {
         let group = groups[idx].ids.id;
         tracing::error!(group, reason, "compaction failed: the WAL keeps growing until a retry succeeds");
-        self.compaction.queue.clear();
-        self.compaction.batch = None;
-        self.compaction.resume_ns = cx.now_ns + RETRY_NS;
+        self.queue.clear();
+        self.batch = None;
+        self.resume_ns = cx.now_ns + RETRY_NS;
     }
 
     /// Appends the copies once their records have been read.
@@ -466,8 +465,9 @@ impl Storage {
         result: Vec<Result<Vec<u8>, DiskError>>,
         cx: &Context,
         groups: &Groups,
+        wal: &mut Wal,
     ) {
-        let Some(CompactionBatch { items, records, .. }) = &mut self.compaction.batch else { return };
+        let Some(CompactionBatch { items, records, .. }) = &mut self.batch else { return };
         let items = std::mem::take(items);
         let mut read = result.into_iter();
         // The results of the read fill the places of the records that were not in memory, in order.
@@ -478,8 +478,8 @@ impl Storage {
             let record = if is_read { records.next() } else { None };
             if !groups[idx].may_copy(uid) {
                 // The plan cannot continue after a skipped step, even if the migration is called off.
-                self.compaction.queue.retain(|plan| plan.idx != idx);
-                if let Some(batch) = &mut self.compaction.batch {
+                self.queue.retain(|plan| plan.idx != idx);
+                if let Some(batch) = &mut self.batch {
                     batch.completed.retain(|completed| completed.idx != idx);
                 }
                 continue;
@@ -489,7 +489,7 @@ impl Storage {
                 continue;
             }
             let copied = match record.transpose() {
-                Ok(record) => self.run_copy_item(idx, uid, item, record.as_deref()),
+                Ok(record) => self.run_copy_item(idx, uid, item, record.as_deref(), wal),
                 Err(error) => Err(error.to_string()),
             };
             match copied {
@@ -498,7 +498,7 @@ impl Storage {
                 Err(reason) => return self.fail_compaction(idx, &reason, cx, groups),
             }
         }
-        if let Some(batch) = &mut self.compaction.batch {
+        if let Some(batch) = &mut self.batch {
             assert!(batch.frame.is_none(), "a batch is read once");
             batch.frame = Some(frame);
         }
@@ -511,6 +511,7 @@ impl Storage {
         uid: u128,
         item: CopyItem,
         record: Option<&[u8]>,
+        wal: &mut Wal,
     ) -> Result<Option<u64>, String> {
         let value_record = |slot: Slot| match record.and_then(split_value_record) {
             Some((header, body)) if header.uid == uid && record_slot(&header) == slot => Ok((header, body)),
@@ -519,7 +520,7 @@ impl Storage {
         let (header, body, tracked) = match item {
             CopyItem::Anchor { position, is_read: false } => {
                 // Without a record, only the state before the first slot is known.
-                self.compaction.state = if position.slot == Slot::ZERO { Some(Box::default()) } else { None };
+                self.state = if position.slot == Slot::ZERO { Some(Box::default()) } else { None };
                 return Ok(None);
             }
             CopyItem::Anchor { position, .. } => {
@@ -528,20 +529,20 @@ impl Storage {
                     .and_then(|(header, body)| base_of(&header, body))
                     .filter(|(state, _)| state.slot == position.slot);
                 let (state, known) = found.ok_or("the state record at the start of the group's log is invalid")?;
-                self.compaction.state = if known { Some(Box::new(state)) } else { None };
+                self.state = if known { Some(Box::new(state)) } else { None };
                 return Ok(None);
             }
             CopyItem::Dead(slot) => {
                 let (header, body) = value_record(slot)?;
                 let value = value_with(&header, body, PayloadLocation::Stub).map_err(|error| error.to_string())?;
-                if let Some(state) = &mut self.compaction.state {
+                if let Some(state) = &mut self.state {
                     mark(Mark::BaseDerived);
                     state.apply(slot, &value);
                 }
                 return Ok(None);
             }
             CopyItem::Base(LogPosition { slot, next_index, written }) => {
-                let (state, known) = match self.compaction.state.take() {
+                let (state, known) = match self.state.take() {
                     Some(state) => (*state, true),
                     None => (ApplyState::unknown(slot, next_index), false),
                 };
@@ -559,41 +560,18 @@ impl Storage {
                 (relearned_header(&header), body.to_vec(), TrackedRecord::Copy { slot, ballot: Ballot::default() })
             }
         };
-        let (open, span) = self.frames.push(&header, &[&body]);
-        open.track(idx, tracked, span);
-        Ok(Some(open.id))
+        Ok(Some(wal.append_tracked(idx, tracked, &header, &body)))
     }
+}
 
-    /// Records the location of a tracked record, once its frame's location is known. The values that precede the
-    /// record must be counted in [`GroupRecords`](super::records::GroupRecords) already.
-    pub(super) fn record_location(
-        &mut self,
-        tracked: &TrackedSpan,
-        frame_start: WalPosition,
-        sequence: u64,
-        groups: &mut Groups,
-    ) {
-        let TrackedSpan { idx, record, span } = *tracked;
-        let WalPosition { generation, offset } = frame_start;
-        let location = RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
-        match record {
-            TrackedRecord::State { slot, next_index } => {
-                let previous = groups[idx].retention.anchors.last().map_or(Slot::ZERO, |anchor| anchor.slot);
-                self.count_summarized(&groups[idx], previous, slot, generation);
-                let Group { records, retention, .. } = &mut groups[idx];
-                retention.anchors.insert(Anchor { slot, next_index, written: records.written, location, sequence });
-                self.retention.last_scan.last_summary_frame = sequence;
-            }
-            TrackedRecord::Replacement { slot } => self.repairs.on_submitted(idx, slot, location, sequence),
-            TrackedRecord::Page { first_index } => {
-                groups[idx].requests.saved.on_submitted(first_index, PagePlace { generation, sequence });
-                self.retention.last_scan.last_summary_frame = sequence;
-            }
-            TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => {
-                self.compaction.pending_locations.push(SubmittedCopy { idx, record, location, sequence });
-            }
-        }
-    }
+/// An upper bound on the space that a group's slots after `start` up to `to` take, without those copied before.
+fn uncopied_bytes(group: &Group, start: LogPosition, to: Slot, generation: u64, wal: &Wal) -> u64 {
+    let has_copies = wal.has_copy_after(group, start.slot.next(), generation);
+    let from = if has_copies { group.retention.copied.to } else { start.slot };
+    let written_at = |slot: Slot| {
+        group.retention.anchors.last_that(|anchor| anchor.slot <= slot).map_or(start.written, |anchor| anchor.written)
+    };
+    wal.copy_bytes(group, from, to).max(written_at(to).saturating_sub(written_at(from)))
 }
 
 #[cfg(test)]
@@ -608,7 +586,13 @@ mod tests {
             let batch = CompactionBatch { since_ns: shard.cx.now_ns, frame: Some(0), ..CompactionBatch::default() };
             shard.storage.compaction.batch = Some(batch);
             shard.cx.now_ns += took_ns;
-            shard.storage.step_compaction(false, &shard.cx, &mut shard.groups);
+            shard.storage.compaction.step_compaction(
+                false,
+                &shard.cx,
+                &mut shard.groups,
+                &mut shard.storage.wal,
+                &mut shard.storage.scan,
+            );
             assert!(!shard.storage.compaction.is_active());
             shard.storage.compaction.resume_ns - shard.cx.now_ns
         };

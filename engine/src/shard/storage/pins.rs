@@ -9,8 +9,8 @@
 //!   start. For a client's reader, that position may be durable on another replica, which sends it again.
 //! - At most [`HOLDS_MAX`] of a group's pins are holds, and every hold expires.
 
-use super::Storage;
-use super::space::Pressure;
+use super::wal::Wal;
+use super::wal::pressure::Pressure;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
@@ -221,63 +221,61 @@ impl Group {
     }
 }
 
-impl Storage {
-    /// Sets or renews a client's temporary pin from `index`, or the log's start if later. A lease of 0 releases it.
-    pub(crate) fn hold(
-        &self,
-        group: &mut Group,
-        id: u64,
-        index: u64,
-        lease_ns: u64,
-        cx: &Context,
-    ) -> Result<(), String> {
-        // Cannot collide: reader names have no control characters.
-        let name = format!("\0{id:x}");
-        let has_room = self.has_room_for_holds();
-        let until_ns = Some(cx.now_ns + lease_ns.min(HOLD_LEASE_NS_MAX));
-        let index = index.max(group.first_readable_index());
-        let pins = &mut group.retention.pins.by_name;
-        pins.remove(&name);
-        if lease_ns == 0 {
-            return Ok(());
-        }
-        if !has_room {
-            return Err("its WAL or disk is nearly full: raise `wal_mib_max`, or free disk space".into());
-        }
-        if pins.len() == PINS_MAX || pins.values().filter(|pin| pin.is_hold).count() == HOLDS_MAX {
-            return Err(format!("too many readers hold the log of group {}", group.ids.id));
-        }
-        pins.insert(name, Pin { index, until_ns, is_durable: true, is_hold: true });
-        debug_assert!(pins.values().filter(|pin| pin.is_hold).count() <= HOLDS_MAX);
-        Ok(())
+/// Sets or renews a client's temporary pin from `index`, or the log's start if later. A lease of 0 releases it.
+pub(crate) fn hold(
+    group: &mut Group,
+    id: u64,
+    index: u64,
+    lease_ns: u64,
+    cx: &Context,
+    wal: &Wal,
+) -> Result<(), String> {
+    // Cannot collide: reader names have no control characters.
+    let name = format!("\0{id:x}");
+    let has_room = has_room_for_holds(wal);
+    let until_ns = Some(cx.now_ns + lease_ns.min(HOLD_LEASE_NS_MAX));
+    let index = index.max(group.first_readable_index());
+    let pins = &mut group.retention.pins.by_name;
+    pins.remove(&name);
+    if lease_ns == 0 {
+        return Ok(());
     }
+    if !has_room {
+        return Err("its WAL or disk is nearly full: raise `wal_mib_max`, or free disk space".into());
+    }
+    if pins.len() == PINS_MAX || pins.values().filter(|pin| pin.is_hold).count() == HOLDS_MAX {
+        return Err(format!("too many readers hold the log of group {}", group.ids.id));
+    }
+    pins.insert(name, Pin { index, until_ns, is_durable: true, is_hold: true });
+    debug_assert!(pins.values().filter(|pin| pin.is_hold).count() <= HOLDS_MAX);
+    Ok(())
+}
 
-    /// Whether the WAL is well below the limits at which proposals are rejected.
-    pub(super) fn has_room_for_holds(&self) -> bool {
-        self.pressure() < Pressure::High
-    }
+/// Whether the WAL is well below the limits at which proposals are rejected.
+pub(super) fn has_room_for_holds(wal: &Wal) -> bool {
+    wal.pressure() < Pressure::High
+}
 
-    /// Removes expired pins, and all holds (clients' temporary pins) if the WAL is nearly full.
-    pub(crate) fn expire_pins(&self, group: &mut Group, cx: &Context) {
-        if group.retention.pins.by_name.is_empty() {
-            return;
-        }
-        let id = group.ids.id;
-        let has_room = self.has_room_for_holds();
-        group.retention.pins.by_name.retain(|name, pin| {
-            let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > cx.now_ns);
-            if pin.is_hold {
-                debug_assert!(pin.until_ns.is_some(), "every hold expires");
-                return is_valid && has_room;
-            }
-            if !is_valid {
-                mark(Mark::PinExpired);
-                let index = pin.index;
-                tracing::warn!(group = id, name, index, "a reader's pin expired because it was not renewed");
-            }
-            is_valid
-        });
+/// Removes expired pins, and all holds (clients' temporary pins) if the WAL is nearly full.
+pub(crate) fn expire_pins(group: &mut Group, cx: &Context, wal: &Wal) {
+    if group.retention.pins.by_name.is_empty() {
+        return;
     }
+    let id = group.ids.id;
+    let has_room = has_room_for_holds(wal);
+    group.retention.pins.by_name.retain(|name, pin| {
+        let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > cx.now_ns);
+        if pin.is_hold {
+            debug_assert!(pin.until_ns.is_some(), "every hold expires");
+            return is_valid && has_room;
+        }
+        if !is_valid {
+            mark(Mark::PinExpired);
+            let index = pin.index;
+            tracing::warn!(group = id, name, index, "a reader's pin expired because it was not renewed");
+        }
+        is_valid
+    });
 }
 
 /// Pauses the trimming of a group's log, or resumes it.
@@ -320,7 +318,7 @@ mod tests {
     }
 
     fn hold(shard: &mut Shard, id: u64, index: u64, lease_ns: u64) -> Result<(), String> {
-        shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], id, index, lease_ns, &shard.cx)
+        hold(&mut shard.groups[GroupIdx::new(0)], id, index, lease_ns, &shard.cx, &shard.storage.wal)
     }
 
     fn stats(shard: &Shard) -> (u64, u64, u64) {
@@ -339,7 +337,7 @@ mod tests {
         assert!(update(&mut shard, "reader", CursorStep::Hold(7)).is_ok());
         assert_eq!(cursors(&shard), [("reader", 7)], "moving back takes effect at once");
         shard.cx.now_ns = u64::MAX;
-        shard.storage.expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx);
+        expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx, &shard.storage.wal);
         assert_eq!(stats(&shard), (7, 1, 0), "a cursor never expires");
         assert!(update(&mut shard, "reader", CursorStep::Drop).is_ok());
         assert!(update(&mut shard, "reader", CursorStep::Advance(11)).is_ok());
@@ -360,7 +358,7 @@ mod tests {
         assert!(hold(&mut shard, 99, 5, 1_000).unwrap_err().contains("too many"));
         update(&mut shard, "reader", CursorStep::Hold(9)).unwrap();
         shard.cx.now_ns += 1_000;
-        shard.storage.expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx);
+        expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx, &shard.storage.wal);
         assert_eq!(stats(&shard), (9, 1, 0));
     }
 

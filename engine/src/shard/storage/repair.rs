@@ -15,17 +15,19 @@ mod fetch;
 mod steps;
 
 use std::collections::{BTreeMap, HashSet};
-use std::io::{self, ErrorKind};
 use std::ops::Range;
 
 use synod_core::{Slot, Value};
 use synod_wal::index::SlotLocation;
-use synod_wal::ops::{DiskError, RecordPlace};
-use synod_wal::recover::is_lost;
+use synod_wal::ops::RecordPlace;
 
 use super::Storage;
-use super::disk_reads::ReadPurpose;
-use super::space::Pressure;
+use super::retention::policy_covers;
+use super::space::Space;
+use super::summaries::SummaryQueue;
+use super::wal::Wal;
+use super::wal::disk_reads::{FailedRead, ReadPurpose};
+use super::wal::pressure::Pressure;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::protocol::texts::NO_GOOD_COPY;
@@ -82,12 +84,6 @@ struct AppendedReplacement {
     submitted: Option<Submitted>,
 }
 
-/// A record whose read has shown damage.
-pub(super) struct FailedRead<'a> {
-    pub(super) location: RecordPlace,
-    pub(super) error: &'a DiskError,
-}
-
 #[derive(Default)]
 struct GroupRepair {
     damage: GroupDamage,
@@ -97,7 +93,7 @@ struct GroupRepair {
 
 /// A shard's repairs in progress.
 #[derive(Default)]
-pub(super) struct Repairs {
+pub(crate) struct Repairs {
     groups: BTreeMap<GroupIdx, GroupRepair>,
     /// The newest segment with damage; 0 for none.
     damaged_through: u64,
@@ -129,15 +125,15 @@ impl Repairs {
     }
 }
 
-/// Whether a failed read shows lost data, as opposed to a shortage of descriptors or memory.
-pub(crate) fn is_damage(error: &DiskError) -> bool {
-    matches!(error.kind, ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::NotFound)
-        || error.errno.is_some_and(|errno| is_lost(&io::Error::from_raw_os_error(errno)))
-}
-
-impl Storage {
+impl Repairs {
     /// Starts the repair of the records that a read found damaged.
-    pub(super) fn on_damage(&mut self, failed: &[FailedRead<'_>], cx: &mut Context, groups: &mut Groups) {
+    pub(super) fn on_damage(
+        &mut self,
+        failed: &[FailedRead<'_>],
+        cx: &mut Context,
+        groups: &mut Groups,
+        wal: &mut Wal,
+    ) {
         let mut left: HashSet<RecordPlace> = failed.iter().map(|read| read.location).collect();
         let generations: HashSet<u64> = left.iter().map(|location| location.generation).collect();
         for idx in groups.indexes() {
@@ -150,20 +146,20 @@ impl Storage {
             group.retention.anchors.retain(|anchor| !left.remove(&anchor.location));
             group.retention.bases.retain(|anchor| !left.remove(&anchor.location));
             let uid = group.ids.uid;
-            let highest = generations.iter().filter_map(|generation| self.index.highest_in(uid, *generation)).max();
+            let highest = generations.iter().filter_map(|generation| wal.index().highest_in(uid, *generation)).max();
             // Only applied slots are repaired: their values are chosen.
             let slots = group.retention.reclaimed_to.0 + 1..=highest.unwrap_or(0).min(group.apply.slot.0);
             for slot in slots.rev() {
                 if left.is_empty() {
                     break;
                 }
-                let Some(location) = self.index.get(uid, slot) else { continue };
+                let Some(location) = wal.index().get(uid, slot) else { continue };
                 if !left.remove(&location.record()) {
                     continue;
                 }
                 // Without a location, readers wait for the repair, and compaction cannot pass the slot.
-                self.index.vacate(uid, slot);
-                let repair = self.repairs.groups.entry(idx).or_default();
+                wal.index_mut().vacate(uid, slot);
+                let repair = self.groups.entry(idx).or_default();
                 let value = DamagedValue { location: location.record(), ballot: location.ballot, remains: None };
                 repair.damage.values.insert(Slot(slot), value);
                 repair.search = Search::from(Slot(slot));
@@ -173,23 +169,23 @@ impl Storage {
             if records > 0 {
                 tracing::error!(group = group.ids.id, records, %error, "found damaged WAL records: repairing them");
                 cx.counters.damage.wal.found += records;
-                self.repairs.damaged_through = generations.iter().copied().fold(self.repairs.damaged_through, u64::max);
-                self.repairs.needs_summaries = true;
+                self.damaged_through = generations.iter().copied().fold(self.damaged_through, u64::max);
+                self.needs_summaries = true;
             }
         }
     }
 
     /// Handles a segment whose file is missing. The driver repeats its report for as long as the superblock names it.
-    pub(crate) fn on_segment_missing(&mut self, generation: u64, cx: &mut Context) {
-        let segment = self.writer.segments().find(|segment| segment.generation == generation);
+    pub(crate) fn on_segment_missing(&mut self, generation: u64, cx: &mut Context, wal: &mut Wal) {
+        let segment = wal.writer().segments().find(|segment| segment.generation == generation);
         let Some(segment) = segment else { return };
-        if self.writer.open_generation() == Some(generation) {
+        if wal.writer().open_generation() == Some(generation) {
             // The disk driver restores the file once it gets no more writes.
-            self.writer.seal_segment(&mut self.disk_ops);
-        } else if segment.sealed && self.repairs.damaged_through < generation {
+            wal.seal_segment();
+        } else if segment.sealed && self.damaged_through < generation {
             // Compaction reads each live record, and so has it repaired.
-            self.repairs.damaged_through = generation;
-            self.repairs.needs_summaries = true;
+            self.damaged_through = generation;
+            self.needs_summaries = true;
         } else {
             return;
         }
@@ -199,32 +195,18 @@ impl Storage {
         tracing::error!(shard = cx.shard, file, "a WAL segment's file was deleted: repairing its records");
     }
 
-    /// Whether no segment may be reclaimed, because a group has lost the start of its log. The damaged segments hold
-    /// the values that are left of it, and are the only evidence that it was not trimmed.
-    pub(super) fn keeps_lost_start(&self, cx: &Context, groups: &Groups) -> bool {
-        let mut lost = self.repairs.groups.iter().filter(|(_, repair)| repair.damage.has_lost_start());
-        lost.any(|(idx, _)| self.pressure() == Pressure::Low || self.misses_retained_entries(*idx, cx, groups))
-    }
-
-    /// Whether a group's retention policy covers entries before the start of its log.
-    pub(super) fn misses_retained_entries(&self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
-        let group = &groups[idx];
-        let window = self.retention_window(groups);
-        self.policy_covers(group, group.log_start(), window, cx)
-    }
-
     pub(crate) fn has_damaged_records(&self, idx: GroupIdx) -> bool {
-        self.repairs.groups.get(&idx).is_some_and(|repair| repair.damage.count() > 0)
+        self.groups.get(&idx).is_some_and(|repair| repair.damage.count() > 0)
     }
 
     /// Whether the repair of a group's records has made no progress for about 10 s.
     pub(crate) fn is_repair_stalled(&self, idx: GroupIdx) -> bool {
-        self.repairs.groups.get(&idx).is_some_and(|repair| repair.search.is_slow())
+        self.groups.get(&idx).is_some_and(|repair| repair.search.is_slow())
     }
 
     /// The state of the repair that a read of these slots from the WAL must wait for, if any.
     pub(crate) fn repair_of_slots(&self, idx: GroupIdx, slots: Range<u64>, group: &Group) -> Option<RepairState> {
-        let GroupRepair { damage, search, .. } = self.repairs.groups.get(&idx)?;
+        let GroupRepair { damage, search, .. } = self.groups.get(&idx)?;
         let is_awaited = |slot: Slot| {
             if slot <= group.retention.reclaimed_to {
                 damage.has_lost_start()
@@ -237,7 +219,7 @@ impl Storage {
 
     /// Like [`Self::repair_of_slots`], for an applied entry.
     pub(crate) fn repair_of_entry(&self, idx: GroupIdx, index: u64, group: &Group) -> Option<RepairState> {
-        let repair = self.repairs.groups.get(&idx)?;
+        let repair = self.groups.get(&idx)?;
         let Some(position) = group.indexes.partition_point(|(_, first)| *first <= index).checked_sub(1) else {
             let start = repair.damage.start?;
             let state = repair.search.state();
@@ -279,9 +261,9 @@ impl Storage {
 
     /// A group with a record in the oldest segment for which no replica has a copy, and the index before which a trim
     /// removes that record. Compaction cannot pass the record.
-    pub(super) fn lost_record<'a>(&self, groups: &'a Groups) -> Option<(&'a Group, u64)> {
-        let oldest = self.oldest_generation();
-        for (idx, GroupRepair { damage, search, .. }) in &self.repairs.groups {
+    pub(super) fn lost_record<'a>(&self, groups: &'a Groups, wal: &Wal) -> Option<(&'a Group, u64)> {
+        let oldest = wal.oldest_generation();
+        for (idx, GroupRepair { damage, search, .. }) in &self.groups {
             let may_be_oldest =
                 !damage.spans.is_empty() || damage.values.values().any(|value| value.location.generation == oldest);
             if search.state() == RepairState::Failed
@@ -297,28 +279,50 @@ impl Storage {
 
     /// Holds a client's read of a damaged part of a large entry.
     pub(crate) fn await_repair(&mut self, read: ReadPurpose) {
-        self.repairs.waiting.push(read);
+        self.waiting.push(read);
     }
 
     /// Whether the oldest segment should be compacted because it is damaged, or precedes one that is.
-    pub(super) fn is_purging_damage(&self) -> bool {
-        self.writer.oldest().is_some_and(|oldest| oldest.generation <= self.repairs.damaged_through)
-            && self.repairs.groups.is_empty()
+    pub(super) fn is_purging_damage(&self, wal: &Wal) -> bool {
+        wal.writer().oldest().is_some_and(|oldest| oldest.generation <= self.damaged_through) && self.groups.is_empty()
     }
 
     /// Whether damage may still lie after the last durable summaries.
-    pub(super) fn is_damage_unsummarized(&self) -> bool {
-        self.repairs.needs_summaries
-            || self.repairs.damaged_through > 0 && !(self.summaries.is_empty() && self.are_interim_summaries_durable())
+    pub(super) fn is_damage_unsummarized(&self, wal: &Wal, summaries: &SummaryQueue) -> bool {
+        self.needs_summaries
+            || self.damaged_through > 0 && !(summaries.is_empty() && summaries.are_interim_summaries_durable(wal))
     }
 
     /// Concludes the repairs if this reclaimed segment was the last damaged one.
-    pub(super) fn on_segment_reclaimed(&mut self, generation: u64, groups: &Groups) {
-        if generation == self.repairs.damaged_through {
+    pub(super) fn on_segment_reclaimed(
+        &mut self,
+        generation: u64,
+        groups: &Groups,
+        wal: &Wal,
+        space: &Space,
+        summaries: &mut SummaryQueue,
+    ) {
+        if generation == self.damaged_through {
             tracing::info!(generation, "the last damaged WAL segment is reclaimed");
             // Compaction has moved old entries behind the last summaries.
-            self.queue_interim_summaries(groups);
+            summaries.queue_interim_summaries(groups, wal, space);
         }
+    }
+}
+
+impl Storage {
+    /// Whether no segment may be reclaimed, because a group has lost the start of its log. The damaged segments hold
+    /// the values that are left of it, and are the only evidence that it was not trimmed.
+    pub(super) fn keeps_lost_start(&self, cx: &Context, groups: &Groups) -> bool {
+        let mut lost = self.repairs.groups.iter().filter(|(_, repair)| repair.damage.has_lost_start());
+        lost.any(|(idx, _)| self.wal.pressure() == Pressure::Low || self.misses_retained_entries(*idx, cx, groups))
+    }
+
+    /// Whether a group's retention policy covers entries before the start of its log.
+    pub(super) fn misses_retained_entries(&self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
+        let group = &groups[idx];
+        let window = self.space.retention_window(groups, &self.wal);
+        policy_covers(group, group.log_start(), window, cx)
     }
 
     /// Puts a group's durable replacements to use, and forgets the damage that the log no longer includes.
@@ -326,14 +330,14 @@ impl Storage {
         let GroupRepair { damage, search, appended } = repair;
         let uid = group.ids.uid;
         let start = group.retention.reclaimed_to;
-        damage.values.retain(|slot, _| *slot > start && self.index.get(uid, slot.0).is_none());
+        damage.values.retain(|slot, _| *slot > start && self.wal.index().get(uid, slot.0).is_none());
         damage.spans.retain(|span| *span.slots().end() > start);
         damage.start.take_if(|lost| lost.end.slot != start);
         let mut usable = Vec::new();
         for (slot, AppendedReplacement { replacement, submitted }) in appended.iter() {
             let Some(submitted) = *submitted else { continue };
             // The end of a repair lets the damaged segment be reclaimed, so a crash must not lose the replacement.
-            let is_durable = submitted.sequence <= self.writer.durable_through();
+            let is_durable = submitted.sequence <= self.wal.writer().durable_through();
             // A compaction that is in progress relies on the start of the log.
             let awaits_compaction = matches!(replacement, Replacement::Start(_)) && self.compaction.is_active();
             if is_durable && !awaits_compaction {
@@ -345,7 +349,7 @@ impl Storage {
                 Replacement::Value(value) if damage.lacks(slot) => {
                     let RecordPlace { generation, offset, bytes } = submitted.location;
                     let location = SlotLocation { generation, offset, bytes, ballot: 0 };
-                    self.index.restore(uid, slot.0, location);
+                    self.wal.index_mut().restore(uid, slot.0, location);
                     damage.values.remove(&slot);
                     damage.candidates.insert(slot, Candidate { value, location, is_chosen: true });
                 }
@@ -358,7 +362,7 @@ impl Storage {
         group.retention.old_copy.set(None);
         for span in &mut damage.spans {
             for slot in span.confirm(&mut damage.candidates) {
-                self.index.restore(uid, slot.0, damage.candidates[&slot].location);
+                self.wal.index_mut().restore(uid, slot.0, damage.candidates[&slot].location);
             }
             let slots = span.slots();
             let runs = span.advance(&damage.candidates);
@@ -381,12 +385,12 @@ impl Storage {
         let slot = state.slot;
         let next_index = state.next_index;
         let span = Span::new(state, lost.end);
-        let oldest = self.oldest_generation();
+        let oldest = self.wal.oldest_generation();
         damage.candidates.retain(|_, candidate| candidate.location.generation >= oldest);
         let mut written = group.log_start().written;
         for (slot, candidate) in damage.candidates.range(span.slots()) {
             if candidate.is_chosen {
-                self.index.restore(group.ids.uid, slot.0, candidate.location);
+                self.wal.index_mut().restore(group.ids.uid, slot.0, candidate.location);
                 written -= u64::from(candidate.location.bytes);
             }
         }

@@ -13,10 +13,11 @@ use std::ops::Range;
 
 use synod_wal::recover::SegmentInfo;
 
-use super::Storage;
-use super::frames::TrackedRecord;
-use super::space::Pressure;
+use super::scan::RetentionScan;
 use super::summaries::SPACING_MIN;
+use super::wal::Wal;
+use super::wal::frames::TrackedRecord;
+use super::wal::pressure::Pressure;
 use crate::api::limits::SUMMARY_SPACING;
 use crate::codec::persist::page_record;
 use crate::marks::{Mark, mark};
@@ -30,7 +31,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// The groups that may lack pages.
 #[derive(Debug, Default)]
-pub(super) struct PageQueue {
+pub(crate) struct PageQueue {
     groups: BTreeSet<GroupIdx>,
     /// The WAL frame that holds the end of the last chunk.
     frame: u64,
@@ -52,38 +53,20 @@ impl Group {
     }
 }
 
-impl Storage {
+impl PageQueue {
     /// Schedules pages for the group's requests before an index.
     pub(crate) fn save_requests(&mut self, group: &mut Group, before: u64) {
         if !group.apply.request_span().is_empty() {
             group.requests.saved.need_before(before);
-            self.pages.groups.insert(group.idx);
+            self.groups.insert(group.idx);
         }
-    }
-
-    /// The first index whose slot a restart would replay without the oldest segment.
-    fn replayed_from(&self, group: &Group, generation: u64) -> u64 {
-        let start = self.log_start_without_copies(group, generation).and_then(|slot| group.retention.anchors.at(slot));
-        start.map_or(0, |anchor| anchor.next_index)
-    }
-
-    /// Whether a restart without the oldest segment would lack requests that the group remembers.
-    pub(super) fn holds_requests(&self, group: &Group, generation: u64) -> bool {
-        if group.apply.request_span().is_empty() || self.writer.out_of_space().is_some() {
-            return false;
-        }
-        let durable = self.writer.durable_through();
-        let survives = |place: Option<PagePlace>| {
-            place.is_some_and(|place| place.generation > generation && place.sequence <= durable)
-        };
-        group.unsaved_requests(self.replayed_from(group, generation), survives).is_some()
     }
 
     /// Schedules new pages for the group's requests that the oldest segment holds.
-    pub(super) fn move_requests_out(&mut self, group: &mut Group, generation: u64) {
+    pub(super) fn move_requests_out(&mut self, group: &mut Group, generation: u64, wal: &Wal) {
         if !group.apply.request_span().is_empty() {
             group.requests.saved.forget_segments(generation);
-            let before = self.replayed_from(group, generation);
+            let before = replayed_from(group, generation, wal);
             self.save_requests(group, before);
         }
     }
@@ -93,58 +76,76 @@ impl Storage {
         &mut self,
         oldest: SegmentInfo,
         holders: impl Iterator<Item = GroupIdx>,
+        is_awaited: bool,
         groups: &mut Groups,
+        wal: &Wal,
     ) {
         // A WAL that consists mostly of pages would be rewritten all the time.
-        let spacing = if self.pressure() > Pressure::Low { SPACING_MIN } else { SUMMARY_SPACING };
-        let used: u64 = self.writer.segments().map(|segment| segment.bytes_used).sum();
-        let is_awaited = self.is_trim_requested(oldest.generation, groups) || self.is_purging_damage();
+        let spacing = if wal.pressure() > Pressure::Low { SPACING_MIN } else { SUMMARY_SPACING };
+        let used: u64 = wal.writer().segments().map(|segment| segment.bytes_used).sum();
         if is_awaited || used >= spacing * page_bytes(groups) {
             for idx in holders {
-                self.move_requests_out(&mut groups[idx], oldest.generation);
+                self.move_requests_out(&mut groups[idx], oldest.generation, wal);
             }
         }
     }
 
     /// Whether pages are due, and the WAL has room for them.
-    pub(super) fn has_pages_to_write(&self) -> bool {
-        !self.pages.groups.is_empty() && self.writer.out_of_space().is_none()
+    pub(super) fn has_pages_to_write(&self, wal: &Wal) -> bool {
+        !self.groups.is_empty() && wal.writer().out_of_space().is_none()
     }
 
     /// Appends the next chunk of pages once the previous chunk is durable.
     #[inline]
-    pub(crate) fn write_pages(&mut self, groups: &mut Groups) {
-        if self.has_pages_to_write() && self.is_durable(self.pages.frame) && !self.memory_full() {
-            self.write_chunk_of_pages(groups);
+    pub(crate) fn write_pages(&mut self, groups: &mut Groups, wal: &mut Wal, scan: &mut RetentionScan) {
+        if self.has_pages_to_write(wal) && wal.is_durable(self.frame) && !wal.memory_full() {
+            self.write_chunk_of_pages(groups, wal, scan);
         }
     }
 
     /// The most requests in a page, so that it fits into a WAL frame.
-    pub(crate) fn page_requests_max(&self) -> usize {
-        pages::REQUESTS_MAX.min(self.writer.frame_bytes_max() / 2 / pages::REQUEST_BYTES)
+    pub(crate) fn page_requests_max(&self, wal: &Wal) -> usize {
+        pages::REQUESTS_MAX.min(wal.writer().frame_bytes_max() / 2 / pages::REQUEST_BYTES)
     }
 
-    fn write_chunk_of_pages(&mut self, groups: &mut Groups) {
-        let end = self.frames.open_bytes() + CHUNK_BYTES;
-        let requests_max = self.page_requests_max();
-        while self.frames.open_bytes() < end
-            && let Some(&idx) = self.pages.groups.first()
+    fn write_chunk_of_pages(&mut self, groups: &mut Groups, wal: &mut Wal, scan: &mut RetentionScan) {
+        let end = wal.frames().open_bytes() + CHUNK_BYTES;
+        let requests_max = self.page_requests_max(wal);
+        while wal.frames().open_bytes() < end
+            && let Some(&idx) = self.groups.first()
         {
             let group = &mut groups[idx];
             let Some(page) = group.unsaved_requests(0, |_| true).and_then(|gap| group.requests.page(gap, requests_max))
             else {
-                self.pages.groups.remove(&idx);
-                self.schedule_retention_scan();
+                self.groups.remove(&idx);
+                scan.schedule();
                 continue;
             };
             mark(Mark::RequestPageWritten);
             let (header, body) = page_record(group.ids.uid, &page);
-            let (open, span) = self.frames.push(&header, &[&body]);
-            open.track(idx, TrackedRecord::Page { first_index: page.indexes.start }, span);
-            self.pages.frame = open.id;
-            group.requests.saved.insert(&page.indexes, u64::from(span.end - span.start), None);
+            let tracked = TrackedRecord::Page { first_index: page.indexes.start };
+            self.frame = wal.append_tracked(idx, tracked, &header, &body);
+            group.requests.saved.insert(&page.indexes, header.record_bytes() as u64, None);
         }
     }
+}
+
+/// The first index whose slot a restart would replay without the oldest segment.
+fn replayed_from(group: &Group, generation: u64, wal: &Wal) -> u64 {
+    let start = wal.log_start_without_copies(group, generation).and_then(|slot| group.retention.anchors.at(slot));
+    start.map_or(0, |anchor| anchor.next_index)
+}
+
+/// Whether a restart without the oldest segment would lack requests that the group remembers.
+pub(super) fn holds_requests(group: &Group, generation: u64, wal: &Wal) -> bool {
+    if group.apply.request_span().is_empty() || wal.writer().out_of_space().is_some() {
+        return false;
+    }
+    let durable = wal.writer().durable_through();
+    let survives = |place: Option<PagePlace>| {
+        place.is_some_and(|place| place.generation > generation && place.sequence <= durable)
+    };
+    group.unsaved_requests(replayed_from(group, generation, wal), survives).is_some()
 }
 
 /// The total size of the pages that are still needed.

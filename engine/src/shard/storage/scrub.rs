@@ -5,9 +5,9 @@
 use synod_core::Slot;
 use synod_wal::PAGE_BYTES;
 
-use super::Storage;
-use super::disk_reads::ReadPurpose;
-use super::position::WalPosition;
+use super::wal::Wal;
+use super::wal::disk_reads::ReadPurpose;
+use super::wal::position::WalPosition;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 
@@ -21,7 +21,7 @@ const BURST_NS: u64 = 100_000_000;
 const VISITS_MAX: usize = 1024;
 
 #[derive(Default)]
-pub(super) struct Scrub {
+pub(crate) struct Scrub {
     pass: Option<Pass>,
     /// When the rate limit allows the next read; 0 before the first tick.
     due_ns: u64,
@@ -52,20 +52,21 @@ impl Scrub {
     }
 }
 
-impl Storage {
+impl Scrub {
     /// Reads the next records, if the rate limit allows. A failed read starts their repair, like any other read.
-    pub(crate) fn step_scrub(&mut self, cx: &mut Context, groups: &Groups) {
-        let end = self.end();
-        let Self { scrub, writer, index, .. } = self;
+    pub(crate) fn step_scrub(&mut self, cx: &mut Context, groups: &Groups, wal: &mut Wal) {
+        let end = wal.end();
+        let writer = wal.writer();
+        let index = wal.index();
         let is_off = cx.config.scrub_mib_per_second == 0 || cx.stopping;
-        if is_off || scrub.is_reading || cx.now_ns < scrub.due_ns {
+        if is_off || self.is_reading || cx.now_ns < self.due_ns {
             return;
         }
-        if scrub.due_ns == 0 {
+        if self.due_ns == 0 {
             // Recovery has just read everything.
-            return scrub.charge(PASS_BYTES_MIN, cx);
+            return self.charge(PASS_BYTES_MIN, cx);
         }
-        let pass = scrub.pass.get_or_insert_with(|| Pass {
+        let pass = self.pass.get_or_insert_with(|| Pass {
             last_frame: writer.next_sequence() - 1,
             end,
             group: 0,
@@ -102,17 +103,17 @@ impl Storage {
         pass.bytes += bytes;
         if pass.group >= groups.len() {
             bytes += PASS_BYTES_MIN.saturating_sub(pass.bytes);
-            scrub.pass = None;
+            self.pass = None;
         }
-        scrub.charge(bytes, cx);
+        self.charge(bytes, cx);
         if !locations.is_empty() {
-            scrub.is_reading = true;
-            self.read_disk(locations, ReadPurpose::Scrub);
+            self.is_reading = true;
+            wal.read_disk(locations, ReadPurpose::Scrub);
         }
     }
 
-    pub(super) fn on_scrub_read(&mut self, cx: &mut Context, groups: &Groups) {
-        self.scrub.is_reading = false;
-        self.step_scrub(cx, groups);
+    pub(super) fn on_scrub_read(&mut self, cx: &mut Context, groups: &Groups, wal: &mut Wal) {
+        self.is_reading = false;
+        self.step_scrub(cx, groups, wal);
     }
 }

@@ -2,31 +2,52 @@
 //!
 //! Invariant: `until_trimmed` groups never take the space that other groups and compaction need.
 
+pub(crate) mod spare_segments;
+
 use synod_wal::recover::SegmentInfo;
 
-use super::Storage;
 use super::account::SLACK_DIVISOR;
-use super::retention::{RetentionWindow, retention_policy};
+use super::account::segment_overhead;
+use super::retention::retention_policy;
+use super::scan::RetentionScan;
 use super::summaries::summaries_bytes;
+use super::wal::Wal;
+use super::wal::pressure::{Pressure, RESERVED_SEGMENTS};
 use crate::api::keep::Retention;
 use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_DIVISOR, SUMMARY_BYTES};
 use crate::api::outcome::Overload;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
-use crate::shard::context::events::Event;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
+use spare_segments::SpareSegments;
 
-/// Segments reserved for values in flight and compaction copies.
-pub(crate) const RESERVED_SEGMENTS: u64 = 4;
 /// The WAL shrinks once groups that have left the shard take more than 1/N of it.
 const DEPARTED_DIVISOR: u64 = 4;
 /// The interval between log messages about rejected sessions, and between those about a full WAL.
 const REPORT_NS: u64 = 60_000_000_000;
 
-/// The last measurement of WAL space usage.
+/// Index memory per slot, in bytes.
+const SLOT_BYTES: u64 = 40;
+
+/// The minimum retention of a group with `Retention::Window`: its newest `bytes` or `slots`, whichever is less.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SpaceUsage {
+pub(super) struct RetentionWindow {
+    pub(super) bytes: u64,
+    /// The number of slots that fit in the group's share of index memory.
+    pub(super) slots: u64,
+}
+
+impl RetentionWindow {
+    pub(super) const UNLIMITED: Self = Self { bytes: u64::MAX, slots: u64::MAX };
+}
+
+/// How a WAL's space is divided and used.
+#[derive(Debug)]
+pub(crate) struct Space {
+    /// The target WAL size, unless retention policies require more.
+    retain_bytes: u64,
+    spares: SpareSegments,
     /// Bytes that groups with `until_trimmed` may still add.
     until_trimmed_left: u64,
     /// The WAL's size at the last measurement.
@@ -43,9 +64,11 @@ pub(super) struct SpaceUsage {
     log_full_report_ns: u64,
 }
 
-impl Default for SpaceUsage {
-    fn default() -> Self {
+impl Space {
+    pub(crate) fn new(retain_bytes: u64) -> Self {
         Self {
+            retain_bytes,
+            spares: SpareSegments::default(),
             until_trimmed_left: u64::MAX,
             log_bytes: 0,
             summary_bytes_left: 0,
@@ -58,192 +81,172 @@ impl Default for SpaceUsage {
     }
 }
 
-/// How close a shard is to the nearest of its limits: `wal_mib_max`, twice `index_mib`, and the disk.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Pressure {
-    Low,
-    /// Above half: entries are no longer kept merely to spare a peer a checkpoint transfer.
-    Medium,
-    /// Above three quarters: holds end, and compaction runs without pauses.
-    High,
-    /// Proposals are rejected.
-    Full,
-}
-
-impl Pressure {
-    fn of(used: u64, limit: u64) -> Self {
-        match used {
-            _ if used <= limit / 2 => Self::Low,
-            _ if used <= limit / 4 * 3 => Self::Medium,
-            _ if used <= limit => Self::High,
-            _ => Self::Full,
-        }
-    }
-}
-
-impl Storage {
+impl Space {
     /// Accounts for a group leaving the shard. Once departed groups take much of the WAL, it shrinks, even below
     /// `retain_mib`.
-    pub(crate) fn account_departure(&mut self, group: &Group) {
-        self.space.departed_bytes += group.retained_bytes();
-        if self.space.departed_bytes > self.writer.segment_capacity().max(self.writer.bytes_live() / DEPARTED_DIVISOR) {
-            self.space.shrink_before = self.writer.newest_generation();
-            self.schedule_retention_scan();
+    pub(crate) fn account_departure(&mut self, group: &Group, wal: &Wal, scan: &mut RetentionScan) {
+        self.departed_bytes += group.retained_bytes();
+        if self.departed_bytes > wal.writer().segment_capacity().max(wal.writer().bytes_live() / DEPARTED_DIVISOR) {
+            self.shrink_before = wal.writer().newest_generation();
+            scan.schedule();
         }
     }
 
     /// Whether the oldest segment's file is to be deleted rather than reused.
-    pub(super) fn is_shrinking(&self) -> bool {
+    pub(super) fn is_shrinking(&self, wal: &Wal) -> bool {
         self.shares_full_disk()
             || self.crowds_checkpoints()
-            || self.writer.oldest().is_some_and(|oldest| oldest.generation < self.space.shrink_before)
+            || wal.writer().oldest().is_some_and(|oldest| oldest.generation < self.shrink_before)
+    }
+
+    /// How much log each group with `Retention::Window` retains on this shard.
+    pub(super) fn retention_window(&self, groups: &Groups, wal: &Wal) -> RetentionWindow {
+        self.window_among(groups.user_groups().count(), groups, wal)
+    }
+
+    /// Each group's window if the shard had `count` groups.
+    pub(super) fn window_among(&self, count: usize, groups: &Groups, wal: &Wal) -> RetentionWindow {
+        let count = count.max(1) as u64;
+        // The same estimate as in `index_bytes`.
+        let slots = wal.index_bytes_max() as u64 / SLOT_BYTES;
+        RetentionWindow {
+            bytes: self.retain_bytes.min(self.room_for_windows(groups, wal)) / count,
+            slots: slots / count,
+        }
+    }
+
+    /// Whether the WAL is so large that checkpoints and compaction should shorten it.
+    pub(super) fn is_over_disk_budget(&self, wal: &Wal) -> bool {
+        wal.writer().bytes_live() > self.retain_bytes
+            || wal.writer().out_of_space().is_some()
+            || wal.index_pressure() >= Pressure::High
+            || self.is_shrinking(wal)
+    }
+
+    /// How much WAL the shard aims to keep: `retain_mib`.
+    pub(crate) fn retain_bytes(&self) -> u64 {
+        self.retain_bytes
     }
 
     /// Reclaims the oldest segment: deletes its file, or keeps it for reuse. The caller has checked that the
-    /// segment has no live record (`retention.rs`). The file stays untouched until the superblock no longer names it.
-    pub(super) fn reclaim_segment(&mut self, oldest: SegmentInfo, groups: &Groups) {
+    /// segment has no live record (`retention.rs`).
+    pub(super) fn reclaim_segment(&mut self, oldest: SegmentInfo, groups: &Groups, wal: &mut Wal) {
         assert!(oldest.sealed, "only sealed segments are reclaimed");
-        self.scattered.forget(oldest.generation);
-        self.superblock.schedule();
-        if self.is_shrinking() {
-            self.writer.shrink(oldest.generation, &mut self.disk_ops);
-            self.size_reserve(groups);
+        let is_shrinking = self.is_shrinking(wal);
+        wal.remove_segment(oldest.generation, is_shrinking);
+        self.size_reserve(groups, wal);
+        if is_shrinking {
             // A smaller WAL needs a smaller reserve.
-            self.writer.discard_surplus(&mut self.disk_ops);
-        } else {
-            self.writer.release(oldest.generation, &mut self.disk_ops);
-            self.size_reserve(groups);
+            wal.discard_surplus();
         }
-        self.space.departed_bytes = self.space.departed_bytes.saturating_sub(oldest.bytes_used);
-    }
-
-    pub(super) fn pressure(&self) -> Pressure {
-        match self.writer.out_of_space() {
-            Some(_) => Pressure::Full,
-            None => Pressure::of(self.writer.bytes_live(), self.writer.bytes_max()).max(self.index_pressure()),
-        }
-    }
-
-    pub(super) fn index_pressure(&self) -> Pressure {
-        Pressure::of(self.index_bytes() as u64, 2 * self.retention.index_bytes_max as u64)
-    }
-
-    /// Whether the shard rejects all proposals for lack of space.
-    pub(crate) fn is_full(&self) -> bool {
-        self.pressure() == Pressure::Full
-    }
-
-    /// Whether the WAL or its index has reached its configured limit.
-    pub(crate) fn is_at_limit(&self) -> bool {
-        self.writer.bytes_over_limit() || self.index_pressure() == Pressure::Full
-    }
-
-    /// Whether the values that leaders had in flight at the limit have had their room too.
-    pub(super) fn is_beyond_limit(&self) -> bool {
-        self.writer.bytes_live() > self.writer.bytes_max() + RESERVED_SEGMENTS * self.writer.segment_bytes()
-            || self.index_bytes() > 3 * self.retention.index_bytes_max
+        self.departed_bytes = self.departed_bytes.saturating_sub(oldest.bytes_used);
     }
 
     /// The bytes by which the WAL may grow before compaction must have made room.
-    pub(super) fn wal_headroom(&self) -> u64 {
-        let is_pressed = self.is_full() || self.is_shrinking() || self.index_pressure() >= Pressure::High;
-        if is_pressed { 0 } else { self.writer.bytes_max() - self.writer.bytes_live() }
+    pub(super) fn wal_headroom(&self, wal: &Wal) -> u64 {
+        let is_pressed = wal.is_full() || self.is_shrinking(wal) || wal.index_pressure() >= Pressure::High;
+        if is_pressed { 0 } else { wal.writer().bytes_max() - wal.writer().bytes_live() }
     }
 
-    /// Reports why a WAL at its limit does not shrink.
-    pub(super) fn report_log_full(&mut self, cx: &Context, groups: &Groups) {
-        if self.writer.bytes_over_limit() && !self.compaction.is_active() && cx.now_ns >= self.space.log_full_report_ns
-        {
-            self.space.log_full_report_ns = cx.now_ns + REPORT_NS;
-            let (group, why) = self.advice(Overload::Log, cx, groups);
-            tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
-            cx.emit_event(Event::LogFull { shard: cx.shard, group, why });
+    /// Whether a report of the WAL at its limit is due. If so, it counts as done.
+    pub(super) fn take_log_full_report(&mut self, cx: &Context, wal: &Wal) -> bool {
+        let is_due = wal.writer().bytes_over_limit() && cx.now_ns >= self.log_full_report_ns;
+        if is_due {
+            self.log_full_report_ns = cx.now_ns + REPORT_NS;
         }
+        is_due
     }
 
     /// The most that the groups' windows may retain together. With more, a WAL at its limit could have too little
     /// waste to be compacted, and would reject proposals for good.
-    pub(super) fn room_for_windows(&self, groups: &Groups) -> u64 {
+    pub(super) fn room_for_windows(&self, groups: &Groups, wal: &Wal) -> u64 {
         // The oldest and the open segment are only partly within the windows.
-        self.room_beside(2, groups).saturating_sub(self.writer.bytes_max() / SLACK_DIVISOR)
+        self.room_beside(2, groups, wal).saturating_sub(wal.writer().bytes_max() / SLACK_DIVISOR)
     }
 
     /// The bytes of values that the WAL holds at its limit, if `reserved` segments hold none.
-    fn room_beside(&self, reserved: u64, groups: &Groups) -> u64 {
-        let segments = self.writer.segments_max().saturating_sub(reserved);
-        segments * self.writer.segment_capacity().saturating_sub(self.segment_overhead(groups))
+    fn room_beside(&self, reserved: u64, groups: &Groups, wal: &Wal) -> u64 {
+        let segments = wal.writer().segments_max().saturating_sub(reserved);
+        segments * wal.writer().segment_capacity().saturating_sub(segment_overhead(groups, wal))
     }
 
     /// The WAL bytes of a group's entries that are neither trimmed nor truncated.
-    pub(crate) fn untrimmed_bytes(&self, group: &Group) -> u64 {
+    pub(crate) fn untrimmed_bytes(&self, group: &Group, wal: &Wal) -> u64 {
         let released = group.last_slot_before(group.released_index());
-        self.copy_bytes(group, released, group.replica.log().last())
+        wal.copy_bytes(group, released, group.replica.log().last())
     }
 
     /// Bytes that `until_trimmed` groups may still write before their proposals are rejected.
-    pub(crate) fn room_until_trimmed(&self, cx: &Context, groups: &Groups) -> u64 {
-        self.room_beside_windows(self.retention_window(groups), cx, groups)
+    pub(crate) fn room_until_trimmed(&self, cx: &Context, groups: &Groups, wal: &Wal) -> u64 {
+        self.room_beside_windows(self.retention_window(groups, wal), cx, groups, wal)
     }
 
     /// The same for a group that is not on the shard yet. Its arrival makes each window smaller.
-    pub(crate) fn room_for_new_group(&self, cx: &Context, groups: &Groups) -> u64 {
-        self.room_beside_windows(self.window_among(groups.user_groups().count() + 1, groups), cx, groups)
+    pub(crate) fn room_for_new_group(&self, cx: &Context, groups: &Groups, wal: &Wal) -> u64 {
+        self.room_beside_windows(self.window_among(groups.user_groups().count() + 1, groups, wal), cx, groups, wal)
     }
 
-    fn room_beside_windows(&self, window: RetentionWindow, cx: &Context, groups: &Groups) -> u64 {
+    fn room_beside_windows(&self, window: RetentionWindow, cx: &Context, groups: &Groups, wal: &Wal) -> u64 {
         let mut kept = 0;
         let mut others = 0;
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
-                Some(Retention::UntilTrimmed | Retention::Auto) => kept += self.untrimmed_bytes(group),
+                Some(Retention::UntilTrimmed | Retention::Auto) => kept += self.untrimmed_bytes(group, wal),
                 Some(Retention::Window) | None => others += 1,
             }
         }
-        let compaction = if others > 0 { self.writer.bytes_max() / SLACK_DIVISOR } else { 0 };
+        let compaction = if others > 0 { wal.writer().bytes_max() / SLACK_DIVISOR } else { 0 };
         let taken = kept + others * window.bytes + compaction + summaries_bytes(groups);
-        self.room_beside(RESERVED_SEGMENTS, groups).saturating_sub(taken)
+        self.room_beside(RESERVED_SEGMENTS, groups, wal).saturating_sub(taken)
     }
 
     /// Refreshes the space measurement that admission control uses.
-    pub(super) fn measure_space(&mut self, queued_bytes: usize, cx: &Context, groups: &Groups) {
-        self.space.log_bytes = self.writer.bytes_live();
-        if !self.is_over_budget(groups) && self.space.log_bytes < self.writer.bytes_max() / 8 {
-            self.space.until_trimmed_left = u64::MAX;
-            self.space.full_since_ns = None;
+    pub(super) fn measure_space(
+        &mut self,
+        is_over_budget: bool,
+        queued_bytes: usize,
+        cx: &Context,
+        groups: &Groups,
+        wal: &Wal,
+    ) {
+        self.log_bytes = wal.writer().bytes_live();
+        if !is_over_budget && self.log_bytes < wal.writer().bytes_max() / 8 {
+            self.until_trimmed_left = u64::MAX;
+            self.full_since_ns = None;
             return;
         }
-        self.space.until_trimmed_left = self.room_until_trimmed(cx, groups);
-        let is_full = groups.iter().any(|group| self.overload_for(group, queued_bytes, cx).is_some());
-        self.space.full_since_ns = if is_full { self.space.full_since_ns.or(Some(cx.now_ns)) } else { None };
+        self.until_trimmed_left = self.room_until_trimmed(cx, groups, wal);
+        let is_full = groups.iter().any(|group| self.overload_for(group, queued_bytes, cx, wal).is_some());
+        self.full_since_ns = if is_full { self.full_since_ns.or(Some(cx.now_ns)) } else { None };
     }
 
     /// Whether this is an `until_trimmed` group and such groups have used up their space. All bytes admitted since the
     /// last measurement, possibly several segments, are charged to them.
-    fn is_out_of_space(&self, group: &Group, queued_bytes: usize, cx: &Context) -> bool {
-        let since = self.writer.bytes_live().saturating_sub(self.space.log_bytes) + queued_bytes as u64;
-        since >= self.space.until_trimmed_left && retention_policy(group, cx) == Some(Retention::UntilTrimmed)
+    fn is_out_of_space(&self, group: &Group, queued_bytes: usize, cx: &Context, wal: &Wal) -> bool {
+        let since = wal.writer().bytes_live().saturating_sub(self.log_bytes) + queued_bytes as u64;
+        since >= self.until_trimmed_left && retention_policy(group, cx) == Some(Retention::UntilTrimmed)
     }
 
     /// How long some group on this shard has been rejecting proposals for lack of space.
     pub(crate) fn full_for_ns(&self, cx: &Context) -> u64 {
-        self.space.full_since_ns.map_or(0, |since| cx.now_ns.saturating_sub(since))
+        self.full_since_ns.map_or(0, |since| cx.now_ns.saturating_sub(since))
     }
 
     /// Reserves space in the group's summary record for a session or a request id, if available. Recounts all groups
     /// only when the quota runs out.
-    pub(crate) fn admit_to_summary(&mut self, bytes: u64, cx: &Context, groups: &Groups) -> bool {
-        if self.space.summary_bytes_left < bytes {
+    pub(crate) fn admit_to_summary(&mut self, bytes: u64, cx: &Context, groups: &Groups, wal: &Wal) -> bool {
+        if self.summary_bytes_left < bytes {
             let size = |Group { apply, .. }: &Group| {
                 SUMMARY_BYTES
                     + SESSION_BYTES * apply.sessions.len() as u64
                     + REQUEST_BYTES * apply.lone_request_count() as u64
             };
             let left =
-                (self.writer.bytes_max() / SUMMARIES_DIVISOR).saturating_sub(groups.user_groups().map(size).sum());
+                (wal.writer().bytes_max() / SUMMARIES_DIVISOR).saturating_sub(groups.user_groups().map(size).sum());
             // Keep the quota of summary bytes small: leaders on other nodes open sessions too.
-            self.space.summary_bytes_left = left.min(bytes * groups.len() as u64);
-            if left < bytes && cx.now_ns >= self.space.report_ns {
-                self.space.report_ns = cx.now_ns + REPORT_NS;
+            self.summary_bytes_left = left.min(bytes * groups.len() as u64);
+            if left < bytes && cx.now_ns >= self.report_ns {
+                self.report_ns = cx.now_ns + REPORT_NS;
                 tracing::error!(
                     sessions = groups.user_groups().map(|group| group.apply.sessions.len()).sum::<usize>(),
                     "rejecting new sessions and new clients' request ids: the groups' summaries take a fifth of \
@@ -252,22 +255,22 @@ impl Storage {
                 );
             }
         }
-        if self.space.summary_bytes_left < bytes {
+        if self.summary_bytes_left < bytes {
             return false;
         }
-        self.space.summary_bytes_left -= bytes;
+        self.summary_bytes_left -= bytes;
         true
     }
 
     /// The storage limit (disk, WAL size or index size) that keeps the group's log from growing, if any.
-    pub(crate) fn overload_for(&self, group: &Group, queued_bytes: usize, cx: &Context) -> Option<Overload> {
-        if self.writer.out_of_space().is_some() {
+    pub(crate) fn overload_for(&self, group: &Group, queued_bytes: usize, cx: &Context, wal: &Wal) -> Option<Overload> {
+        if wal.writer().out_of_space().is_some() {
             mark(Mark::DiskFull);
             Some(Overload::Disk)
-        } else if self.writer.bytes_over_limit() || self.is_out_of_space(group, queued_bytes, cx) {
+        } else if wal.writer().bytes_over_limit() || self.is_out_of_space(group, queued_bytes, cx, wal) {
             mark(Mark::LogOverLimit);
             Some(Overload::Log)
-        } else if self.index_pressure() == Pressure::Full {
+        } else if wal.index_pressure() == Pressure::Full {
             Some(Overload::Index)
         } else {
             None

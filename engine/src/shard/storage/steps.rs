@@ -5,18 +5,16 @@ use synod_core::Slot;
 use synod_wal::ops::DiskError;
 use synod_wal::record::RecordHeader;
 
-use super::Storage;
-use super::batches::{entries_of, expansion_of};
+use super::closing::groups_to_copy;
 use super::closing::{Closing, ROUNDS_MAX};
 use super::cursor_sharing;
-use super::disk_reads::ReadPurpose;
 use super::pins::CursorStep;
-use super::records::split_value_record;
-use super::repair::is_damage;
 use super::retention::{BlockingGroup, TrimBlocker};
 use super::sole_copies;
-use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
+use super::wal::batches::{entries_of, expansion_of};
+use super::wal::disk_reads::{ReadPurpose, is_damage};
+use super::wal::records::split_value_record;
 use crate::api::binding::Binding;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
@@ -116,7 +114,7 @@ impl Shard {
         match purpose {
             // The damaged slots have left the index, so the next attempt ends before them, or waits for their repair.
             ReadPurpose::Entries { group, request, .. } if has_damage => self.read_at(group, request),
-            ReadPurpose::Part { .. } if has_damage => storage.await_repair(purpose),
+            ReadPurpose::Part { .. } if has_damage => storage.repairs.await_repair(purpose),
             ReadPurpose::Doubtful { peer, .. } => {
                 for (header, body) in result.iter().flatten().filter_map(|record| split_value_record(record)) {
                     let mut record = Vec::new();
@@ -124,10 +122,10 @@ impl Shard {
                     peers.send_records(peer, record);
                 }
             }
-            ReadPurpose::Scrub => storage.on_scrub_read(cx, groups),
+            ReadPurpose::Scrub => storage.scrub.on_scrub_read(cx, groups, &mut storage.wal),
             ReadPurpose::Reread { group } => {
                 for (header, body) in result.iter().flatten().filter_map(|record| split_value_record(record)) {
-                    storage.offer_copy(group, &header, body, &groups[group]);
+                    storage.repairs.offer_copy(group, &header, body, &groups[group], &mut storage.wal, &storage.space);
                 }
             }
             ReadPurpose::Learn { group, peer, cached } => on_learn_read(&groups[group], peer, result, cached, peers),
@@ -137,11 +135,11 @@ impl Shard {
                     .map(|entries| response_to(&request, entries, &groups[group]));
                 clients.send_response(request.reply, response, cx);
             }
-            ReadPurpose::Ahead { locations } => storage.on_read_ahead(&locations, result, cx.now_ns),
+            ReadPurpose::Ahead { locations } => storage.wal.on_read_ahead(&locations, result, cx.now_ns),
             ReadPurpose::StateMachine { group, slots } => self.on_replay_read(group, &slots, result),
             ReadPurpose::Reassembly { number, .. } => self.on_reassembly_read(number, result),
             ReadPurpose::Migration { group } => catalog.on_departure_read(group, result, cx, groups),
-            ReadPurpose::Compaction => storage.on_compaction_read(result, cx, groups),
+            ReadPurpose::Compaction => storage.compaction.on_compaction_read(result, cx, groups, &mut storage.wal),
             ReadPurpose::BaseState { group, peer, or_newest } => {
                 on_base_state_read(&groups[group], peer, or_newest, result, peers)
             }
@@ -151,32 +149,53 @@ impl Shard {
 
     /// On a full disk, periodically reclaims segments and retries preallocation.
     pub(crate) fn retry_preallocation(&mut self) {
-        if self.storage.writer.out_of_space().is_some() && self.cx.now_ns >= self.storage.spares.retry_ns {
-            self.storage.spares.retry_ns = self.cx.now_ns + RETRY_PREALLOCATION_NS;
+        if self.storage.space.take_preallocation_retry(&self.cx, &self.storage.wal) {
             self.reclaim_segments();
-            self.storage.writer.retry_prepare(&mut self.storage.disk_ops);
+            self.storage.wal.retry_prepare();
         }
     }
 
     /// Runs the retention scan if it is due: reclaims segments, and starts the work that unblocks more.
     pub(crate) fn scan_retention(&mut self) {
-        if !self.storage.take_retention_scan(&self.cx, &self.groups) {
+        let Self { cx, groups, storage, .. } = self;
+        let may_compact_again = storage.compaction.resumed_since(storage.scan.last_ns(), cx.now_ns);
+        let durable = storage.wal.writer().durable_through();
+        if !storage.scan.take(durable, storage.summaries.is_empty(), may_compact_again, cx, groups) {
             return;
         }
         self.reclaim_segments();
-        self.storage.measure_space(self.writes.queued_bytes(), &self.cx, &self.groups);
+        let is_over_budget = self.storage.is_over_budget(&self.groups);
+        self.storage.space.measure_space(
+            is_over_budget,
+            self.writes.queued_bytes(),
+            &self.cx,
+            &self.groups,
+            &self.storage.wal,
+        );
         self.unblock_oldest_segment();
     }
 
     /// Advances compaction between ticks, and continues with the next segment at once. At one segment per maintenance
     /// tick, other leaders' values could keep the WAL at its limit, and the groups led here would never commit.
     pub(crate) fn step_urgent_compaction(&mut self) {
-        self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
+        self.storage.compaction.step_compaction(
+            self.catalog.is_migrating(),
+            &self.cx,
+            &mut self.groups,
+            &mut self.storage.wal,
+            &mut self.storage.scan,
+        );
         // A full disk keeps its pace: its groups get other leaders, and each freed segment could cause new elections.
-        let has_disk = self.storage.writer.out_of_space().is_none();
+        let has_disk = self.storage.wal.writer().out_of_space().is_none();
         if has_disk && !self.storage.compaction.is_active() {
             self.scan_retention();
-            self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
+            self.storage.compaction.step_compaction(
+                self.catalog.is_migrating(),
+                &self.cx,
+                &mut self.groups,
+                &mut self.storage.wal,
+                &mut self.storage.scan,
+            );
         }
     }
 
@@ -184,11 +203,11 @@ impl Shard {
     /// values, and compacts the remaining live records.
     fn unblock_oldest_segment(&mut self) {
         let Self { cx, groups, storage, .. } = self;
-        let Some(oldest) = storage.writer.oldest().filter(|oldest| oldest.sealed) else { return };
+        let Some(oldest) = storage.wal.writer().oldest().filter(|oldest| oldest.sealed) else { return };
         if !storage.is_over_budget(groups) {
             return;
         }
-        let window = storage.retention_window(groups);
+        let window = storage.space.retention_window(groups, &storage.wal);
         let mut request_holders = Vec::new();
         let mut blockers = Vec::new();
         for (idx, group) in groups.indexed() {
@@ -198,15 +217,14 @@ impl Shard {
                 None => {}
             }
         }
+        let is_awaited =
+            storage.is_trim_requested(oldest.generation, groups) || storage.repairs.is_purging_damage(&storage.wal);
         if blockers.is_empty() {
             // Pages come last, since their requests may expire while the segment is needed for other reasons.
-            return storage.renew_pages(oldest, request_holders.into_iter(), groups);
+            return storage.pages.renew_pages(oldest, request_holders.into_iter(), is_awaited, groups, &storage.wal);
         }
-        storage.renew_summaries(oldest, &blockers, groups);
-        if !storage.is_over_disk_budget()
-            && !storage.is_purging_damage()
-            && !storage.is_trim_requested(oldest.generation, groups)
-        {
+        storage.summaries.renew_summaries(oldest, &blockers, is_awaited, groups, &mut storage.wal);
+        if !storage.space.is_over_disk_budget(&storage.wal) && !is_awaited {
             return;
         }
         let mut retaining = Vec::new();
@@ -215,7 +233,7 @@ impl Shard {
                 TrimBlocker::StateMachine if self.groups[*idx].role.checkpoints_periodically() => {
                     self.catch_up.schedule_checkpoint(&mut self.groups[*idx], &self.cx);
                     // A checkpoint may need the space that compaction frees.
-                    if self.storage.writer.out_of_space().is_some() {
+                    if self.storage.wal.writer().out_of_space().is_some() {
                         retaining.push(*idx);
                     }
                 }
@@ -245,14 +263,15 @@ impl Shard {
     /// Re-appends a group's unchosen values that are in the oldest segment, once per segment.
     fn rewrite_unchosen(&mut self, idx: GroupIdx, generation: u64) {
         let group = &mut self.groups[idx];
-        let storage @ Storage { index, .. } = &self.storage;
+        let storage = &self.storage;
+        let index = storage.wal.index();
         let is_old =
             |slot: &Slot| index.get(group.ids.uid, slot.0).is_some_and(|location| location.generation <= generation);
         let log = group.replica.log();
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(is_old).collect();
         // The WAL index does not yet reflect records in flight, which may be a value's newest location.
         let in_flight = !group.records.are_durable();
-        let fits = storage.has_room_to_copy(|| storage.unchosen_bytes(group));
+        let fits = storage.space.has_room_to_copy(|| storage.wal.unchosen_bytes(group), &storage.wal);
         if group.retention.rewritten_for == generation || old.is_empty() || in_flight || !fits {
             return;
         }
@@ -270,10 +289,14 @@ impl Shard {
         loop {
             self.storage.closing = match self.storage.closing {
                 Closing::Open => Closing::Votes,
-                _ if self.storage.has_pages_to_write() => return false,
-                _ if !self.storage.frames.is_idle() || !self.storage.are_interim_summaries_durable() => return false,
+                _ if self.storage.pages.has_pages_to_write(&self.storage.wal) => return false,
+                _ if !self.storage.wal.frames().is_idle()
+                    || !self.storage.summaries.are_interim_summaries_durable(&self.storage.wal) =>
+                {
+                    return false;
+                }
                 Closing::Votes => {
-                    for idx in self.storage.groups_to_copy(&self.groups) {
+                    for idx in groups_to_copy(&self.groups, &self.storage.wal, &self.storage.space) {
                         self.step_replica(idx, &[], |replica, out| {
                             for slot in replica.log().chosen().0 + 1..=replica.log().last().0 {
                                 replica.append_again(Slot(slot), out);
@@ -283,10 +306,14 @@ impl Shard {
                     Closing::Summaries { after: None, rounds: 0 }
                 }
                 Closing::Summaries { after, rounds }
-                    if after != Some(self.storage.essential_end()) && rounds < ROUNDS_MAX =>
+                    if after != Some(self.storage.wal.essential_end()) && rounds < ROUNDS_MAX =>
                 {
-                    self.storage.queue_interim_summaries(&self.groups);
-                    Closing::Summaries { after: Some(self.storage.essential_end()), rounds: rounds + 1 }
+                    self.storage.summaries.queue_interim_summaries(
+                        &self.groups,
+                        &self.storage.wal,
+                        &self.storage.space,
+                    );
+                    Closing::Summaries { after: Some(self.storage.wal.essential_end()), rounds: rounds + 1 }
                 }
                 Closing::Summaries { .. } => return true,
             };
@@ -311,7 +338,7 @@ impl Shard {
                 *trimmed = before.max(*trimmed);
                 sole_copies::exchange(&mut self.groups[idx], &mut self.cx, &mut self.peers);
                 assert!(self.storage.trim_requests.len() < TRIM_REQUESTS_MAX, "the limit was just checked");
-                let oldest = self.storage.oldest_generation();
+                let oldest = self.storage.wal.oldest_generation();
                 self.storage.trim_requests.push(TrimRequest {
                     idx,
                     before,
@@ -320,8 +347,8 @@ impl Shard {
                     is_exhausted: false,
                     reply,
                 });
-                self.storage.superblock.on_trim();
-                self.storage.schedule_retention_scan();
+                self.storage.wal.record_trims();
+                self.storage.scan.schedule();
                 self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);
             }
         }

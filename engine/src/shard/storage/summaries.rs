@@ -11,12 +11,12 @@ use std::collections::VecDeque;
 
 use synod_wal::recover::SegmentInfo;
 
-use super::Storage;
-use super::position::WalPosition;
 use super::retention::{BlockingGroup, TrimBlocker};
-use super::space::Pressure;
+use super::space::Space;
+use super::wal::Wal;
+use super::wal::position::WalPosition;
+use super::wal::pressure::Pressure;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
-use crate::codec::persist::interim_header;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -36,11 +36,11 @@ const INTERIM_BYTES_PER_SECOND: u64 = 8 << 10;
 
 /// The groups whose summaries are due.
 #[derive(Debug, Default)]
-pub(super) struct SummaryQueue {
+pub(crate) struct SummaryQueue {
     groups: VecDeque<GroupIdx>,
     /// The WAL frame that holds the end of the last chunk of group summaries.
     frame: u64,
-    /// The groups whose [interim summaries](interim_header) are due.
+    /// The groups whose [interim summaries](crate::codec::persist::interim_header) are due.
     interim: VecDeque<GroupIdx>,
     /// When the need for interim summaries was last checked.
     checked_ns: u64,
@@ -71,17 +71,17 @@ impl Group {
     }
 }
 
-impl Storage {
+impl SummaryQueue {
     /// Queues the groups whose last summary is far enough behind. Called when a segment is opened.
-    pub(super) fn schedule_summaries(&mut self, groups: &Groups) {
-        if !self.summaries.groups.is_empty() {
+    pub(super) fn schedule_summaries(&mut self, groups: &Groups, wal: &mut Wal) {
+        if !self.groups.is_empty() {
             return;
         }
         let spacing = SUMMARY_SPACING * summaries_bytes(groups);
         let mut written = 0;
         // The newest segment from which on the WAL, without the new segment, has at least that size; 0 for none.
         let mut generation = 0;
-        for segment in self.writer.segments().rev().skip(1) {
+        for segment in wal.writer().segments().rev().skip(1) {
             written += segment.bytes_used;
             if written >= spacing {
                 generation = segment.generation;
@@ -91,118 +91,106 @@ impl Storage {
         let is_due = |idx: &GroupIdx| {
             groups[*idx].retention.anchors.last().is_none_or(|last| last.location.generation <= generation)
         };
-        self.summaries.groups = groups.live_groups().filter(is_due).collect();
-        self.write_summaries(groups);
+        self.groups = groups.live_groups().filter(is_due).collect();
+        self.write_summaries(groups, wal);
     }
 
     /// Queues the groups whose missing summaries block the oldest segment. Needed because an idle or full WAL opens no
-    /// segment.
-    pub(super) fn renew_summaries(&mut self, oldest: SegmentInfo, blockers: &[BlockingGroup], groups: &Groups) {
+    /// segment. `is_awaited`: a trim or a repair waits for the segment to go.
+    pub(super) fn renew_summaries(
+        &mut self,
+        oldest: SegmentInfo,
+        blockers: &[BlockingGroup],
+        is_awaited: bool,
+        groups: &Groups,
+        wal: &mut Wal,
+    ) {
         let mut blocked =
             blockers.iter().filter(|group| group.blocker == TrimBlocker::Summary).map(|group| group.idx).peekable();
-        if blocked.peek().is_none() || self.writer.open_generation().is_none() || !self.summaries.is_empty() {
+        if blocked.peek().is_none() || wal.writer().open_generation().is_none() || !self.is_empty() {
             return;
         }
-        let spacing = if self.pressure() > Pressure::Low { SPACING_MIN } else { SUMMARY_SPACING };
-        let used: u64 = self.writer.segments().map(|segment| segment.bytes_used).sum();
-        let is_awaited = self.is_trim_requested(oldest.generation, groups) || self.is_purging_damage();
+        let spacing = if wal.pressure() > Pressure::Low { SPACING_MIN } else { SUMMARY_SPACING };
+        let used: u64 = wal.writer().segments().map(|segment| segment.bytes_used).sum();
         if used < spacing * summaries_bytes(groups) && !is_awaited {
             return;
         }
-        let durable = self.writer.durable_through();
+        let durable = wal.writer().durable_through();
         let is_due = |idx: &GroupIdx| {
             let group = &groups[*idx];
             let is_in_flight = group.retention.anchors.last().is_some_and(|last| last.sequence > durable);
-            let helps = group.apply.entry_boundary() >= self.last_slot_in_segment(group, oldest.generation);
+            let helps = group.apply.entry_boundary() >= wal.last_slot_in_segment(group, oldest.generation);
             !is_in_flight && helps
         };
-        self.summaries.groups = blocked.filter(is_due).collect();
-        if !self.summaries.groups.is_empty() {
+        self.groups = blocked.filter(is_due).collect();
+        if !self.groups.is_empty() {
             mark(Mark::SummariesRenewed);
-            self.write_summaries(groups);
+            self.write_summaries(groups, wal);
         }
     }
 
     /// Appends the next chunk of summaries once the previous chunk is durable.
-    pub(crate) fn write_summaries(&mut self, groups: &Groups) {
-        let is_none_due = self.summaries.groups.is_empty() && self.summaries.interim.is_empty();
-        if is_none_due || !self.is_durable(self.summaries.frame) {
+    pub(crate) fn write_summaries(&mut self, groups: &Groups, wal: &mut Wal) {
+        let is_none_due = self.groups.is_empty() && self.interim.is_empty();
+        if is_none_due || !wal.is_durable(self.frame) {
             return;
         }
-        let end = self.frames.open_bytes() + CHUNK_BYTES;
-        while self.frames.open_bytes() < end
-            && let Some(idx) = self.summaries.groups.pop_front()
+        let end = wal.frames().open_bytes() + CHUNK_BYTES;
+        while wal.frames().open_bytes() < end
+            && let Some(idx) = self.groups.pop_front()
         {
             if !groups[idx].is_vacant() {
-                self.summaries.frame = self.push_summary(idx, groups);
+                self.frame = wal.push_summary(&groups[idx]);
             }
         }
-        while self.frames.open_bytes() < end
-            && let Some(idx) = self.summaries.interim.pop_front()
+        while wal.frames().open_bytes() < end
+            && let Some(idx) = self.interim.pop_front()
         {
             if !groups[idx].is_vacant() {
-                let (header, body) = groups[idx].summary_record();
-                self.summaries.frame = self.frames.push_redundant(&interim_header(header), &body);
+                self.frame = wal.push_interim_summary(&groups[idx]);
             }
         }
     }
 
     /// Queues a summary of every group.
     pub(super) fn summarize_all(&mut self, groups: &Groups) {
-        self.summaries.groups = groups.live_groups().collect();
+        self.groups = groups.live_groups().collect();
     }
 
     /// Queues interim summaries if they are due: a gap after the last summaries would cost the replicas their votes.
-    pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups) {
-        let SummaryQueue { checked_ns, checked_end, interim_end, .. } = self.summaries;
-        let follows_votes = self.summaries.has_votes && self.summaries.affordable_ns <= cx.now_ns;
+    pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups, wal: &Wal, space: &Space) {
+        let SummaryQueue { checked_ns, checked_end, interim_end, .. } = *self;
+        let follows_votes = self.has_votes && self.affordable_ns <= cx.now_ns;
         if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS {
             return;
         }
-        let end = self.end();
+        let end = wal.end();
         if end == checked_end && !follows_votes {
             return;
         }
-        self.summaries.checked_ns = cx.now_ns;
-        self.summaries.checked_end = end;
+        self.checked_ns = cx.now_ns;
+        self.checked_end = end;
         let growth =
             if end.generation == interim_end.generation { end.offset - interim_end.offset } else { end.offset };
         let bytes = summaries_bytes(groups);
         if follows_votes || growth >= INTERIM_SPACING * bytes {
-            self.summaries.affordable_ns = cx.now_ns + bytes * 1_000_000_000 / INTERIM_BYTES_PER_SECOND;
-            self.queue_interim_summaries(groups);
+            self.affordable_ns = cx.now_ns + bytes * 1_000_000_000 / INTERIM_BYTES_PER_SECOND;
+            self.queue_interim_summaries(groups, wal, space);
         }
     }
 
     /// Queues an interim summary of every group, unless space is short.
-    pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups) {
-        if self.has_room_for_redundancy(|| summaries_bytes(groups)) {
-            self.summaries.interim = groups.live_groups().collect();
-            self.summaries.interim_end = self.end();
-            self.summaries.has_votes = false;
+    pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups, wal: &Wal, space: &Space) {
+        if space.has_room_for_redundancy(|| summaries_bytes(groups), wal) {
+            self.interim = groups.live_groups().collect();
+            self.interim_end = wal.end();
+            self.has_votes = false;
         }
     }
 
     /// Whether the queued interim summaries are all durable.
-    pub(crate) fn are_interim_summaries_durable(&self) -> bool {
-        self.summaries.interim.is_empty() && self.is_durable(self.summaries.frame)
-    }
-
-    /// The position after the last submitted frame.
-    pub(super) fn end(&self) -> WalPosition {
-        match self.writer.segments().next_back() {
-            Some(newest) => WalPosition { generation: newest.generation, offset: newest.bytes_used },
-            None => WalPosition::default(),
-        }
-    }
-
-    /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.
-    pub(crate) fn push_summary(&mut self, idx: GroupIdx, groups: &Groups) -> u64 {
-        let group = &groups[idx];
-        let (header, body) = group.summary_record();
-        let (open, span) = self.frames.push(&header, &[&body]);
-        open.track(idx, group.anchor(), span);
-        open.id
+    pub(crate) fn are_interim_summaries_durable(&self, wal: &Wal) -> bool {
+        self.interim.is_empty() && wal.is_durable(self.frame)
     }
 }
 

@@ -8,7 +8,9 @@
 use synod_core::Slot;
 
 use super::Storage;
+use super::account::cut_anchor;
 use super::retention::TrimBlocker;
+use super::retention::blocking_consumer;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
@@ -83,8 +85,8 @@ impl Storage {
 
     fn trim_covers_segment(&self, request: &TrimRequest, generation: u64, groups: &Groups) -> bool {
         let group = &groups[request.idx];
-        let last = self.last_slot_in_segment(group, generation);
-        let start = self.log_start_after_reclaim(group, generation).unwrap_or(last);
+        let last = self.wal.last_slot_in_segment(group, generation);
+        let start = self.wal.log_start_after_reclaim(group, generation).unwrap_or(last);
         let to = group.last_slot_before(request.before);
         // Selects the anchors at which the log can begin after compaction.
         let is_log_start = |anchor: &Anchor| group.retention.reclaimed_to < anchor.slot && anchor.slot <= to;
@@ -107,19 +109,20 @@ impl Storage {
         assert!(!group.is_vacant(), "trim requests end with their group");
         let has_timed_out = request.until_ns <= cx.now_ns;
         // A restart right after the response must not undo the trim.
-        if !self.superblock.is_current() && !has_timed_out {
+        if !self.wal.is_superblock_current() && !has_timed_out {
             return None;
         }
         let first_index = group.visible_first_index();
-        let oldest = match self.writer.oldest() {
+        let oldest = match self.wal.writer().oldest() {
             Some(oldest) if oldest.sealed && self.trim_covers_segment(request, oldest.generation, groups) => oldest,
             _ => return Some(Ok(first_index)),
         };
         let has_reclaimed = request.oldest < oldest.generation;
-        let is_in_progress = has_reclaimed && !self.compaction_lacks_room() || self.compaction.is_active();
+        let is_in_progress =
+            has_reclaimed && !self.compaction.compaction_lacks_room(&self.wal) || self.compaction.is_active();
         let own_blocker = || {
-            let end = self.cut_anchor(group, |anchor| anchor.next_index <= request.before);
-            if end == group.log_start() { None } else { self.blocking_consumer(group, end, 0, cx) }
+            let end = cut_anchor(group, |anchor| anchor.next_index <= request.before, &self.wal);
+            if end == group.log_start() { None } else { blocking_consumer(group, end, 0, cx, &self.wal) }
         };
         if (request.is_exhausted || has_timed_out && is_in_progress) && own_blocker().is_none() {
             return Some(Ok(first_index));
@@ -127,14 +130,16 @@ impl Storage {
         if !has_timed_out {
             return None;
         }
-        let window = self.retention_window(groups);
+        let window = self.space.retention_window(groups, &self.wal);
         let blocker = |group| self.segment_blocker(group, oldest.generation, window, cx);
         let own = own_blocker().map(|why| (group.ids.id, why));
         let reason = match own.or_else(|| groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?)))) {
-            Some((id, TrimBlocker::Archive)) if id == group.ids.id && self.has_damaged_records(group.idx) => format!(
-                "group {id} has damaged records that are not archived. If no replica has a good copy, add a replica, \
+            Some((id, TrimBlocker::Archive)) if id == group.ids.id && self.repairs.has_damaged_records(group.idx) => {
+                format!(
+                    "group {id} has damaged records that are not archived. If no replica has a good copy, add a replica, \
                  from which the archive continues after a gap, or end the archive with `synod archive release`"
-            ),
+                )
+            }
             Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
             None => "trimming the rest timed out".into(),
         };

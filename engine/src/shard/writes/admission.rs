@@ -124,12 +124,15 @@ impl Writes {
         let group_bytes = self.queues[group.idx].open_bytes + bytes;
         if group_bytes > GROUP_QUEUE_BYTES_MAX {
             Some(Overload::Group)
-        } else if !has_queue_memory(group_bytes, self.proposals.dirty_bytes + bytes, cx) || storage.memory_full() {
+        } else if !has_queue_memory(group_bytes, self.proposals.dirty_bytes + bytes, cx) || storage.wal.memory_full() {
             Some(Overload::Memory)
         } else if group.delivery.queue().is_some_and(|queue| queue.is_backlogged()) {
             Some(Overload::Machine)
         } else {
-            storage.overload_for(group, self.queued_bytes(), cx).or_else(|| storage.voters_overload(group, peers))
+            storage
+                .space
+                .overload_for(group, self.queued_bytes(), cx, &storage.wal)
+                .or_else(|| storage.space.voters_overload(group, peers))
         }
     }
 

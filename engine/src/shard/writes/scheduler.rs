@@ -63,7 +63,7 @@ impl Scheduler {
         storage: &Storage,
         now_ns: u64,
     ) -> Step {
-        let open = storage.frames().open();
+        let open = storage.wal.frames().open();
         let is_due = self.next_frame_ns(queued, storage, now_ns) <= now_ns;
         let proposes = queued > 0 && self.delays_proposals(queued, now_ns).is_none();
         // Only this shard's proposals count: other leaders can keep the frames full for as long as they like.
@@ -88,12 +88,12 @@ impl Scheduler {
     /// When the next WAL frame may start; `u64::MAX` if that takes another event.
     #[inline]
     pub(super) fn next_frame_ns(&self, queued: usize, storage: &Storage, now_ns: u64) -> u64 {
-        let frames = storage.frames();
+        let frames = storage.wal.frames();
         // On a fast disk, a second frame would only queue, closed to the light slots that arrive meanwhile.
         let stays_open =
             || self.sharing.is_isolating(now_ns) && frames.open() <= 1 && frames.in_flight() > 0 && self.disk.is_fast();
         let has_nothing = queued == 0 && frames.open() == 0;
-        if has_nothing || !storage.writer().may_start_frame() || stays_open() {
+        if has_nothing || !storage.wal.writer().may_start_frame() || stays_open() {
             return u64::MAX;
         }
         // A second frame without the bulk would take the place of the one that keeps the disk busy.

@@ -420,7 +420,7 @@ impl Shard {
             request == SessionRequest::Open && (group.apply.sessions.len() as u64) < self.writes.expiry.sessions_max;
         if adds_session
             && group.replica.epoch().is_some()
-            && !self.storage.admit_to_summary(SESSION_BYTES, &self.cx, &self.groups)
+            && !self.storage.space.admit_to_summary(SESSION_BYTES, &self.cx, &self.groups, &self.storage.wal)
         {
             return Err((run, Overload::Log.rejection()));
         }
@@ -447,8 +447,13 @@ impl Shard {
     /// Aborts the large entries whose remaining parts a full disk has no room for. No segment with a part of an
     /// unfinished entry can be reclaimed, so the disk would stay full.
     pub(crate) fn abort_entries_without_room(&mut self) {
-        if self.storage.writer().out_of_space().is_none()
-            || self.storage.has_room_to_propose(self.writes.proposals.slot_bytes as u64, false, &self.cx)
+        if self.storage.wal.writer().out_of_space().is_none()
+            || self.storage.space.has_room_to_propose(
+                self.writes.proposals.slot_bytes as u64,
+                false,
+                &self.cx,
+                &self.storage.wal,
+            )
         {
             return;
         }

@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::config::uids::Origin;
 use crate::data_dir::meta::MigratedGroup;
 use crate::shard::storage::recovery::{GroupDigest, Recoverer};
-use crate::shard::storage::space::RESERVED_SEGMENTS;
+use crate::shard::storage::wal::pressure::RESERVED_SEGMENTS;
 
 /// Where the groups are before a resharding.
 pub(crate) struct OldLayout {

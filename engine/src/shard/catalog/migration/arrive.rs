@@ -95,7 +95,7 @@ impl Catalog {
         storage: &mut Storage,
     ) {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
-        arriving.frame = storage.append_migrated(&mut groups[arriving.idx], header, body);
+        arriving.frame = storage.wal.append_migrated(&mut groups[arriving.idx], header, body);
         // Pages are only for a restart: the table of requests arrives in memory.
         if header.kind != kind::REQUESTS {
             arriving.recoverer.replay_unindexed(NO_LOCATION, header, body);
@@ -134,7 +134,7 @@ impl Catalog {
             }
             let ArrivalStage::Persisting { last } = arriving.stage else { continue };
             // Recovery ignores the source's copy after the commit, so this shard's copy must be durable first.
-            if !storage.is_durable(arriving.frame) {
+            if !storage.wal.is_durable(arriving.frame) {
                 continue;
             }
             let from = arriving.from;

@@ -12,8 +12,8 @@ use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::storage::Storage;
-use crate::shard::storage::disk_reads::ReadPurpose;
-use crate::shard::storage::records::{split_record, split_value_record};
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
+use crate::shard::storage::wal::records::{split_record, split_value_record};
 use crate::state::group_idx::GroupIdx;
 
 /// An outgoing migration.
@@ -99,7 +99,7 @@ impl Catalog {
         let group = &groups[idx];
         let reclaimed_to = groups[idx].retention.reclaimed_to;
         if next <= group.replica.log().last() {
-            let locations = storage.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
+            let locations = storage.wal.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
             let mut locations: Vec<RecordPlace> = locations.map(|(_, location)| location.record()).collect();
             if locations.is_empty() {
                 return self.request_abort(id, format!("slot {next} is not in the WAL index"), cx);
@@ -111,12 +111,14 @@ impl Catalog {
                 locations.insert(0, base.location);
             }
             self.set_stage(id, DepartureStage::Reading { next }, cx);
-            storage.read_disk(locations, ReadPurpose::Migration { group: idx });
+            storage.wal.read_disk(locations, ReadPurpose::Migration { group: idx });
             return;
         }
         // Recovery does not apply the copied slots again, so it finds their requests only in pages.
         let span = group.apply.request_span();
-        if let Some(page) = group.requests.page(unsent.request.max(span.start)..span.end, storage.page_requests_max()) {
+        if let Some(page) =
+            group.requests.page(unsent.request.max(span.start)..span.end, storage.pages.page_requests_max(&storage.wal))
+        {
             let records = vec![page_record(group.ids.uid, &page)];
             self.set_stage(id, DepartureStage::Waiting(Unsent { request: page.indexes.end, ..unsent }), cx);
             return self.send_to_new_shard(id, MigrationBody::Records { records, last: false }, cx);

@@ -20,7 +20,7 @@ const RESERVATION_NS: u64 = 5_000_000_000;
 /// The bytes that a group would occupy in the target's WAL permanently.
 pub(super) fn needed_bytes(group: &Group, cx: &Context, storage: &Storage) -> u64 {
     match retention_policy(group, cx) {
-        Some(Retention::UntilTrimmed | Retention::Auto) => storage.untrimmed_bytes(group),
+        Some(Retention::UntilTrimmed | Retention::Auto) => storage.space.untrimmed_bytes(group, &storage.wal),
         Some(Retention::Window) | None => 0,
     }
 }
@@ -82,7 +82,7 @@ impl Migrations {
     /// This shard's room, without that of the groups which are arriving. Also publishes it for the other shards.
     pub(super) fn measure_room(&self, cx: &Context, groups: &Groups, storage: &Storage) -> u64 {
         let promised = self.arriving.values().map(|arriving| arriving.needed_bytes).sum();
-        let room = storage.room_for_new_group(cx, groups).saturating_sub(promised);
+        let room = storage.space.room_for_new_group(cx, groups, &storage.wal).saturating_sub(promised);
         cx.shard_table.publish_room(cx.shard, room);
         room
     }

@@ -204,11 +204,11 @@ impl Shard {
     /// Starts to receive a migrating group, or aborts the migration if this shard cannot host it.
     fn begin_arrival(&mut self, id: GroupId, number: u64, from: usize, handoff: Handoff) {
         let is_here = self.groups.find(id).is_some() || self.catalog.migrations.arriving.contains_key(&id);
-        let has_room = self.storage.writer().out_of_space().is_none()
-            && !self.storage.writer().bytes_over_limit()
-            && !self.storage.memory_full()
+        let has_room = self.storage.wal.writer().out_of_space().is_none()
+            && !self.storage.wal.writer().bytes_over_limit()
+            && !self.storage.wal.memory_full()
             && handoff.needed_bytes <= self.catalog.migrations.measure_room(&self.cx, &self.groups, &self.storage);
-        if is_here || !has_room || self.cx.stopping || self.storage.has_lost_votes() || !self.cx.started {
+        if is_here || !has_room || self.cx.stopping || self.storage.wal.has_lost_votes() || !self.cx.started {
             let reason = "the target shard cannot accept the group now".into();
             let message = migration_message(id, number, MigrationBody::Aborted { reason }, &self.cx);
             return self.catalog.mail.post(from, message);
@@ -237,7 +237,7 @@ impl Shard {
             needed_bytes,
             recoverer: Recoverer::default(),
             frame: 0,
-            first_generation: self.storage.writer().newest_generation(),
+            first_generation: self.storage.wal.writer().newest_generation(),
             stage: ArrivalStage::Persisting { last: false },
             checkpoint: None,
             importing,
@@ -288,7 +288,7 @@ impl Shard {
         group.delivery.adopt_responses(responses);
         self.groups.replace_tombstone(idx, group);
         let group = &mut self.groups[idx];
-        self.storage.save_requests(group, group.apply.next_index);
+        self.storage.pages.save_requests(group, group.apply.next_index);
         self.writes.forwarding.upkeep.schedule(group);
         self.leadership.add_group(&self.groups[idx], &self.cx.config);
         // A lease that the voter granted on the source shard binds it here too.
@@ -328,14 +328,14 @@ impl Shard {
         // A full WAL is no obstacle: a replica that stayed behind would never learn the trims that free it.
         if !may_start
             || self.cx.stopping
-            || self.storage.has_lost_votes()
+            || self.storage.wal.has_lost_votes()
             || !self.storage.may_vote(&self.cx, &self.peers)
         {
             return;
         }
         // A frozen group is not repaired.
-        let is_damaged = self.storage.has_damaged_records(idx);
-        if is_damaged && self.storage.is_repair_stalled(idx) {
+        let is_damaged = self.storage.repairs.has_damaged_records(idx);
+        if is_damaged && self.storage.repairs.is_repair_stalled(idx) {
             return self.report_stranded_replica(id, created_slot);
         }
         if is_damaged || self.catch_up.awaits_checkpoint_repair(group) {

@@ -458,16 +458,16 @@ impl Shard {
         let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) else { return };
         // The catalog's slot enters the WAL before the replica's first record, so recovery knows the replica.
         if let Some((catalog_idx, _)) = self.groups.catalog_of(id) {
-            self.storage.persist_catalog_slot(&self.groups[catalog_idx]);
+            self.storage.wal.persist_catalog_slot(&self.groups[catalog_idx]);
         }
         if incarnation > 0 {
             let uid = self.cx.config.uid_of_group(id, slot);
-            self.storage.persist_incarnation(uid, incarnation);
+            self.storage.wal.persist_incarnation(uid, incarnation);
             self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]));
         }
         let idx = self.catalog.add_group(replica, machine, &self.cx, &mut self.groups, &self.storage);
         self.leadership.add_group(&self.groups[idx], &self.cx.config);
-        self.storage.push_summary(idx, &self.groups);
+        self.storage.wal.push_summary(&self.groups[idx]);
         self.assign(idx, assignment);
         self.start_group(idx);
     }
@@ -626,7 +626,7 @@ impl Shard {
         let keeps_sole_copies = group.sole_copies().all(|(node, _)| assignment.wants(node));
         let is_complete = !group.lacks_state()
             && !group.lacks_unarchived()
-            && !self.storage.needs_leaving_replicas(group, &self.cx)
+            && !self.storage.repairs.needs_leaving_replicas(group, &self.cx)
             && keeps_sole_copies;
         if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node)) {
             self.report_move_done(idx);
@@ -711,7 +711,7 @@ impl Shard {
         let is_complete = group.has_cursors(&cursors)
             && !group.lacks_state()
             && group.missing_requests().is_none()
-            && !self.storage.needs_leaving_replicas(group, &self.cx);
+            && !self.storage.repairs.needs_leaving_replicas(group, &self.cx);
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
         if self.catch_up.is_current(group) {

@@ -139,8 +139,8 @@ impl Leadership {
     /// Samples, evaluates and probes the disk. Called once per event loop turn.
     pub(crate) fn watch_disk(&mut self, cx: &Context, peers: &Peers, storage: &mut Storage) {
         let now_ns = cx.now_ns;
-        let sequence = storage.writer().durable_through();
-        if sequence > storage.recovered_end() {
+        let sequence = storage.wal.writer().durable_through();
+        if sequence > storage.wal.recovered_end() {
             self.transfers.disk.sample(sequence, self.elections.sync_ns, now_ns);
         }
         if now_ns < self.transfers.disk.due_ns || !cx.started {
@@ -159,12 +159,12 @@ impl Leadership {
         self.report_disk(was_slow, cx);
 
         let is_peer_suspect = peers.iter().any(|peer| peer.is_up() && peer.fitness.disk() == DiskSpeed::Suspect);
-        let is_idle = storage.frames().is_idle();
-        let has_room = storage.writer().has_reserve(0)
-            && storage.writer().out_of_space().is_none()
-            && !storage.writer().bytes_over_limit();
+        let is_idle = storage.wal.frames().is_idle();
+        let has_room = storage.wal.writer().has_reserve(0)
+            && storage.wal.writer().out_of_space().is_none()
+            && !storage.wal.writer().bytes_over_limit();
         if is_idle && has_room && !cx.stopping && self.transfers.disk.wants_probe(is_peer_suspect, now_ns) {
-            storage.probe_disk();
+            storage.wal.probe_disk();
         }
     }
 

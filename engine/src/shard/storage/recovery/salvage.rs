@@ -23,8 +23,8 @@ use crate::api::shard_table::ShardTable;
 use crate::codec::persist::{Summary, is_interim};
 use crate::codec::wire::{kind, packed_ballot, record_slot};
 use crate::config::Config;
-use crate::shard::storage::position::WalPosition;
 use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage, OwnedRecord};
+use crate::shard::storage::wal::position::WalPosition;
 use crate::state::catalog::CatalogState;
 use crate::state::payload::{BATCH, PART};
 

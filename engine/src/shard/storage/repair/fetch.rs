@@ -15,10 +15,17 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
-use crate::shard::storage::disk_reads::ReadPurpose;
-use crate::shard::storage::frames::TrackedRecord;
-use crate::shard::storage::records::split_record;
-use crate::shard::storage::retention::{RetentionWindow, TrimBlocker, retention_policy};
+use crate::shard::storage::repair::Repairs;
+use crate::shard::storage::retention::advance_log_start;
+use crate::shard::storage::retention::blocking_consumer;
+use crate::shard::storage::retention::is_retained;
+use crate::shard::storage::retention::{TrimBlocker, retention_policy};
+use crate::shard::storage::space::RetentionWindow;
+use crate::shard::storage::space::Space;
+use crate::shard::storage::wal::Wal;
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
+use crate::shard::storage::wal::frames::TrackedRecord;
+use crate::shard::storage::wal::records::split_record;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BATCH, BATCH_STUB, PART, PART_STUB, PayloadLocation};
@@ -93,10 +100,10 @@ fn leaving_nodes(group: &Group, cx: &Context) -> Vec<NodeId> {
     leaving.map(|holder| holder.node).filter(|node| *node != cx.node && !cx.config.is_witness(*node)).collect()
 }
 
-impl Storage {
+impl Repairs {
     /// Whether a replica that a move would delete may have the only good copy of this replica's damaged entries.
     pub(crate) fn needs_leaving_replicas(&self, group: &Group, cx: &Context) -> bool {
-        let Some(repair) = self.repairs.groups.get(&group.idx) else { return false };
+        let Some(repair) = self.groups.get(&group.idx) else { return false };
         if retention_policy(group, cx).is_none() {
             return false;
         }
@@ -113,9 +120,11 @@ impl Storage {
         group: &Group,
         cx: &Context,
         peers: &mut Peers,
+        wal: &mut Wal,
+        space: &Space,
     ) {
         for OwnedRecord { header, body } in repair.damage.take_confirmed() {
-            self.append_replacement(idx, repair, &header, &body, group);
+            self.append_replacement(idx, repair, &header, &body, group, wal, space);
         }
         let GroupRepair { damage, search, .. } = &mut *repair;
         let uid = group.ids.uid;
@@ -145,7 +154,7 @@ impl Storage {
         }
         let mut requested = None;
         if let Some(slot) = slot {
-            let is_copied = self.copy_locally(idx, repair, slot, group);
+            let is_copied = self.copy_locally(idx, repair, slot, group, wal, space);
             if !is_copied {
                 requested = Some(slot);
             }
@@ -163,7 +172,15 @@ impl Storage {
 
     /// Replaces a value from this node's memory, and returns whether that was possible. Otherwise reads the record
     /// again, since the fault may be transient.
-    fn copy_locally(&mut self, idx: GroupIdx, repair: &mut GroupRepair, slot: Slot, group: &Group) -> bool {
+    fn copy_locally(
+        &mut self,
+        idx: GroupIdx,
+        repair: &mut GroupRepair,
+        slot: Slot,
+        group: &Group,
+        wal: &mut Wal,
+        space: &Space,
+    ) -> bool {
         let Some(damaged) = repair.damage.values.get(&slot) else { return false };
         let mut record = Vec::new();
         if let Some(entry) = group.replica.log().get(slot) {
@@ -172,13 +189,13 @@ impl Storage {
             wire::append_record(&mut record, header, &[body]);
         } else {
             let is_reading = |purpose: &ReadPurpose| matches!(purpose, ReadPurpose::Reread { group } if *group == idx);
-            if !self.disk_reads.in_flight.values().any(is_reading) {
-                self.read_disk(vec![damaged.location], ReadPurpose::Reread { group: idx });
+            if !wal.reads().any(is_reading) {
+                wal.read_disk(vec![damaged.location], ReadPurpose::Reread { group: idx });
             }
             return false;
         }
         let (header, body) = split_record(&record).expect("the record was just encoded");
-        self.append_replacement(idx, repair, &header, body, group);
+        self.append_replacement(idx, repair, &header, body, group, wal, space);
         true
     }
 
@@ -190,6 +207,8 @@ impl Storage {
         header: &RecordHeader,
         body: &[u8],
         group: &Group,
+        wal: &mut Wal,
+        space: &Space,
     ) {
         let learned = relearned_header(header);
         let slot = record_slot(header);
@@ -199,44 +218,67 @@ impl Storage {
             && repair.damage.lacks(slot)
             && !repair.appended.contains_key(&slot)
             && !other_forms.contains(&header.flags);
-        if !is_wanted || group.frozen || self.memory_full() || self.is_reserve_spent() {
+        if !is_wanted || group.frozen || wal.memory_full() || space.is_reserve_spent(wal) {
             return;
         }
         let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
         // The damaged record may be a compaction copy, which only another copy can stand in for. A copy needs the
         // value's index, which is unknown in a span; compaction copies a span's slots anew.
         let header = if repair.damage.is_in_span(slot) { learned } else { kept_header(&learned, group.index_at(slot)) };
-        let (open, span) = self.frames.push(&header, &[body]);
-        open.track(idx, TrackedRecord::Replacement { slot }, span);
+        wal.append_tracked(idx, TrackedRecord::Replacement { slot }, &header, body);
         repair.appended.insert(slot, AppendedReplacement { replacement: Replacement::Value(value), submitted: None });
     }
 
     /// Offers a verified record of a chosen value to the group's repair, if there is one.
-    pub(crate) fn offer_copy(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8], group: &Group) {
-        if let Some(mut repair) = self.repairs.groups.remove(&idx) {
-            self.append_replacement(idx, &mut repair, header, body, group);
-            self.repairs.groups.insert(idx, repair);
+    pub(crate) fn offer_copy(
+        &mut self,
+        idx: GroupIdx,
+        header: &RecordHeader,
+        body: &[u8],
+        group: &Group,
+        wal: &mut Wal,
+        space: &Space,
+    ) {
+        if let Some(mut repair) = self.groups.remove(&idx) {
+            self.append_replacement(idx, &mut repair, header, body, group, wal, space);
+            self.groups.insert(idx, repair);
         }
     }
 
     /// Offers a peer's damaged copy of a slot's batch.
-    pub(super) fn offer_damaged_copy(&mut self, idx: GroupIdx, slot: Slot, other: &[u8], group: &Group) {
+    pub(super) fn offer_damaged_copy(
+        &mut self,
+        idx: GroupIdx,
+        slot: Slot,
+        other: &[u8],
+        group: &Group,
+        wal: &mut Wal,
+        space: &Space,
+    ) {
         if let Some(own) = self.remains(idx, slot)
             && let Some(body) = splice(&own.body, other, own.header.body_crc)
         {
             let header = own.header;
-            self.offer_copy(idx, &header, &body, group);
+            self.offer_copy(idx, &header, &body, group, wal, space);
         }
     }
 
     /// Offers the record of a value that a peer does not know to be chosen.
-    pub(super) fn offer_doubtful(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8], group: &Group) {
-        let Some(GroupRepair { damage, search, .. }) = self.repairs.groups.get_mut(&idx) else { return };
+    pub(super) fn offer_doubtful(
+        &mut self,
+        idx: GroupIdx,
+        header: &RecordHeader,
+        body: &[u8],
+        group: &Group,
+        wal: &mut Wal,
+        space: &Space,
+    ) {
+        let Some(GroupRepair { damage, search, .. }) = self.groups.get_mut(&idx) else { return };
         let slot = wire::record_slot(header);
         let borrowed_bytes = damage.borrowed.values().map(|borrowed| borrowed.record.body.len()).sum::<usize>();
         // This replica knows that its damaged value is chosen, so the same value from a peer is a good copy.
         if damage.values.get(&slot).is_some_and(|damaged| damaged.is_in(header)) {
-            return self.offer_copy(idx, header, body, group);
+            return self.offer_copy(idx, header, body, group, wal, space);
         }
         let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
         let is_useful = damage.is_in_span(slot)
@@ -255,18 +297,25 @@ impl Storage {
 
     /// The header and the damaged body of a slot's record, if recovery has kept them.
     pub(super) fn remains(&self, idx: GroupIdx, slot: Slot) -> Option<&OwnedRecord> {
-        self.repairs.groups.get(&idx)?.damage.values.get(&slot)?.remains.as_ref()
+        self.groups.get(&idx)?.damage.values.get(&slot)?.remains.as_ref()
     }
 
     /// Records the state at which another node's log begins.
     pub(super) fn offer_start(&mut self, idx: GroupIdx, node: NodeId, state: &ApplyState) {
-        if let Some(repair) = self.repairs.groups.get_mut(&idx) {
+        if let Some(repair) = self.groups.get_mut(&idx) {
             repair.search.starts.insert(node, state.clone());
         }
     }
 
     /// Replaces a lost start of the log with the earliest one that a peer has, or concludes that there is none.
-    pub(super) fn replace_start(&mut self, idx: GroupIdx, repair: &mut GroupRepair, group: &Group, cx: &Context) {
+    pub(super) fn replace_start(
+        &mut self,
+        idx: GroupIdx,
+        repair: &mut GroupRepair,
+        group: &Group,
+        cx: &Context,
+        wal: &mut Wal,
+    ) {
         let GroupRepair { damage, search, appended } = repair;
         let Some(lost) = damage.start else { return };
         if !appended.is_empty() {
@@ -283,8 +332,7 @@ impl Storage {
         match search.starts.values().filter(may_be_hidden).min_by_key(|state| state.slot) {
             Some(state) if is_complete || search.state() >= RepairState::Overdue => {
                 let (header, body) = base_record(group.ids.uid, state, true);
-                let (open, span) = self.frames.push(&header, &[&body]);
-                open.track(idx, TrackedRecord::Replacement { slot: state.slot }, span);
+                wal.append_tracked(idx, TrackedRecord::Replacement { slot: state.slot }, &header, &body);
                 let replacement = Replacement::Start(Box::new(state.clone()));
                 appended.insert(state.slot, AppendedReplacement { replacement, submitted: None });
             }
@@ -300,13 +348,15 @@ impl Storage {
             _ => {}
         }
     }
+}
 
+impl Storage {
     /// Trims the log past its first slot without a good copy, if retention allows that, or if the slot has left
     /// the window of all other voters. Returns the obstacle otherwise.
     pub(super) fn trim_damage(&mut self, repair: &GroupRepair, group: &mut Group, cx: &Context) -> Option<TrimBlocker> {
         let slot = repair.damage.next_lacking(Slot::ZERO)?;
         let retention = &group.retention;
-        let durable = self.writer.durable_through();
+        let durable = self.wal.writer().durable_through();
         let anchors = [&retention.anchors, &retention.bases].map(|anchors| anchors.first_durable_from(slot, durable));
         let anchor = *anchors.into_iter().flatten().min_by_key(|anchor| anchor.slot)?;
         let voters = other_voters(group, cx);
@@ -316,9 +366,9 @@ impl Storage {
         let has_sole_copy = group.sole_copies().any(|(node, _)| node == cx.node);
         let is_trimmed_elsewhere = has_window && !has_sole_copy && !voters.is_empty() && voters.iter().all(has_trimmed);
         let is_retained =
-            !is_trimmed_elsewhere && self.is_retained(group, anchor.position(), RetentionWindow::UNLIMITED, cx);
+            !is_trimmed_elsewhere && is_retained(group, anchor.position(), RetentionWindow::UNLIMITED, cx);
         // `hold_entries` only saves peers a checkpoint transfer. In a quiet group it would block compaction for ever.
-        if let Some(blocker) = self.blocking_consumer(group, anchor.position(), 0, cx) {
+        if let Some(blocker) = blocking_consumer(group, anchor.position(), 0, cx, &self.wal) {
             return Some(blocker);
         }
         if is_retained {
@@ -326,7 +376,7 @@ impl Storage {
         }
         let first_index = anchor.next_index;
         tracing::warn!(group = group.ids.id, first_index, "trimmed a log past a damaged record that nothing needs");
-        self.advance_log_start(group, anchor.slot, cx);
+        advance_log_start(group, anchor.slot, cx, &mut self.wal);
         None
     }
 }

@@ -11,9 +11,9 @@ use crate::codec::wire::{self, Incoming, REPAIR_REQUEST_BYTES, ValueFields, kind
 use crate::protocol::texts::NO_GOOD_COPY;
 use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
-use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::shard::storage::retention::{TrimBlocker, retention_policy};
 use crate::shard::storage::sole_copies;
+use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
@@ -52,7 +52,7 @@ impl Shard {
         }
         if std::mem::take(&mut self.storage.repairs.needs_summaries) {
             // With summaries after the damage, the next recovery keeps the votes whatever the damage hides.
-            self.storage.summarize_all(&self.groups);
+            self.storage.summaries.summarize_all(&self.groups);
         }
         let repairs = self.storage.repairs.groups.iter().filter(|(idx, _)| !self.groups[**idx].frozen);
         let mut repairs: Vec<_> = repairs.map(|(idx, repair)| (repair.search.due_ns(), *idx)).collect();
@@ -71,9 +71,9 @@ impl Shard {
         let unrepaired = storage.repairs.count();
         counts.found = counts.found.max(counts.repaired + unrepaired);
         counts.repaired = counts.found - unrepaired;
-        let is_open = storage.writer.open_generation() == Some(storage.repairs.damaged_through);
-        if is_open && storage.is_purging_damage() && storage.writer.spares_ready() > 1 {
-            storage.writer.seal_segment(&mut storage.disk_ops);
+        let is_open = storage.wal.writer().open_generation() == Some(storage.repairs.damaged_through);
+        if is_open && storage.repairs.is_purging_damage(&storage.wal) && storage.wal.writer().spares_ready() > 1 {
+            storage.wal.seal_segment();
         }
     }
 
@@ -86,8 +86,8 @@ impl Shard {
         repair.damage.start.take_if(|lost| lost.end.next_index <= groups[idx].released_index());
         storage.use_replacements(&mut repair, &mut groups[idx], cx);
         if may_search && repair.search.due_ns() <= cx.now_ns && repair.appended.is_empty() {
-            storage.replace_start(idx, &mut repair, &groups[idx], cx);
-            storage.search_copies(idx, &mut repair, &groups[idx], cx, peers);
+            storage.repairs.replace_start(idx, &mut repair, &groups[idx], cx, &mut storage.wal);
+            storage.repairs.search_copies(idx, &mut repair, &groups[idx], cx, peers, &mut storage.wal, &storage.space);
             if repair.search.state() == RepairState::Failed
                 && storage.trim_damage(&repair, &mut groups[idx], cx) == Some(TrimBlocker::StateMachine)
             {
@@ -101,7 +101,7 @@ impl Shard {
         if repair.damage.is_empty() && repair.appended.is_empty() {
             storage.repairs.groups.remove(&idx);
             storage.compaction.end_pause();
-            storage.schedule_retention_scan();
+            storage.scan.schedule();
         } else {
             storage.repairs.groups.insert(idx, repair);
         }
@@ -115,7 +115,8 @@ impl Shard {
             return;
         }
         let index = group.delivery.machine_next;
-        let state = if index < group.apply.next_index { storage.repair_of_entry(idx, index, group) } else { None };
+        let state =
+            if index < group.apply.next_index { storage.repairs.repair_of_entry(idx, index, group) } else { None };
         match state {
             Some(RepairState::Pending) => {}
             // A dropped group has no voters either, but nobody needs its entries.
@@ -158,13 +159,27 @@ impl Shard {
         match incoming {
             Incoming::Message(Message::Learned { slot, .. }) => {
                 if *slot == Slot(1) {
-                    self.storage.offer_start(idx, node, &ApplyState::default());
+                    self.storage.repairs.offer_start(idx, node, &ApplyState::default());
                 }
-                self.storage.offer_copy(idx, header, body, group);
+                self.storage.repairs.offer_copy(idx, header, body, group, &mut self.storage.wal, &self.storage.space);
             }
-            Incoming::State(state) => self.storage.offer_start(idx, node, state),
-            Incoming::Damaged(slot) => self.storage.offer_damaged_copy(idx, *slot, body, group),
-            Incoming::Doubtful => self.storage.offer_doubtful(idx, header, body, group),
+            Incoming::State(state) => self.storage.repairs.offer_start(idx, node, state),
+            Incoming::Damaged(slot) => self.storage.repairs.offer_damaged_copy(
+                idx,
+                *slot,
+                body,
+                group,
+                &mut self.storage.wal,
+                &self.storage.space,
+            ),
+            Incoming::Doubtful => self.storage.repairs.offer_doubtful(
+                idx,
+                header,
+                body,
+                group,
+                &mut self.storage.wal,
+                &self.storage.space,
+            ),
             _ => return false,
         }
         group.replica.learning_source().is_none()
@@ -199,7 +214,7 @@ impl Shard {
         let start = group.retention.reclaimed_to;
         let damage = storage.repairs.groups.get(&idx).map(|repair| &repair.damage);
         let doubtful = damage.filter(|damage| damage.is_in_span(slot)).and_then(|damage| damage.candidates.get(&slot));
-        if let Some(remains) = storage.remains(idx, slot) {
+        if let Some(remains) = storage.repairs.remains(idx, slot) {
             let mut record = Vec::new();
             wire::append_damaged(&mut record, group.ids.uid, slot, &remains.body);
             peers.send_records(peer, record);
@@ -207,14 +222,14 @@ impl Shard {
             && !doubtful.is_chosen
             && !peers.replica_of(group, peer).is_witness()
         {
-            storage.read_disk(vec![doubtful.location.record()], ReadPurpose::Doubtful { group: idx, peer });
+            storage.wal.read_disk(vec![doubtful.location.record()], ReadPurpose::Doubtful { group: idx, peer });
         } else if slot <= start
             && !damage.is_some_and(GroupDamage::has_lost_start)
             && retention_policy(group, cx).is_some()
             && let Some(anchor) = group.anchor_at(start)
-            && anchor.sequence <= storage.writer.durable_through()
+            && anchor.sequence <= storage.wal.writer().durable_through()
         {
-            storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
+            storage.wal.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
     }
 
@@ -223,7 +238,7 @@ impl Shard {
     pub(crate) fn serve_damaged_slot(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) -> bool {
         let Self { cx, groups, peers, storage, .. } = self;
         let group = &groups[idx];
-        let Some(state) = storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) else { return false };
+        let Some(state) = storage.repairs.repair_of_slots(idx, slot.0..slot.0 + 1, group) else { return false };
         // A checkpoint can replace the entries of such a group, so the peer waits only for a quick repair.
         if retention_policy(group, cx).is_none() {
             return state == RepairState::Pending;
@@ -232,13 +247,14 @@ impl Shard {
         // checkpoints cannot skip any.
         if state == RepairState::Failed
             && !group.role.has_machine()
-            && let Some(anchor) = group.retention.anchors.first_durable_from(slot, storage.writer.durable_through())
+            && let Some(anchor) =
+                group.retention.anchors.first_durable_from(slot, storage.wal.writer().durable_through())
         {
             let location = anchor.location;
             let first_index = anchor.next_index;
             // The peer's log will begin after the damage, so this node may be the last with the earlier entries.
             sole_copies::record(&mut groups[idx], first_index, cx, peers);
-            storage.read_disk(vec![location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
+            storage.wal.read_disk(vec![location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
         true
     }

@@ -53,16 +53,16 @@ impl Shard {
                 }
                 Step::Write => false,
             };
-            if self.storage.format_failed() {
+            if self.storage.wal.format_failed() {
                 return;
             }
             if overtakes {
                 mark(Mark::AcceptsOvertake);
-                self.storage.send_accepts_ahead(&mut self.groups, &mut self.peers);
+                self.storage.wal.send_accepts_ahead(&mut self.groups, &mut self.peers);
             }
             if starts_frame {
-                let open = self.storage.frames().open();
-                if open == 0 || !self.storage.make_room_for_frame() {
+                let open = self.storage.wal.frames().open();
+                if open == 0 || !self.storage.wal.make_room_for_frame() {
                     return;
                 }
                 // No earlier slots await votes, so blocking the thread on this write delays nothing.
@@ -75,7 +75,7 @@ impl Shard {
     }
 
     fn begin_pass(&self) -> Pass {
-        let frames = self.storage.frames();
+        let frames = self.storage.wal.frames();
         let is_contended = self.writes.scheduler.sharing.is_contended(self.cx.now_ns);
         Pass {
             slots: 0,
@@ -83,10 +83,11 @@ impl Shard {
             parts: 0,
             first_without_room: None,
             local_entries: 0,
-            has_reserve: self.storage.has_room_to_propose(
+            has_reserve: self.storage.space.has_room_to_propose(
                 self.writes.proposals.slot_bytes as u64,
                 is_contended,
                 &self.cx,
+                &self.storage.wal,
             ),
             inherited_frame: (frames.open() > 0).then(|| frames.newest()),
             compresses: self.cx.config.compression,
@@ -102,7 +103,7 @@ impl Shard {
         // In the order of the table, all replicas then pass through their memory in order, and so do the callers.
         let others = dirty.get_mut(*bulk_groups..).unwrap_or_default();
         others.sort_by_key(|idx| idx.position().wrapping_sub(*cursor));
-        self.storage.expect_records(others.len().min(SLOTS_PER_FRAME_MAX) * RECORD_HEADER_BYTES);
+        self.storage.wal.expect_records(others.len().min(SLOTS_PER_FRAME_MAX) * RECORD_HEADER_BYTES);
         let mut bulk = Vec::new();
         let mut light = Vec::new();
         for (step, &idx) in dirty.iter().enumerate() {
@@ -128,13 +129,13 @@ impl Shard {
             }
         }
         pass.light_slots = pass.slots;
-        self.storage.expect_records(0);
+        self.storage.wal.expect_records(0);
         dirty.clear();
         dirty.extend(bulk.iter().map(|Reverse((_, idx))| *idx));
         if takes_bulk {
             self.close_bulk(bulk.into(), &mut pass);
             if pass.slots > 0 {
-                self.writes.scheduler.on_frames_filled(self.storage.frames().open());
+                self.writes.scheduler.on_frames_filled(self.storage.wal.frames().open());
             }
         }
         if pass.local_entries > 0 {
@@ -160,7 +161,7 @@ impl Shard {
         for closed in 0..LIGHT_SLOTS_PER_FRAME_MAX {
             let has_room = match self.next_slot_bytes(idx, pass) {
                 // Other leaders may fill every frame, so light groups may open one of their own.
-                Ok(bytes) => self.has_room(bytes, pass.inherited_frame == Some(self.storage.frames().newest())),
+                Ok(bytes) => self.has_room(bytes, pass.inherited_frame == Some(self.storage.wal.frames().newest())),
                 Err(Waits::ForFrame) => false,
                 Err(Waits::ForGroup) => return,
             };
@@ -244,11 +245,11 @@ impl Shard {
     /// Whether the shard has room for a slot of `bytes`. If it `may_spill`, the slot can open the next WAL frame.
     fn has_room(&self, bytes: usize, may_spill: bool) -> bool {
         let Proposals { slots, slot_bytes, .. } = self.writes.proposals;
-        if !may_spill && !self.storage.frames().fits(bytes) {
+        if !may_spill && !self.storage.wal.frames().fits(bytes) {
             mark(Mark::FrameFull);
             return false;
         }
-        let fits = slot_bytes + bytes <= self.storage.memory().window_bytes || slots == 0;
+        let fits = slot_bytes + bytes <= self.storage.wal.memory().window_bytes || slots == 0;
         if !fits {
             mark(Mark::ShardWindowFull);
         }

@@ -91,7 +91,7 @@ impl Deduplication {
             self.counted_ns = cx.now_ns;
         }
         let memory_max = cx.config.request_id_mib as u64 * MIB / MEMORY_PER_REQUEST;
-        let wal_max = storage.writer().bytes_max() / WAL_DIVISOR / pages::REQUEST_BYTES as u64;
+        let wal_max = storage.wal.writer().bytes_max() / WAL_DIVISOR / pages::REQUEST_BYTES as u64;
         let requests_max = memory_max.min(wal_max);
         // The more a group has, the more it must leave to its neighbours. Plain submissions of clients get the last part.
         let left_free =
@@ -127,10 +127,10 @@ pub(super) fn admit_lone(
         return Ok(());
     }
     // The group's summary must fit a WAL frame, with room for the clients whose first request is in flight.
-    let clients_max = REQUEST_CLIENTS_MAX.min(storage.writer().frame_bytes_max() / 2 / REQUEST_BYTES as usize);
+    let clients_max = REQUEST_CLIENTS_MAX.min(storage.wal.writer().frame_bytes_max() / 2 / REQUEST_BYTES as usize);
     if apply.lone_request_count() >= clients_max {
         Err(Obstacle::Overloaded(Overload::Group as u8, FULL_RETRY_MS))
-    } else if !storage.admit_to_summary(REQUEST_BYTES, cx, groups) {
+    } else if !storage.space.admit_to_summary(REQUEST_BYTES, cx, groups, &storage.wal) {
         Err(Obstacle::Overloaded(Overload::Log as u8, FULL_RETRY_MS))
     } else {
         Ok(())

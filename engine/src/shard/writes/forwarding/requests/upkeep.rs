@@ -82,7 +82,7 @@ impl Upkeep {
             return;
         }
         mark(Mark::RequestPageFetched);
-        storage.save_requests(group, page.indexes.end);
+        storage.pages.save_requests(group, page.indexes.end);
         group.requests.insert_page(page);
         if let Some(fetch) = self.groups.get_mut(&idx)
             && let Some(missing) = group.missing_requests()

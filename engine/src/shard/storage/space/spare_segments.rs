@@ -9,18 +9,19 @@ use std::collections::BTreeMap;
 use synod_core::{Body, Message, Slot};
 use synod_wal::PAGE_BYTES;
 
-use crate::shard::group::role::LogRole;
-use super::Storage;
-use super::summaries::summaries_bytes;
+use super::Space;
 use crate::api::limits::SUMMARY_SPACING;
 use crate::api::outcome::Overload;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
-use crate::shard::context::events::Event;
 use crate::shard::group::Group;
+use crate::shard::group::role::LogRole;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
+use crate::shard::storage::account::state_overhead;
+use crate::shard::storage::summaries::summaries_bytes;
+use crate::shard::storage::wal::Wal;
 use crate::state::kind::releases_entries;
 use crate::state::payload::Payload;
 
@@ -28,7 +29,7 @@ use crate::state::payload::Payload;
 /// `leader_timeout_ms` extends it: a host that pauses during a write cannot tell that from a stalled disk.
 const WAL_STUCK_NS: u64 = 500_000_000;
 /// How often preallocation is retried on a full disk.
-pub(super) const RETRY_PREALLOCATION_NS: u64 = 1_000_000_000;
+const RETRY_PREALLOCATION_NS: u64 = 1_000_000_000;
 /// How long disk space stays reserved after the disk was full, regardless of free space, which ignores quotas.
 const RESERVE_AFTER_FULL_NS: u64 = 60_000_000_000;
 /// After a restart, one spare segment is preallocated per this interval.
@@ -47,7 +48,7 @@ pub(super) struct SpareSegments {
     /// The disk was last reported as full.
     is_reported_full: bool,
     /// When to retry preallocation on a full disk.
-    pub(super) retry_ns: u64,
+    retry_ns: u64,
     /// Since when the WAL has had no open segment.
     closed_since_ns: Option<u64>,
     /// The disk counts as nearly full until this time.
@@ -64,124 +65,116 @@ pub(super) struct SpareSegments {
     any_peer_full: bool,
 }
 
-impl Storage {
+impl Space {
     /// Opens the WAL, with a `target` number of spare segments. Only a new WAL preallocates them all at once.
-    pub(crate) fn open_wal(&mut self, target: usize, groups: &Groups) {
+    pub(crate) fn open_wal(&mut self, target: usize, groups: &Groups, wal: &mut Wal) {
         for group in groups.iter() {
             let anchors = &group.retention.anchors;
             for (previous, anchor) in anchors.iter().zip(anchors.iter().skip(1)) {
-                self.count_summarized(group, previous.slot, anchor.slot, anchor.location.generation);
+                self.count_summarized(group, previous.slot, anchor.slot, anchor.location.generation, wal);
             }
         }
-        self.size_reserve(groups);
-        let requested = if self.wal_end.recovered_end == 0 { target } else { 0 };
+        self.size_reserve(groups, wal);
+        let requested = if wal.recovered_end() == 0 { target } else { 0 };
         self.spares.target = target;
         self.spares.requested = requested;
-        self.writer.allow_packing();
-        self.writer.start(&mut self.disk_ops);
-        self.writer.prepare_ahead(requested, &mut self.disk_ops);
-    }
-
-    /// Replaces the spare segments from this one on, if it is a spare: it has no file.
-    pub(crate) fn on_spares_end(&mut self, generation: u64, cx: &Context) {
-        if self.writer.on_spare_missing(generation, &mut self.disk_ops) {
-            let file = synod_wal::segment_name(generation);
-            tracing::warn!(shard = cx.shard, file, "a spare WAL segment was deleted: creating it again");
-        }
+        wal.start_writing();
+        wal.prepare_ahead(requested);
     }
 
     /// Notes that a summary in a segment covers the slots after `from` up to `to`.
-    pub(super) fn count_summarized(&mut self, group: &Group, from: Slot, to: Slot, generation: u64) {
-        *self.spares.summarized.entry(generation).or_default() += self.value_bytes(group, from, to);
+    pub(crate) fn count_summarized(&mut self, group: &Group, from: Slot, to: Slot, generation: u64, wal: &Wal) {
+        *self.spares.summarized.entry(generation).or_default() += wal.value_bytes(group, from, to);
     }
 
     /// Adapts the reserve and the spare segments to the WAL's size.
-    pub(super) fn size_reserve(&mut self, groups: &Groups) {
-        let capacity = self.writer.segment_capacity();
-        let size = self.writer.bytes_live();
+    pub(crate) fn size_reserve(&mut self, groups: &Groups, wal: &mut Wal) {
+        let capacity = wal.writer().segment_capacity();
+        let size = wal.writer().bytes_live();
         // A segment is freed once the copies reach a summary of its last values. That is not the next summary if they
         // were in flight at the roll.
-        self.spares.summarized = self.spares.summarized.split_off(&self.oldest_generation());
+        self.spares.summarized = self.spares.summarized.split_off(&wal.oldest_generation());
         let overhang =
             self.spares.summarized.values().copied().fold(SUMMARY_SPACING * summaries_bytes(groups), u64::max);
-        let overhang = overhang.min(size.saturating_sub(self.writer.segment_bytes()));
+        let overhang = overhang.min(size.saturating_sub(wal.writer().segment_bytes()));
         // All dead bytes may lie behind live segments, whose copies gain padding and apply states.
-        let growth = size / self.writer.segment_bytes() * (capacity / 32 + self.state_overhead(groups));
-        self.spares.reserve_bytes = capacity + overhang + growth + self.margin_bytes();
-        let segments = (self.spares.reserve_bytes + self.margin_bytes()).div_ceil(capacity);
-        self.writer.set_spare_segments(segments as usize, &mut self.disk_ops);
+        let growth = size / wal.writer().segment_bytes() * (capacity / 32 + state_overhead(groups, wal));
+        self.spares.reserve_bytes = capacity + overhang + growth + self.margin_bytes(wal);
+        let segments = (self.spares.reserve_bytes + self.margin_bytes(wal)).div_ceil(capacity);
+        wal.set_spare_segments(segments as usize);
     }
 
     /// The reserve's room for votes and commands. Leaders stop as much earlier, for their values in flight.
-    fn margin_bytes(&self) -> u64 {
-        self.writer.segment_capacity() / 4
+    fn margin_bytes(&self, wal: &Wal) -> u64 {
+        wal.writer().segment_capacity() / 4
     }
 
     /// Whether only the room for a start and for a trim's summaries is left. Elections and installed checkpoints have no
     /// bound, so they must stop somewhere.
-    pub(crate) fn is_reserve_spent(&self) -> bool {
-        self.may_get_no_segment()
-            && self.writer.room_bytes() < 2 * self.margin_bytes() + self.frames.open_bytes() as u64
+    pub(crate) fn is_reserve_spent(&self, wal: &Wal) -> bool {
+        self.may_get_no_segment(wal)
+            && wal.writer().room_bytes() < 2 * self.margin_bytes(wal) + wal.frames().open_bytes() as u64
     }
 
     /// Whether the disk is full, or so nearly full that the preallocations in flight may fail.
-    fn may_get_no_segment(&self) -> bool {
-        self.writer.out_of_space().is_some() || self.disk_lacks(self.writer.segment_bytes())
+    fn may_get_no_segment(&self, wal: &Wal) -> bool {
+        wal.writer().out_of_space().is_some() || self.disk_lacks(wal.writer().segment_bytes())
     }
 
     /// Whether redundant records of this size leave a full shard the room that it needs to vote.
-    pub(super) fn has_room_for_redundancy(&self, bytes: impl FnOnce() -> u64) -> bool {
-        !self.is_full()
-            || self.writer.room_bytes() >= 3 * self.margin_bytes() + self.frames.open_bytes() as u64 + 2 * bytes()
+    pub(crate) fn has_room_for_redundancy(&self, bytes: impl FnOnce() -> u64, wal: &Wal) -> bool {
+        !wal.is_full()
+            || wal.writer().room_bytes() >= 3 * self.margin_bytes(wal) + wal.frames().open_bytes() as u64 + 2 * bytes()
     }
 
     /// Whether the pending frames leave the reserve and `extra` bytes free.
-    fn has_reserve_and(&self, extra: u64) -> bool {
-        self.writer.room_bytes() >= self.spares.reserve_bytes + extra + self.frames.open_bytes() as u64
+    fn has_reserve_and(&self, extra: u64, wal: &Wal) -> bool {
+        wal.writer().room_bytes() >= self.spares.reserve_bytes + extra + wal.frames().open_bytes() as u64
     }
 
     /// Whether this shard may propose entries beside `unchosen` bytes, which the next leader would write again.
     /// `is_contended`: waiting would only leave the room to other leaders' bulk.
-    pub(crate) fn has_room_to_propose(&self, unchosen: u64, is_contended: bool, cx: &Context) -> bool {
+    pub(crate) fn has_room_to_propose(&self, unchosen: u64, is_contended: bool, cx: &Context, wal: &Wal) -> bool {
         if self.keeps_reserve(cx) {
-            self.has_reserve_and(self.margin_bytes() + unchosen)
+            self.has_reserve_and(self.margin_bytes(wal) + unchosen, wal)
         } else {
-            is_contended || self.writer.has_reserve(self.frames.open_bytes() as u64)
+            is_contended || wal.writer().has_reserve(wal.frames().open_bytes() as u64)
         }
     }
 
     /// Whether records of this size can be copied out of the oldest segment.
-    pub(super) fn has_room_to_copy(&self, bytes: impl FnOnce() -> u64) -> bool {
+    pub(crate) fn has_room_to_copy(&self, bytes: impl FnOnce() -> u64, wal: &Wal) -> bool {
         // The segments of a full disk are filled to their ends.
-        self.writer.out_of_space().is_none()
-            || bytes() <= self.writer.room_bytes() + (self.writer.spares_ready() * self.writer.frame_bytes_max()) as u64
+        wal.writer().out_of_space().is_none()
+            || bytes()
+                <= wal.writer().room_bytes() + (wal.writer().spares_ready() * wal.writer().frame_bytes_max()) as u64
     }
 
     /// Handles a report of free disk space, measured before and after a preallocation, and once a second. A follower can
     /// fill its spare segments before the next preallocation fails, so it must start enforcing the reserve earlier.
-    pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context, groups: &Groups) {
+    pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context, groups: &Groups, wal: &mut Wal) {
         self.spares.free_bytes = Some(bytes);
         self.spares.crowds_checkpoints =
-            bytes / 4 < self.writer.bytes_live() && bytes < self.room_for_checkpoints(groups) * cx.shards as u64;
-        let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
-        let needed = segments * self.writer.segment_bytes() * cx.shards as u64;
+            bytes / 4 < wal.writer().bytes_live() && bytes < self.room_for_checkpoints(groups, wal) * cx.shards as u64;
+        let segments = (wal.memory().pool_bytes() as u64).div_ceil(wal.writer().segment_capacity()) + 1;
+        let needed = segments * wal.writer().segment_bytes() * cx.shards as u64;
         self.spares.is_low_on_space = bytes < needed;
-        self.spares.is_contended = bytes < self.writer.segment_bytes() * (cx.shards as u64 - 1);
+        self.spares.is_contended = bytes < wal.writer().segment_bytes() * (cx.shards as u64 - 1);
         let crowds_shards = self.spares.is_low_on_space && cx.shards > 1;
         if (crowds_shards || self.spares.crowds_checkpoints) && cx.started {
-            self.writer.discard_surplus(&mut self.disk_ops);
+            wal.discard_surplus();
         }
     }
 
     /// The space for the next checkpoints, if the states grow with their logs, and for the WAL's growth meanwhile.
-    fn room_for_checkpoints(&self, groups: &Groups) -> u64 {
+    fn room_for_checkpoints(&self, groups: &Groups, wal: &Wal) -> u64 {
         let next_bytes =
             |group: &Group| group.checkpoints.newest().map_or(0, |kept| kept.bytes) + group.retained_bytes();
         let sizes = groups.user_groups().filter(|group| group.role.has_checkpoints()).map(next_bytes);
-        sizes.reduce(u64::saturating_add).map_or(0, |bytes| bytes + 2 * self.writer.segment_bytes())
+        sizes.reduce(u64::saturating_add).map_or(0, |bytes| bytes + 2 * wal.writer().segment_bytes())
     }
 
-    pub(super) fn crowds_checkpoints(&self) -> bool {
+    pub(crate) fn crowds_checkpoints(&self) -> bool {
         self.spares.crowds_checkpoints
     }
 
@@ -196,17 +189,17 @@ impl Storage {
     }
 
     /// Whether the WAL has stalled. Such a node must not remain leader.
-    pub(crate) fn wal_stuck(&self, cx: &Context) -> bool {
+    pub(crate) fn wal_stuck(&self, cx: &Context, wal: &Wal) -> bool {
         let is_overdue = |since_ns| cx.now_ns > since_ns + cx.timeouts.over(0).scaled(WAL_STUCK_NS);
-        self.frames.in_flight.front().is_some_and(|frame| is_overdue(frame.submitted_ns))
+        wal.frames().oldest_submitted_ns().is_some_and(is_overdue)
             || self.spares.closed_since_ns.is_some_and(is_overdue)
     }
 
     /// Adds spare segments one at a time after a restart. Writing them all at once would starve catch-up, and other
     /// shards' WALs on the same disk.
-    pub(crate) fn replenish_spares(&mut self, cx: &Context, peers: &Peers) {
+    pub(crate) fn replenish_spares(&mut self, cx: &Context, peers: &Peers, wal: &mut Wal) {
         self.spares.any_peer_full = peers.iter().any(|peer| peer.lacks_room().is_some());
-        self.spares.closed_since_ns = match self.writer.open_generation() {
+        self.spares.closed_since_ns = match wal.writer().open_generation() {
             Some(_) => None,
             None => self.spares.closed_since_ns.or(Some(cx.now_ns)),
         };
@@ -214,13 +207,13 @@ impl Storage {
         if self.spares.requested < self.spares.target && cx.now_ns >= self.spares.next_ns {
             self.spares.requested += 1;
             self.spares.next_ns = cx.now_ns + SPARE_EVERY_NS;
-            self.writer.prepare_ahead(self.spares.requested, &mut self.disk_ops);
+            wal.prepare_ahead(self.spares.requested);
         }
     }
 
     /// Whether to leave leadership of a group to a peer, because this node's disk is full and the peer's is not,
     /// or because an election would write the unchosen values again into the room for compaction.
-    pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
+    pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers, wal: &Wal) -> bool {
         let voters = &group.replica.configuration().voters;
         let votes = |peer: &Peer| voters.iter().any(|voter| voter.replica == peers.replica_on(group, peer));
         let may_lead = |peer: &Peer| {
@@ -228,20 +221,15 @@ impl Storage {
         };
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
         // Only a leader learns that the voters no longer need such a log, so compaction waits for the election.
-        let frees_log =
-            group.role == LogRole::Replayed && group.replica.low() <= group.retention.reclaimed_to;
-        let needed = if frees_log { 3 * self.margin_bytes() } else { self.spares.reserve_bytes };
+        let frees_log = group.role == LogRole::Replayed && group.replica.low() <= group.retention.reclaimed_to;
+        let needed = if frees_log { 3 * self.margin_bytes(wal) } else { self.spares.reserve_bytes };
         let is_too_costly =
-            |bytes| bytes > PAGE_BYTES as u64 && self.writer.room_bytes() + self.margin_bytes() < needed + bytes;
-        if self.writer.out_of_space().is_none() {
+            |bytes| bytes > PAGE_BYTES as u64 && wal.writer().room_bytes() + self.margin_bytes(wal) < needed + bytes;
+        if wal.writer().out_of_space().is_none() {
             return false;
         }
         let peer_has_room = peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]));
-        peer_has_room || !group.replica.leads() && is_too_costly(self.unchosen_bytes(group))
-    }
-
-    pub(super) fn unchosen_bytes(&self, group: &Group) -> u64 {
-        self.value_bytes(group, group.replica.log().chosen(), group.replica.log().last())
+        peer_has_room || !group.replica.leads() && is_too_costly(wal.unchosen_bytes(group))
     }
 
     /// Whether other leaders' values must leave the reserve free. With ample space, queueing them for the next segment is
@@ -251,15 +239,15 @@ impl Storage {
     }
 
     /// Whether [`Self::has_disk_for`] holds for any message.
-    pub(crate) fn has_disk_for_all(&self, cx: &Context) -> bool {
-        !self.keeps_reserve(cx) && !self.is_beyond_limit()
+    pub(crate) fn has_disk_for_all(&self, cx: &Context, wal: &Wal) -> bool {
+        !self.keeps_reserve(cx) && !wal.is_beyond_limit()
     }
 
     /// Whether the disk and the WAL have space for a message's value; if not, the sender retransmits it. Values that
     /// free space are exempt: catalog commands, truncations and membership changes.
-    pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
-        let lacks_reserve = self.keeps_reserve(cx) && !self.has_reserve_and(self.unchosen_bytes(group));
-        if !lacks_reserve && !self.is_beyond_limit() {
+    pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context, wal: &Wal) -> bool {
+        let lacks_reserve = self.keeps_reserve(cx) && !self.has_reserve_and(wal.unchosen_bytes(group), wal);
+        if !lacks_reserve && !wal.is_beyond_limit() {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
@@ -267,7 +255,7 @@ impl Storage {
         // Half of a large entry could never be trimmed.
         let first_part =
             batch.header().part.filter(|part| part.number > 0).map(|part| slot.0.saturating_sub(part.number.into()));
-        let is_oldest = |first| !self.is_stored_after(group, Slot(first), self.oldest_generation());
+        let is_oldest = |first| !wal.is_stored_after(group, Slot(first), wal.oldest_generation());
         let completes_entry = first_part.is_some_and(|first| !lacks_reserve || is_oldest(first));
         // Otherwise the election fails, and its candidate writes the value again in each attempt.
         let is_adopted = matches!(message, Message::Accept { ballot, .. } if *ballot != value.origin);
@@ -297,23 +285,27 @@ impl Storage {
         if with_room < replica.quorums().phase_2 { Some(overload) } else { None }
     }
 
-    /// Reports transitions into and out of the disk-full state.
-    pub(super) fn report_disk_full(&mut self, cx: &Context, groups: &Groups) {
-        let was_full = std::mem::replace(&mut self.spares.is_reported_full, self.writer.out_of_space().is_some());
-        match self.writer.out_of_space() {
-            Some(cause) if !was_full => {
-                self.spares.retry_ns = cx.now_ns + RETRY_PREALLOCATION_NS;
-                self.spares.reserve_until_ns = u64::MAX;
-                let (_, advice) = self.advice(Overload::Disk, cx, groups);
-                tracing::error!(%cause, advice, "disk full: no room for a further segment of the WAL. Proposals are rejected");
-                cx.emit_event(Event::DiskFull { shard: cx.shard });
-            }
-            None if was_full => {
-                self.spares.reserve_until_ns = cx.now_ns + RESERVE_AFTER_FULL_NS;
-                tracing::info!("there is room for the log again");
-                cx.emit_event(Event::DiskHasRoom { shard: cx.shard });
-            }
-            _ => {}
+    /// Whether the disk has become full, or has room again, since the last call.
+    pub(crate) fn take_disk_change(&mut self, cx: &Context, wal: &Wal) -> bool {
+        let is_full = wal.writer().out_of_space().is_some();
+        if std::mem::replace(&mut self.spares.is_reported_full, is_full) == is_full {
+            return false;
         }
+        if is_full {
+            self.spares.retry_ns = cx.now_ns + RETRY_PREALLOCATION_NS;
+            self.spares.reserve_until_ns = u64::MAX;
+        } else {
+            self.spares.reserve_until_ns = cx.now_ns + RESERVE_AFTER_FULL_NS;
+        }
+        true
+    }
+
+    /// Whether preallocation on a full disk should be retried now. If so, the retry counts as done.
+    pub(crate) fn take_preallocation_retry(&mut self, cx: &Context, wal: &Wal) -> bool {
+        let is_due = wal.writer().out_of_space().is_some() && cx.now_ns >= self.spares.retry_ns;
+        if is_due {
+            self.spares.retry_ns = cx.now_ns + RETRY_PREALLOCATION_NS;
+        }
+        is_due
     }
 }

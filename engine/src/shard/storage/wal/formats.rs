@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use synod_wal::record::RecordHeader;
 
-use super::Storage;
+use super::Wal;
 use crate::api::batch::Batch;
 use crate::api::formats::{Format, Formats};
 use crate::codec::persist::base_record;
@@ -45,7 +45,7 @@ pub(super) struct FormatGuard {
     has_blocker: bool,
 }
 
-impl Storage {
+impl Wal {
     /// Records a format in the data directory, if it is new. On failure the shard stops before writing another WAL
     /// frame.
     pub(crate) fn require_format(&mut self, format: Format, cx: &mut Context) {
@@ -71,7 +71,7 @@ impl Storage {
 
     /// Marks the formats that a value's record needs, before it is appended.
     #[inline(always)]
-    pub(super) fn guard_value(
+    pub(crate) fn guard_value(
         &mut self,
         records: &mut GroupRecords,
         header: &RecordHeader,
@@ -91,7 +91,7 @@ impl Storage {
     }
 
     /// Likewise, for a state that was installed from a peer.
-    pub(super) fn guard_state(&mut self, state: &ApplyState, cx: &mut Context) {
+    pub(crate) fn guard_state(&mut self, state: &ApplyState, cx: &mut Context) {
         for format in of_state(state) {
             self.require_format(format, cx);
         }
@@ -123,7 +123,7 @@ impl Storage {
     }
 
     /// Repeats the downgrade blocker in a new segment, because the segment with the previous blocker may be reclaimed.
-    pub(super) fn repeat_downgrade_blocker(&mut self, groups: &Groups) {
+    pub(crate) fn repeat_downgrade_blocker(&mut self, groups: &Groups) {
         // A summary with placements needs no downgrade blocker: the first release rejects it.
         let is_needed = std::mem::take(&mut self.formats.has_blocker);
         self.block_downgrade_if(is_needed || groups.iter().any(|group| group.apply.keep.is_some()));

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use synod_wal::ops::DiskOp;
 
-use super::Storage;
+use super::Wal;
 use crate::data_dir::superblock::{LIST_MAX, Superblock};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
@@ -88,7 +88,7 @@ impl SuperblockUpdates {
     }
 }
 
-impl Storage {
+impl Wal {
     /// Continues from the superblock that a start has found, for the WAL `log` and this process's `boot`.
     pub(crate) fn restore_superblock(&mut self, found: &Superblock, log: u128, boot: u64, groups: &mut Groups) {
         self.superblock.latest = Superblock { log, boot, ..Superblock::default() };
@@ -110,14 +110,14 @@ impl Storage {
     }
 
     /// The end that the start has found, while it may describe damaged frames that the WAL still has.
-    fn needed_found_end(&self) -> Option<RecordedEnd> {
+    fn needed_found_end(&self, has_unsummarized_damage: bool) -> Option<RecordedEnd> {
         let end = self.superblock.found_end?;
-        let is_needed = self.is_damage_unsummarized() && self.oldest_generation() <= end.newest;
+        let is_needed = has_unsummarized_damage && self.oldest_generation() <= end.newest;
         if is_needed { Some(end) } else { None }
     }
 
     /// The superblock for the shard's present state.
-    pub(crate) fn superblock(&self, groups: &Groups, peers: &Peers) -> Superblock {
+    pub(crate) fn superblock_for(&self, has_unsummarized_damage: bool, groups: &Groups, peers: &Peers) -> Superblock {
         let mut trimmed = Vec::new();
         if self.superblock.has_trims {
             trimmed.extend(groups.user_groups().filter(|group| group.retention.trim_index > 0));
@@ -130,7 +130,7 @@ impl Storage {
             durable: self.writer.durable_through(),
         };
         let oldest = self.oldest_generation();
-        let RecordedEnd { newest, essential, durable } = self.needed_found_end().unwrap_or(end);
+        let RecordedEnd { newest, essential, durable } = self.needed_found_end(has_unsummarized_damage).unwrap_or(end);
         debug_assert!(oldest <= newest, "the superblock names a reclaimed segment");
         Superblock {
             oldest,
@@ -146,12 +146,18 @@ impl Storage {
 
     /// The update that the driver must write now, if any.
     #[inline]
-    pub(crate) fn take_superblock(&mut self, cx: &Context, groups: &Groups, peers: &Peers) -> Option<Box<Superblock>> {
+    pub(crate) fn next_superblock(
+        &mut self,
+        has_unsummarized_damage: bool,
+        cx: &Context,
+        groups: &Groups,
+        peers: &Peers,
+    ) -> Option<Box<Superblock>> {
         if cx.now_ns < self.superblock.due_ns || self.superblock.is_in_flight {
             return None;
         }
-        self.superblock.found_end = self.needed_found_end();
-        let superblock = self.superblock(groups, peers);
+        self.superblock.found_end = self.needed_found_end(has_unsummarized_damage);
+        let superblock = self.superblock_for(has_unsummarized_damage, groups, peers);
         let updates = &mut self.superblock;
         updates.due_ns = cx.now_ns + INTERVAL_NS;
         updates.is_in_flight = superblock != updates.latest;
@@ -163,5 +169,14 @@ impl Storage {
         let updates = &mut self.superblock;
         assert!(std::mem::take(&mut updates.is_in_flight), "an update completes once");
         updates.recorded_oldest = updates.recorded_oldest.max(updates.latest.oldest);
+    }
+
+    /// Makes the next update, which is due now, list the groups' trims.
+    pub(crate) fn record_trims(&mut self) {
+        self.superblock.on_trim();
+    }
+
+    pub(crate) fn is_superblock_current(&self) -> bool {
+        self.superblock.is_current()
     }
 }

@@ -4,17 +4,17 @@ use synod_wal::ops::RecordPlace;
 
 /// A byte position in the WAL. Positions compare in WAL order, and the default precedes all records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(super) struct WalPosition {
+pub(crate) struct WalPosition {
     /// The segment. The derived order needs this field to come first.
-    pub(super) generation: u64,
+    pub(crate) generation: u64,
     /// The offset in the segment's file.
-    pub(super) offset: u64,
+    pub(crate) offset: u64,
 }
 
 impl WalPosition {
     /// The position at which a record begins.
     #[inline]
-    pub(super) fn start_of(record: RecordPlace) -> Self {
+    pub(crate) fn start_of(record: RecordPlace) -> Self {
         Self { generation: record.generation, offset: record.offset }
     }
 }

@@ -7,13 +7,14 @@ use std::rc::Rc;
 use synod_core::{Body, MemberId, Message, Record, RecordSeq, Slot};
 use synod_wal::frame::RecordSpan;
 use synod_wal::index::SlotLocation;
+use synod_wal::ops::RecordPlace;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
-use super::Storage;
+use super::Wal;
 use super::cache::{CachedFrame, CachedValue};
-use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, PendingSend, TrackedRecord};
+use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, PendingSend, TrackedRecord, TrackedSpan};
 use super::position::WalPosition;
-use crate::codec::persist::{base_of, incarnation_header, record_header};
+use crate::codec::persist::{base_of, incarnation_header, interim_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{kind, record_slot};
 use crate::shard::context::Context;
@@ -51,7 +52,35 @@ pub(crate) fn split_value_record(record: &[u8]) -> Option<(RecordHeader, &[u8])>
     }
 }
 
-impl Storage {
+/// A frame that was passed to the disk.
+pub(crate) struct SubmittedFrame {
+    pub(crate) bytes: usize,
+    pub(crate) has_votes: bool,
+    pub(crate) landed: Vec<LandedRecord>,
+}
+
+/// A tracked record in a submitted frame.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LandedRecord {
+    pub(crate) idx: GroupIdx,
+    pub(crate) record: TrackedRecord,
+    pub(crate) location: RecordPlace,
+    /// The sequence number of the frame.
+    pub(crate) sequence: u64,
+    /// The group's count of WAL bytes before the record.
+    pub(crate) written: u64,
+}
+
+impl LandedRecord {
+    fn new(tracked: &TrackedSpan, frame_start: WalPosition, sequence: u64, groups: &Groups) -> Self {
+        let TrackedSpan { idx, record, span } = *tracked;
+        let WalPosition { generation, offset } = frame_start;
+        let location = RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
+        Self { idx, record, location, sequence, written: groups[idx].records.written }
+    }
+}
+
+impl Wal {
     /// Appends a record to the open WAL frame, which from then on holds the record's batch.
     pub(crate) fn persist(
         &mut self,
@@ -128,6 +157,31 @@ impl Storage {
         (Payload::Framed(Rc::clone(&open.frame), span.start), span)
     }
 
+    /// Appends a record, which is reported as [landed](LandedRecord) with its frame. Returns the frame's id.
+    pub(crate) fn append_tracked(
+        &mut self,
+        idx: GroupIdx,
+        record: TrackedRecord,
+        header: &RecordHeader,
+        body: &[u8],
+    ) -> u64 {
+        let (open, span) = self.frames.push(header, &[body]);
+        open.track(idx, record, span);
+        open.id
+    }
+
+    /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.
+    pub(crate) fn push_summary(&mut self, group: &Group) -> u64 {
+        let (header, body) = group.summary_record();
+        self.append_tracked(group.idx, group.anchor(), &header, &body)
+    }
+
+    /// Likewise, for an [interim summary](interim_header).
+    pub(crate) fn push_interim_summary(&mut self, group: &Group) -> u64 {
+        let (header, body) = group.summary_record();
+        self.frames.push_redundant(&interim_header(header), &body)
+    }
+
     /// Announces the bytes of the records that are appended next; 0 once they are.
     pub(crate) fn expect_records(&mut self, bytes: usize) {
         self.frames.expected_bytes = bytes;
@@ -193,13 +247,17 @@ impl Storage {
     }
 
     /// Submits the oldest open frame to the disk, sends its Accepts, and adds its values to the index and the cache.
-    /// `alone`: nothing else waits for the shard's thread, so the write may block it. Returns the frame's size.
-    pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) -> usize {
+    /// `alone`: nothing else waits for the shard's thread, so the write may block it.
+    pub(crate) fn submit_oldest(
+        &mut self,
+        alone: bool,
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+    ) -> SubmittedFrame {
         let mut open = self.frames.open.pop_front().expect("a frame is open");
         self.wal_end.unmarked_since_ns = if open.is_essential { Some(cx.now_ns) } else { None };
-        if !open.waiters.last_records.is_empty() {
-            self.summaries.on_votes();
-        }
+        let has_votes = !open.waiters.last_records.is_empty();
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
         let frame_start = WalPosition { generation, offset };
@@ -209,6 +267,7 @@ impl Storage {
         let mut cached = CachedFrame::with_capacity(open.values.len());
         // In WAL order, so that an anchor counts exactly the values before it.
         let mut tracked = open.tracked.iter().peekable();
+        let mut landed = Vec::new();
         for (step, value) in open.values.iter().enumerate() {
             if let Some(far) = open.values.get(step + FAR) {
                 groups.prefetch(PrefetchFor::Record, far.group);
@@ -217,7 +276,7 @@ impl Storage {
                 self.index.visit_location(near.index_row, record_slot(&header_of(near)).0, fetch);
             }
             while let Some(record) = tracked.next_if(|record| record.span.start < value.start) {
-                self.record_location(record, frame_start, sequence, groups);
+                landed.push(LandedRecord::new(record, frame_start, sequence, groups));
             }
             let group = &mut groups[value.group];
             let header = header_of(value);
@@ -236,7 +295,7 @@ impl Storage {
             }
         }
         for record in tracked {
-            self.record_location(record, frame_start, sequence, groups);
+            landed.push(LandedRecord::new(record, frame_start, sequence, groups));
         }
         self.cached.push_back(cached);
         send_accepts(open.sends.drain(..), &open.values, groups, peers);
@@ -251,7 +310,7 @@ impl Storage {
         open.values.clear();
         self.frames.spare.values = open.values;
         self.frames.spare.sends = open.sends;
-        used as usize
+        SubmittedFrame { bytes: used as usize, has_votes, landed }
     }
 
     /// Removes the oldest frame in flight, if the WAL is durable up to it.
@@ -365,11 +424,11 @@ mod tests {
             let (numbers, body) = ([slot, 0, 0, 0, 0, 0, 0], [7; 1000]);
             let header = RecordHeader { kind: kind::LEARNED, flags: BATCH, numbers, ..incarnation_header(uid, 0) };
             let header = RecordHeader { body_len: 1000, body_crc: synod_wal::record::body_crc(&[&body]), ..header };
-            shard.storage.append_migrated(&mut shard.groups[idx], &header, &body);
+            shard.storage.wal.append_migrated(&mut shard.groups[idx], &header, &body);
         };
         append(&mut shard, 1);
         shard.groups[idx].apply.slot = Slot(1);
-        shard.storage.push_summary(idx, &shard.groups);
+        shard.storage.wal.push_summary(&shard.groups[idx]);
         append(&mut shard, 2);
         shard.storage.submit_frame(false, &shard.cx, &mut shard.groups, &mut shard.peers);
 

@@ -4,7 +4,7 @@
 //! - After startup no vote is sent until every peer has connected or [`VOTE_WAIT_NS`] has passed.
 //! - The WAL is durable at least up to `recovered_end`.
 
-use super::Storage;
+use super::Wal;
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
 
@@ -40,13 +40,9 @@ impl WalEnd {
     }
 }
 
-impl Storage {
-    /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
-    /// votes. They also end before they take the last room on a full disk, and when the WAL closes.
-    pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
-        if self.is_reserve_spent() || self.is_closing() {
-            return false;
-        }
+impl Wal {
+    /// Whether the wait after startup is over, in which a peer may report that this WAL lost votes.
+    pub(crate) fn has_waited_for_peers(&mut self, cx: &Context, peers: &Peers) -> bool {
         let Some(from) = self.wal_end.votes_from_ns else { return true };
         if cx.now_ns >= from || peers.iter().all(|peer| peer.liveness.has_connected || peer.shard.is_none()) {
             self.wal_end.votes_from_ns = None;
@@ -54,7 +50,11 @@ impl Storage {
         self.wal_end.votes_from_ns.is_none()
     }
 
-    /// Starts withholding votes: see [`Self::may_vote`].
+    pub(crate) fn waits_for_peers(&self) -> bool {
+        self.wal_end.votes_from_ns.is_some()
+    }
+
+    /// Starts withholding votes: see [`Self::has_waited_for_peers`].
     pub(crate) fn wait_before_voting(&mut self, cx: &Context) {
         self.wal_end.votes_from_ns = Some(cx.now_ns + VOTE_WAIT_NS);
     }

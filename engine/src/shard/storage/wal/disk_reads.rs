@@ -1,20 +1,19 @@
 //! Reads of WAL records that are in flight.
 
 use std::collections::HashMap;
+use std::io::{self, ErrorKind};
 
 use synod_core::{Slot, Value};
 use synod_wal::ops::{DiskError, DiskOp, RecordPlace, UNCACHED_READ};
+use synod_wal::recover::is_lost;
 
-use super::Storage;
+use super::Wal;
 use super::background::BackgroundReads;
 use super::read_ahead::ReadAhead;
-use super::repair::{FailedRead, is_damage};
 use crate::protocol::v1::ReplyV1;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::clients::replies::{ReadRequest, ReplyTo};
-use crate::shard::context::Context;
 use crate::shard::group::Group;
-use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 use crate::state::peer_idx::PeerIdx;
@@ -65,6 +64,18 @@ impl ReadPurpose {
     }
 }
 
+/// A record whose read has shown damage.
+pub(crate) struct FailedRead<'a> {
+    pub(crate) location: RecordPlace,
+    pub(crate) error: &'a DiskError,
+}
+
+/// Whether a failed read shows lost data, as opposed to a shortage of descriptors or memory.
+pub(crate) fn is_damage(error: &DiskError) -> bool {
+    matches!(error.kind, ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::NotFound)
+        || error.errno.is_some_and(|errno| is_lost(&io::Error::from_raw_os_error(errno)))
+}
+
 #[derive(Default)]
 pub(super) struct DiskReads {
     /// Disk reads in flight, by request id.
@@ -77,41 +88,47 @@ pub(super) struct DiskReads {
     background: BackgroundReads,
 }
 
-impl Storage {
+impl Wal {
     /// The purpose of a read that has completed, unless its group was removed meanwhile.
     pub(crate) fn finish_read(&mut self, request: u64) -> Option<ReadPurpose> {
         self.disk_reads.background.on_completed(request);
         self.disk_reads.in_flight.remove(&request)
     }
 
-    /// Starts the repair of the damaged records in the result of a read.
-    pub(crate) fn check_read(
+    /// The records that a read has newly found damaged.
+    pub(crate) fn damaged_records<'a>(
         &mut self,
         request: u64,
-        result: &[Result<Vec<u8>, DiskError>],
-        cx: &mut Context,
-        groups: &mut Groups,
-    ) {
-        let Some(locations) = self.disk_reads.locations.remove(&request) else { return };
+        result: &'a [Result<Vec<u8>, DiskError>],
+    ) -> Vec<FailedRead<'a>> {
         let mut damaged = Vec::new();
+        let Some(locations) = self.disk_reads.locations.remove(&request) else { return damaged };
         for (location, record) in locations.into_iter().zip(result) {
             if let Err(error) = record
                 && is_damage(error)
+                && !matches!(self.disk_reads.in_flight.get(&request), Some(ReadPurpose::Reread { .. }))
             {
                 damaged.push(FailedRead { location, error });
             }
         }
-        let is_known = || matches!(self.disk_reads.in_flight.get(&request), Some(ReadPurpose::Reread { .. }));
-        if !damaged.is_empty() && !is_known() {
-            self.on_damage(&damaged, cx, groups);
-        }
+        damaged
     }
 
-    /// Cancels the reads for a group that is removed.
-    pub(crate) fn cancel_reads(&mut self, idx: GroupIdx) -> Vec<ReadPurpose> {
+    /// The purposes of the reads in flight.
+    pub(crate) fn reads(&self) -> impl ExactSizeIterator<Item = &ReadPurpose> {
+        self.disk_reads.in_flight.values()
+    }
+
+    /// Drops the reads in flight, so that their callers see that no response will come.
+    pub(crate) fn abandon_reads(&mut self) {
+        self.disk_reads.in_flight.clear();
+        self.disk_reads.ahead.clear();
+    }
+
+    /// Cancels the reads of a group that is removed.
+    pub(crate) fn take_reads(&mut self, idx: GroupIdx) -> Vec<ReadPurpose> {
         let cancelled = self.disk_reads.in_flight.extract_if(|_, purpose| purpose.group() == Some(idx));
-        let waiting = self.repairs.waiting.extract_if(.., |purpose| purpose.group() == Some(idx));
-        cancelled.map(|(_, purpose)| purpose).chain(waiting).collect()
+        cancelled.map(|(_, purpose)| purpose).collect()
     }
 
     /// Queues a read of the records at these locations.
@@ -183,10 +200,5 @@ impl Storage {
             locations.push(location.record());
         }
         (slots, locations)
-    }
-
-    #[cfg(feature = "simulation")]
-    pub(crate) fn reads_in_flight(&self) -> usize {
-        self.disk_reads.in_flight.len()
     }
 }

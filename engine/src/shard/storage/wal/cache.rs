@@ -8,7 +8,7 @@
 use smallvec::SmallVec;
 use synod_core::{Message, Slot};
 
-use super::Storage;
+use super::Wal;
 use super::stalled::StalledValues;
 use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
 use crate::config::Config;
@@ -57,7 +57,7 @@ impl MemoryLimits {
     }
 
     /// The buffer pool's capacity, which backpressure keeps out of reach.
-    pub(super) fn pool_bytes(&self) -> usize {
+    pub(crate) fn pool_bytes(&self) -> usize {
         4 * self.cache_bytes + 2 * self.unapplied_bytes.max(UNAPPLIED_BYTES_MAX)
     }
 
@@ -89,7 +89,7 @@ pub(super) struct CachedValue {
 /// The Paxos values of a submitted WAL frame.
 pub(super) type CachedFrame = SmallVec<CachedValue, 1>;
 
-impl Storage {
+impl Wal {
     /// The memory of all Paxos values.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.frames.bytes_in_use() + self.stalled.bytes()

@@ -39,7 +39,7 @@ pub(super) struct FramedValue {
 
 /// A record whose WAL location must be remembered.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum TrackedRecord {
+pub(crate) enum TrackedRecord {
     /// The group's state after a slot: an [anchor](crate::state::anchors::Anchor). Its byte count is known only when
     /// the frame is submitted, because the values before it may be in open frames.
     State { slot: Slot, next_index: u64 },
@@ -286,6 +286,11 @@ impl WalFrames {
     /// Whether no WAL frame is open or in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.open.is_empty()
+    }
+
+    /// When the oldest frame in flight was submitted.
+    pub(crate) fn oldest_submitted_ns(&self) -> Option<u64> {
+        self.in_flight.front().map(|frame| frame.submitted_ns)
     }
 
     /// The number of votes that wait for a WAL frame to become durable.

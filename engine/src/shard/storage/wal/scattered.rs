@@ -1,4 +1,4 @@
-//! Keeps small records that lie scattered among bulk records in memory, for [compaction](super::compaction).
+//! Keeps small records that lie scattered among bulk records in memory, for [compaction](crate::shard::storage::compaction).
 //!
 //! A light group retains its entries for much longer than its bulk neighbours do, so compaction copies all of them.
 //! Each would cost a disk read, which delays the commits behind it. The copies are adjacent, and so cheap to read again.

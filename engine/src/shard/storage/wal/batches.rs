@@ -10,7 +10,7 @@ use crate::api::reads::ReadError;
 use crate::state::compression;
 
 /// The result of a read from the WAL.
-pub(super) type ReadRecords = [Result<Vec<u8>, DiskError>];
+pub(crate) type ReadRecords = [Result<Vec<u8>, DiskError>];
 
 fn plain_sizes(records: &ReadRecords) -> impl Iterator<Item = usize> {
     let bodies = records.iter().map(|record| split_value_record(record.as_ref().ok()?));
@@ -35,7 +35,7 @@ pub(crate) fn append_stored(entries: &mut Entries, body: &[u8], skip: usize) -> 
 }
 
 /// The entries of the [first batches](batches_within), except for the first `skip` entries.
-pub(super) fn entries_of(records: &ReadRecords, mut skip: usize, bytes_max: usize) -> Result<Entries, ReadError> {
+pub(crate) fn entries_of(records: &ReadRecords, mut skip: usize, bytes_max: usize) -> Result<Entries, ReadError> {
     let records = &records[..batches_within(records, bytes_max)];
     let mut entries = Entries::new();
     entries.bytes.reserve_exact(plain_sizes(records).sum());

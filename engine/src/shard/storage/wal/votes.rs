@@ -6,7 +6,7 @@
 use rustc_hash::FxHashSet;
 use synod_core::{HeldVote, RecordSeq, Vote, VoteKind};
 
-use super::Storage;
+use super::Wal;
 use super::frames::{FrameWaiters, SPARE_WAITERS_MAX};
 use crate::codec::wire::{self, Ack};
 use crate::marks::{Mark, mark};
@@ -74,7 +74,7 @@ impl VoteQueue {
     }
 }
 
-impl Storage {
+impl Wal {
     /// Sends a vote once its record is durable.
     #[inline(always)]
     pub(crate) fn send_vote_when_durable(

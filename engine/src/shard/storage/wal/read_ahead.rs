@@ -7,7 +7,7 @@
 
 use synod_wal::ops::{DiskError, RecordPlace};
 
-use super::Storage;
+use super::Wal;
 use super::batches::{entries_of, expansion_of};
 use super::disk_reads::ReadPurpose;
 use crate::api::batch::Entries;
@@ -29,7 +29,7 @@ enum State {
     Ready { entries: Entries, expansion: u8, until_ns: u64 },
 }
 
-impl Storage {
+impl Wal {
     /// Starts to read the batches at these locations, unless too many reads ahead exist.
     pub(crate) fn read_ahead(&mut self, locations: Vec<RecordPlace>) {
         let ahead = &self.disk_reads.ahead;
@@ -50,7 +50,7 @@ impl Storage {
         Some(read)
     }
 
-    /// Like [`Storage::read_disk`], but takes over a read ahead of the same locations that is in flight.
+    /// Like [`Wal::read_disk`], but takes over a read ahead of the same locations that is in flight.
     pub(crate) fn read_disk_or_join(&mut self, locations: Vec<RecordPlace>, purpose: ReadPurpose) {
         if let Some(position) = self.position_ahead(&locations)
             && let State::InFlight { request } = self.disk_reads.ahead[position].state
@@ -63,7 +63,7 @@ impl Storage {
     }
 
     /// Keeps the result of a read ahead. A failure is dropped: the reader's own read will report the error.
-    pub(super) fn on_read_ahead(
+    pub(crate) fn on_read_ahead(
         &mut self,
         locations: &[RecordPlace],
         result: Vec<Result<Vec<u8>, DiskError>>,
@@ -111,7 +111,7 @@ mod tests {
     fn submitted(shard: &mut Shard) -> Vec<u64> {
         let id = |op| if let DiskOp::Read { request, .. } = op { Some(request) } else { None };
         let mut requests = Vec::new();
-        shard.storage.drain_disk_ops(0, |op| requests.extend(id(op)));
+        shard.storage.wal.drain_disk_ops(0, |op| requests.extend(id(op)));
         requests
     }
 
@@ -130,27 +130,27 @@ mod tests {
     #[test]
     fn entries_serve_one_read_of_the_same_locations() {
         let mut shard = started_with(1);
-        shard.storage.read_ahead(at(4096));
-        shard.storage.read_ahead(at(4096));
-        assert!(shard.storage.take_read_ahead(&at(4096)).is_none(), "the read is in flight");
+        shard.storage.wal.read_ahead(at(4096));
+        shard.storage.wal.read_ahead(at(4096));
+        assert!(shard.storage.wal.take_read_ahead(&at(4096)).is_none(), "the read is in flight");
         assert_eq!(complete(&mut shard, &record()), 1);
-        assert!(shard.storage.take_read_ahead(&at(8192)).is_none());
-        assert!(shard.storage.take_read_ahead(&[at(4096), at(8192)].concat()).is_none());
-        assert_eq!(shard.storage.take_read_ahead(&at(4096)).unwrap().0.concatenated(), b"entry");
-        assert!(shard.storage.take_read_ahead(&at(4096)).is_none());
+        assert!(shard.storage.wal.take_read_ahead(&at(8192)).is_none());
+        assert!(shard.storage.wal.take_read_ahead(&[at(4096), at(8192)].concat()).is_none());
+        assert_eq!(shard.storage.wal.take_read_ahead(&at(4096)).unwrap().0.concatenated(), b"entry");
+        assert!(shard.storage.wal.take_read_ahead(&at(4096)).is_none());
     }
 
     #[test]
     fn only_the_first_reader_joins_a_read_in_flight() {
         let mut shard = started_with(1);
-        shard.storage.read_ahead(at(4096));
+        shard.storage.wal.read_ahead(at(4096));
         for _ in 0..2 {
-            shard.storage.read_disk_or_join(at(4096), ReadPurpose::Compaction);
+            shard.storage.wal.read_disk_or_join(at(4096), ReadPurpose::Compaction);
         }
         let requests = submitted(&mut shard);
         assert_eq!(requests.len(), 2);
         for request in requests {
-            assert!(matches!(shard.storage.finish_read(request), Some(ReadPurpose::Compaction)));
+            assert!(matches!(shard.storage.wal.finish_read(request), Some(ReadPurpose::Compaction)));
         }
         assert!(shard.storage.disk_reads.ahead.is_empty());
     }
@@ -159,7 +159,7 @@ mod tests {
     fn a_failed_read_is_dropped() {
         let mut shard = started_with(1);
         for failure in [Err(DiskError::invalid("read", "1.seg", "damaged")), Ok(vec![0; 112])] {
-            shard.storage.read_ahead(at(4096));
+            shard.storage.wal.read_ahead(at(4096));
             assert_eq!(complete(&mut shard, &failure), 1);
             assert!(shard.storage.disk_reads.ahead.is_empty());
         }
@@ -170,7 +170,7 @@ mod tests {
         let mut shard = started_with(1);
         shard.cx.started = true;
         for _ in 0..2 {
-            (1..100).for_each(|page| shard.storage.read_ahead(at(page * 4096)));
+            (1..100).for_each(|page| shard.storage.wal.read_ahead(at(page * 4096)));
             assert_eq!(complete(&mut shard, &record()), READS_AHEAD_MAX);
             shard.tick();
             assert_eq!(shard.storage.disk_reads.ahead.len(), READS_AHEAD_MAX);
