@@ -9,6 +9,7 @@ pub(crate) mod checkpoint_files;
 pub(crate) mod error;
 pub(crate) mod formats;
 pub(crate) mod groups;
+pub(crate) mod holes;
 pub(crate) mod index_map;
 pub(crate) mod keep;
 pub mod limits;

@@ -12,14 +12,17 @@ use synod_wal::segment;
 
 use crate::api::backup::{Beginning, Claim, Opening};
 use crate::api::groups::{DynamicGroup, GroupChange, GroupError};
+use crate::api::holes::{Hole, HoleState};
 use crate::api::keep::Retention;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::{Overload, Rejection};
 use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, PlacementCommand, Policy, Replicas};
 use crate::api::reads::Consistency;
 use crate::checkpoint::{format, packs};
+use crate::codec::persist::Summary;
 use crate::codec::wire;
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
+use crate::codec::wire::holes::{holdings_record, wanted_record};
 use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::placement::{PlacementMessage, Profile};
 use crate::codec::wire::queries::QueryFailure;
@@ -30,6 +33,8 @@ use crate::state::apply::ApplyState;
 use crate::state::backup::BackupCommand;
 use crate::state::catalog::{self, CatalogState, placing};
 use crate::state::control::LogCommand;
+use crate::state::holdings::Holdings;
+use crate::state::holes::RecordedHoles;
 use crate::state::kind::{BatchKind, KindFields};
 use crate::state::payload::BatchHeader;
 use crate::state::placements::Command;
@@ -279,6 +284,29 @@ fn backups_have_the_bytes_of_their_first_version() {
         ]),
     ];
     assert_eq!(text.join("\n"), include_str!("../tests/golden/backups-1.txt"));
+}
+
+#[test]
+fn holes_have_the_bytes_of_their_first_version() {
+    let summary = Summary {
+        promised: Ballot::ZERO,
+        chosen: Slot(3),
+        apply: ApplyState::unknown(Slot(3), 6),
+        arrival: 0,
+        stay: 0,
+        accepted: Vec::new(),
+        holes: Some(RecordedHoles { first: Slot(2), last: Slot(3), floor: 4, kept: Some(Slot(1)) }),
+    };
+    let (header, body) = summary.encode(9);
+    assert_eq!(Summary::decode(&header, &body), Some(summary));
+    let holdings = Holdings { entries: [1..4, 6..u64::MAX].into_iter().collect(), state_index: 5 };
+    let hole = |state| Hole { indexes: 4..6, state };
+    let text = [
+        lines(&[body, wanted_record(9, [2..4, 7..8].into_iter()), holdings_record(9, 3, &holdings)]),
+        lines(&[AdminRequest::Holes(4), AdminRequest::AcceptLoss(3)]),
+        lines(&[AdminReply::Holes([HoleState::Filling(2), HoleState::Awaits(3), HoleState::Lost].map(hole).into())]),
+    ];
+    assert_eq!(text.join("\n"), include_str!("../tests/golden/holes-1.txt"));
 }
 
 #[test]

@@ -22,6 +22,7 @@ use crate::checkpoint::format::{Decoder, Encoder, Extension, Head};
 use crate::checkpoint::packs;
 use crate::codec::persist::{Summary, record_header};
 use crate::codec::wire::forwarding::{Attempt, CommitPosition, ForwardMessage, Obstacle, Verdict, pack_answers};
+use crate::codec::wire::holes;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::{
     Ack, Heartbeat, Incoming, append_applied, append_message, append_replica_id, append_state, append_vote,
@@ -67,7 +68,9 @@ pub fn recode_messages(body: &[u8]) -> Option<Vec<u8>> {
             Incoming::ReplicaId(replica) => append_replica_id(&mut out, header.uid, replica),
             Incoming::Applied { slot, chain } => append_applied(&mut out, header.uid, slot, chain),
             Incoming::Damaged(slot) => crate::codec::wire::append_damaged(&mut out, header.uid, slot, record_body),
-            Incoming::Doubtful => crate::codec::wire::append_record(&mut out, &header, &[record_body]),
+            Incoming::Doubtful | Incoming::Copy => crate::codec::wire::append_record(&mut out, &header, &[record_body]),
+            Incoming::Wanted(slots) => out.extend(holes::wanted_record(header.uid, slots.iter())),
+            Incoming::Holdings(floor, holdings) => out.extend(holes::holdings_record(header.uid, floor, &holdings)),
         }
     }
     Some(out)
@@ -386,7 +389,8 @@ pub fn record_specimens() -> Vec<(RecordHeader, Vec<u8>)> {
     apply.apply(Slot(1), &epoch_start(1));
     apply.apply(Slot(2), &batch(1, 1));
     let accepted = vec![(Slot(3), ballot(1), ballot(1))];
-    let summary = Summary { promised: ballot(1), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted }.encode(UID);
+    let summary =
+        Summary { promised: ballot(1), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted, holes: None }.encode(UID);
     let accept = |slot, round, value| Record::Accept { slot: Slot(slot), ballot: ballot(round), first: Slot(1), value };
     let records = [
         (2, Record::Promise { ballot: ballot(1) }),

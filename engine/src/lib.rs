@@ -138,6 +138,7 @@ pub mod tls {
 /// Groups, members and readers' cursors, as [`Handle`] and [`Client`](client::Client) manage them; and offline tools.
 pub mod admin {
     pub use crate::api::groups::{DynamicGroup, GroupOutcome, catalog_group};
+    pub use crate::api::holes::{Hole, HoleState, NeededCopy};
     pub use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
     pub use crate::client::admin::abandon::{GroupSurvey, SurveyedReplica};
     pub use crate::config::introductions::{NodeRegistration, RegisterOutcome};

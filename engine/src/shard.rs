@@ -637,7 +637,9 @@ impl Shard {
         let member = self.peers.member_id_of(&self.groups[idx], peer);
         match incoming {
             _ if self.on_repair_record(idx, peer, &incoming, &header, record_body) => {}
-            Incoming::Damaged(_) | Incoming::Doubtful => {}
+            Incoming::Damaged(_) | Incoming::Doubtful | Incoming::Copy => {}
+            Incoming::Wanted(slots) => self.serve_wanted(idx, peer, &slots),
+            Incoming::Holdings(floor, holdings) => self.on_holdings(idx, peer, floor, holdings),
             Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {}
             Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
             Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.space.is_reserve_spent(&self.storage.wal) => {}
@@ -658,7 +660,7 @@ impl Shard {
             }
             // A witness's apply state is useless to a replica that lacks the trimmed entries.
             Incoming::State(_) if self.peers.replica_of(&self.groups[idx], peer).is_witness() => {}
-            Incoming::State(state) => self.on_peer_state(idx, peer, state),
+            Incoming::State(state) => self.on_log_start(idx, peer, state),
             Incoming::Checkpoint(message) => self.on_checkpoint_message(idx, peer, message),
             Incoming::Applied { slot, chain } => {
                 self.catch_up.on_peer_checksum(&mut self.groups[idx], peer, slot, chain, &mut self.cx, &mut self.peers)

@@ -576,13 +576,13 @@ impl SimShard {
         self.shard.pin(group, name.to_owned(), index).map_err(|error| error.to_string())
     }
 
-    /// Stores a reader's cursor on this replica, or drops the reader. No simulator persists cursors.
+    /// Stores a reader's cursor on this replica, or drops the reader, as a client does. No simulator persists cursors.
     ///
     /// # Errors
     /// If the shard has no such group, or the log has too many readers.
     pub fn set_cursor(&mut self, group: GroupId, name: &str, index: Option<u64>) -> Result<(), String> {
-        use crate::shard::storage::pins::CursorStep::{Advance, End, Hold};
-        let steps = index.map_or(vec![End], |index| vec![Hold(index), Advance(index)]);
+        use crate::shard::storage::pins::CursorStep::{AdvanceAll, End, Hold};
+        let steps = index.map_or(vec![End], |index| vec![Hold(index), AdvanceAll(index)]);
         for step in steps {
             let updated = self.shard.update_cursor(group, &Default::default(), name.to_owned(), step);
             updated.map_err(|error| error.to_string())?;

@@ -1,6 +1,6 @@
 //! Migration between the shards of a node: atomicity across power failures, lease grants, and unequal shard counts.
 
-use synod::admin::GroupOutcome;
+use synod::admin::{GroupOutcome, HoleState};
 use synod::error::ProposeError;
 use synod::propose::Outcome;
 use synod::simulation::SimShard;
@@ -9,6 +9,7 @@ use synod_wal::Expect;
 
 use crate::disk::Dice;
 use crate::disk::harm::{Harm, Stored, records};
+use crate::schedules::holes::holes_of;
 use crate::schedules::{Schedule, schedules};
 use crate::shards::{MS, Setup, Shards, Told, answer};
 use crate::sim::machine::{Kind, hash_after};
@@ -409,16 +410,18 @@ fn a_group_moves_although_a_record_has_rotted() {
     cluster.start(0);
     // Or a trim could take the place of the repair.
     cluster.pin_first_entry(0);
+    let started_ns = cluster.world.now_ns;
     cluster.run_until("node 1 does not migrate", |cluster| cluster.shard_of(0, GROUP) == 1);
+    assert!(cluster.world.now_ns - started_ns < 2700 * MS, "the repair was given up");
     cluster.world.run(1000);
     assert_eq!(cluster.world.machine_state(GROUP, 0), cluster.world.machine_state(GROUP, 2));
 }
 
-/// The group has migrated to shard 1 without node 1, which is down. Only these nodes keep its first entry, for a
-/// reader, and node 1's record of that entry is damaged.
-fn migrated_without_a_damaged_replica(keepers: &[usize]) -> Cluster {
+/// The group migrates while node 1 is down. Only node 1 keeps its first entries, for a reader, and its record of the
+/// first one is damaged.
+fn a_replica_that_cannot_be_repaired_migrates_with_a_hole() {
     let mut cluster = led();
-    keepers.iter().for_each(|node| cluster.pin_first_entry(*node));
+    cluster.pin_first_entry(0);
     cluster.run_until("node 3 does not trim its log", |cluster| {
         cluster.propose(2);
         cluster.host(2, GROUP).info(GROUP).unwrap().first_index > 40
@@ -426,37 +429,19 @@ fn migrated_without_a_damaged_replica(keepers: &[usize]) -> Cluster {
     cluster.world.run(2000);
     cluster.kill_and_rot_first_entry(0);
     cluster.migrate_without_node_1();
-    cluster
-}
-
-fn a_group_returns_to_a_replica_that_cannot_be_repaired() {
-    let mut cluster = migrated_without_a_damaged_replica(&[0]);
     cluster.start(0);
     cluster.pin_first_entry(0);
-    cluster.run_until("the group does not return", |cluster| (0..3).all(|node| cluster.shard_of(node, GROUP) == 0));
-    // The damaged replica is part of a quorum again, and still has the reader's entries.
+    cluster.run_until("node 1 does not migrate", |cluster| cluster.shard_of(0, GROUP) == 1);
+    // The damaged replica is part of a quorum again, and still has the reader's other entries.
     cluster.cut_off(1);
     let before = cluster.acknowledged(2);
     cluster.run_until("nothing is committed", |cluster| {
         cluster.propose(2);
         cluster.acknowledged(2) > before
     });
-    assert_eq!(cluster.host(0, GROUP).info(GROUP).unwrap().first_index, 1);
-}
-
-fn a_group_does_not_alternate_between_two_damaged_replicas() {
-    let mut cluster = migrated_without_a_damaged_replica(&[0, 1]);
-    cluster.world.run(2000);
-    cluster.kill_and_rot_first_entry(1);
-    for node in 0..2 {
-        cluster.start(node);
-        cluster.pin_first_entry(node);
-    }
-    cluster.run_until("the group does not return", |cluster| cluster.shard_of(2, GROUP) == 0);
-    for _ in 0..1000 {
-        cluster.world.run(20);
-        assert_eq!([0, 1, 2].map(|node| cluster.shard_of(node, GROUP)), [0, 1, 0]);
-    }
+    let host = cluster.host(0, GROUP);
+    assert_eq!(host.info(GROUP).unwrap().first_index, 1);
+    assert_eq!(holes_of(host, GROUP), [(1, 2, HoleState::Awaits(2))]);
 }
 
 /// Node 3 has four shards, two of which share the replica id that votes in the group. Node 1 must address the one that
@@ -535,6 +520,5 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_group_moves_although_its_checkpoint_has_rotted shows DamagedCheckpointsStay,
     a_machine_ahead_of_its_log_moves_without_its_rotted_checkpoint shows MachinesAheadAwaitCheckpoints,
     a_group_moves_although_a_record_has_rotted shows RepairsStayOnTheirShard,
-    a_group_returns_to_a_replica_that_cannot_be_repaired shows StrandedReplicasStayAlone,
-    a_group_does_not_alternate_between_two_damaged_replicas shows ReturnsAreUndone,
+    a_replica_that_cannot_be_repaired_migrates_with_a_hole shows DamageIsNeverWrittenOff SummariesOmitHoles,
 };

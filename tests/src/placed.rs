@@ -9,6 +9,7 @@ mod abandoned;
 mod admin;
 mod capacity;
 mod checker;
+pub mod copies;
 mod random;
 mod schedules;
 mod sharded;

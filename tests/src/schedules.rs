@@ -16,6 +16,7 @@ mod epochs;
 mod extents;
 mod frames;
 mod growth;
+pub(crate) mod holes;
 mod idle;
 mod incarnations;
 mod lane;
@@ -80,6 +81,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             compression::SCHEDULES,
             neighbours::SCHEDULES,
             damage::SCHEDULES,
+            holes::SCHEDULES,
             dead_ends::SCHEDULES,
             extents::SCHEDULES,
             elections::SCHEDULES,

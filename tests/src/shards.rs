@@ -16,7 +16,7 @@ use synod::simulation::{Introductions, NoShard, SimFiles, SimJob, SimMoves, SimP
 use synod::{Config, Consistency, Entries, GroupId, ReadError, ReadPoint};
 use synod_transport::frame::{Decoder, Frame};
 use synod_wal::ops::{DiskDone, DiskOp, RecordPlace};
-use synod_wal::record::Records;
+use synod_wal::record::{RecordHeader, Records};
 
 mod datagrams;
 mod distance;
@@ -34,6 +34,8 @@ pub const MS: u64 = 1_000_000;
 const RECORDS: u8 = 3;
 /// The kind of the wire frames between submitters and leaders, which also carry pages of request ids.
 const FORWARDING: u8 = 52;
+/// The kinds of record in which a peer sends a chosen value.
+const COPIES: [u8; 2] = [3, 9];
 
 /// Holds a response once it has arrived.
 pub type Told<T> = Arc<Mutex<Option<T>>>;
@@ -108,7 +110,7 @@ pub struct Node {
     jobs: Vec<SimJob>,
     /// The completion times of the disk operations in flight.
     disk_due_ns: BTreeMap<OpId, u64>,
-    files: SimFiles,
+    pub(crate) files: SimFiles,
     /// The config for the next start.
     pub config: Config,
     /// The node registrations that it has persisted.
@@ -132,6 +134,8 @@ pub struct Node {
     pub misses: Option<u128>,
     /// It receives no forwarding messages.
     pub misses_forwarding: bool,
+    /// It receives no values for its repairs.
+    pub misses_copies: bool,
     /// Bytes written to the WAL.
     pub written: u64,
     /// Writes to the WAL.
@@ -184,6 +188,7 @@ impl Node {
             may_end: false,
             misses: None,
             misses_forwarding: false,
+            misses_copies: false,
             written: 0,
             writes: 0,
             reads: 0,
@@ -217,7 +222,7 @@ impl Node {
 /// The shards of a cluster, and the messages between them.
 pub struct Shards {
     setup: Setup,
-    now_ns: u64,
+    pub(crate) now_ns: u64,
     /// Overrides the state machines of the setup.
     pub machines: Option<MachineFactory>,
     /// The nodes; node 1 is the first.
@@ -308,6 +313,17 @@ impl Shards {
         self.run(100);
         assert!(self.leads(0), "the preferred node leads");
         self
+    }
+
+    /// The cluster's parameters.
+    pub fn setup(&self) -> Setup {
+        self.setup
+    }
+
+    /// What recovery expects of a shard's WAL.
+    pub fn expect(&self, at: usize) -> synod_wal::Expect {
+        let node = &self.nodes[at];
+        synod_wal::Expect::new(node.index as u32, node.replica, self.setup.segment_bytes).with(node.disk.extent())
     }
 
     /// Adds a stopped node whose config lists all nodes, and returns its index. No other node knows it yet.
@@ -696,8 +712,9 @@ impl Shards {
 
     /// Passes bytes from a connection to a node, without running a turn.
     pub fn receive(&mut self, at: usize, connection: u64, decoder: &mut Decoder, mut bytes: &[u8]) {
-        let misses = self.nodes[at].misses;
-        let misses_forwarding = self.nodes[at].misses_forwarding;
+        let Node { misses, misses_forwarding, misses_copies, .. } = self.nodes[at];
+        let is_missed =
+            |header: &RecordHeader| Some(header.uid) == misses || misses_copies && COPIES.contains(&header.kind);
         let shard = self.shard(at);
         while !bytes.is_empty() {
             bytes = &bytes[decoder.push(bytes)..];
@@ -705,11 +722,11 @@ impl Shards {
                 if misses_forwarding && frame.header.kind == FORWARDING {
                     continue;
                 }
-                let Some(uid) = misses.filter(|_| frame.header.kind == RECORDS) else {
+                if frame.header.kind != RECORDS || misses.is_none() && !misses_copies {
                     shard.receive(connection, &frame);
                     continue;
-                };
-                for (header, _, range) in Records::new(frame.body).map(Result::unwrap).filter(|(of, ..)| of.uid != uid)
+                }
+                for (header, _, range) in Records::new(frame.body).map(Result::unwrap).filter(|(of, ..)| !is_missed(of))
                 {
                     shard.receive(
                         connection,

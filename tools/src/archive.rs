@@ -302,7 +302,7 @@ fn gaps(contents: &Contents) -> impl Iterator<Item = String> {
     contents.gaps.iter().map(|gap| {
         let (first, last, after) = (gap.indexes.start, gap.indexes.end - 1, time_of(gap.after));
         format!(
-            "group {} has a GAP after {after}: entries {first} to {last} were deleted before they were archived",
+            "group {} has a GAP after {after}: entries {first} to {last} were deleted or lost before they were archived",
             gap.group
         )
     })

@@ -16,9 +16,9 @@ use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::group::quorum;
+use crate::holes::SilentCopies;
 use crate::placement::{PAUSE, list, moved, still_moving};
 use crate::retry::{may_have_taken_effect, retry_unknown};
-use crate::sole_copies::SoleCopies;
 use crate::target::ClusterFile;
 use crate::terminal::{Progress, say};
 use crate::waiting::{WaitFor, Waiting};
@@ -46,8 +46,8 @@ If all nodes have the same number of shards, and more than the cluster began wit
 spread over the shards, except with --drain. Such a group is unavailable while its nodes copy it.
 
 --drain removes all replicas and votes from a node, whether it is up or down. The node gets no new replicas until \
---undrain. If some groups cannot move, it moves the others, names the rest, and fails. A command that fails reverts --drain and \
---undrain, but not completed moves. Of two concurrent drains that conflict, one proceeds.
+--undrain. If some groups cannot move, it moves the others, names the rest, and fails. A command that fails reverts \
+--drain and --undrain, but not completed moves. Of two concurrent drains that conflict, one proceeds.
 
 To balance automatically, by replica and leader counts only, set `balance_seconds` in the node configs.";
 
@@ -77,6 +77,9 @@ pub(crate) struct Args {
     /// Allow replicas on these nodes again
     #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
     undrain: Vec<NodeId>,
+    /// Give up the copies of leaving nodes that are down, even if only they may have some entries
+    #[arg(long)]
+    accept_loss: bool,
     /// Maximum number of concurrent moves
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=128))]
     at_once: u8,
@@ -102,7 +105,6 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let loads = measure(&mut client, &layout);
     let first_plan = planned(&layout, &loads, args)?;
     let moves = &first_plan.moves;
-    check_sole_copies(&mut client, moves)?;
     // A drain is often urgent, and must not fail for a migration.
     let spread = |client: &mut Client, layouts: &mut LayoutReader| {
         if args.drain.is_empty() { shards::spread(client, layouts, &loads, args) } else { Ok(Vec::new()) }
@@ -172,7 +174,6 @@ fn balance(
             stalled.check(&next)?;
         }
         let moves = next.moves;
-        check_sole_copies(client, &moves)?;
         let is_done = moves.is_empty() && moves_in_progress(&layout).next().is_none();
         catalogs::move_votes(client, &layout, if is_done { Groups::Settled } else { Groups::Moving })?;
         if is_done {
@@ -248,14 +249,6 @@ fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Res
     Ok(plan)
 }
 
-fn check_sole_copies(client: &mut Client, moves: &[Move]) -> Result<(), ToolError> {
-    if moves.is_empty() {
-        return Ok(());
-    }
-    let copies = SoleCopies::find(client)?;
-    moves.iter().try_for_each(|step| copies.check(step.group, |node| step.nodes.contains(&node)))
-}
-
 /// The moving groups, with their placement versions. A move to a node that is down counts only if it blocks a drain.
 fn moves_in_progress(layout: &Layout) -> impl Iterator<Item = (GroupId, u64)> {
     let any =
@@ -286,6 +279,7 @@ fn execute(
     let (mut started, mut free, mut progressed, mut progress) =
         (Vec::new(), Instant::now(), Instant::now(), Progress::new());
     let mut surveyed = Instant::now();
+    let mut copies = SilentCopies::new(args.accept_loss);
     while !moves.is_empty() || !moving.is_empty() {
         while moving.len() < args.at_once.into()
             && free <= Instant::now()
@@ -314,9 +308,15 @@ fn execute(
         });
         if progressed.max(surveyed).elapsed() >= STALL.min(args.timeout() / 2) {
             for (group, _) in moving.extract_if(.., |group, _| quorum::lost(client, *group).is_some()) {
-                stalled.add(group);
+                stalled.add(group, "it has lost its quorum: bring its nodes back, or see `synod help group`".into());
             }
             surveyed = Instant::now();
+        }
+        for group in Vec::from_iter(moving.keys().copied()) {
+            if let Some(obstacle) = copies.obstacle(client, group)? {
+                stalled.add(group, obstacle);
+                moving.remove(&group);
+            }
         }
         if moving.len() < before {
             progressed = Instant::now();
@@ -324,7 +324,7 @@ fn execute(
         waiting.update(moving.len() < before, !moving.is_empty());
         progress.update(|| format!("{} moving, {} to go", moving.len(), moves.len()));
         if let Some(group) = moving.keys().next().filter(|_| progressed.elapsed() >= args.timeout()) {
-            return Err(still_moving(*group));
+            return Err(still_moving(client, *group));
         }
     }
     Ok(started)

@@ -12,7 +12,6 @@ use crate::backup::file_lock::{open_locked, sync_parent};
 use crate::backup::format::{Origin, Totals, Writer, cluster_id};
 use crate::backup::log::Log;
 use crate::error::{ToolError, at};
-use crate::sole_copies;
 use crate::target::{ClusterFile, check_group, check_node};
 use crate::terminal::{Progress, complain};
 
@@ -97,13 +96,6 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 /// The index of the first entry to export, given the group's `last` index.
 fn first_index(args: &Args, log: &mut Log, last: u64) -> Result<u64, ToolError> {
     let (Args { group, from, .. }, begin) = (args, log.first_index);
-    if from.unwrap_or(1) < begin
-        && let Some((node, before)) = log.sole_copy()
-        && before <= begin
-    {
-        let sole_copy = sole_copies::describe(*group, node, before);
-        return Err(ToolError::Failed(format!("{sole_copy}. Export the later entries with `--from {begin}`")));
-    }
     match *from {
         Some(from) if from < begin => Err(ToolError::Failed(format!(
             "the log of group {group} was trimmed, and index {from} is gone: export the remaining entries with \

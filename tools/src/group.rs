@@ -14,9 +14,9 @@ use synod::placement::{GroupLayout, PlacementCommand, Policy, Replicas};
 use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
+use crate::holes::SilentCopies;
 use crate::placement::{self, Where};
 use crate::retry::retry_unknown;
-use crate::sole_copies::SoleCopies;
 use crate::target::{ClusterFile, Target, check_node};
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -38,9 +38,10 @@ Static groups are numbered from 1 to `groups` in the node configs. `create` adds
 number. It has a replica on every node, unless you pass --copies, --zones or --nodes. If several commands create the \
 same group concurrently, one succeeds; the others fail and change nothing.
 
-`place` moves the replicas of any group to other nodes, while the group stays available. The old replicas are deleted \
-once all new ones have caught up and vote. The move continues if this command or a node is killed. `synod balance` \
-respects a group's --zones and --nodes. `synod status --placement` shows where the replicas are.
+`place` moves the replicas of any group to other nodes, while the group stays available. The old replicas are \
+deleted once all new ones have caught up and vote, and lack no entry that an old one may have. The move continues if \
+this command or a node is killed. `synod balance` respects a group's --zones and --nodes. `synod status --placement` \
+shows where the replicas are.
 
 `drop` permanently deletes a group's log, checkpoints and sessions on all nodes. You can reuse the number for a new \
 group, which gets a new uid.
@@ -61,8 +62,7 @@ By default, each node uses `keep` from its own config. Without that key, a log h
 
 `move` relieves a busy shard (thread) by migrating a group to another shard, on every node. A node with fewer shards \
 takes the shard's number modulo its own count. Nodes that are down migrate the group later. A replica is unavailable \
-while its node copies its log. A group that would not fit into the shard's WAL is refused, and so is one with a \
-damaged replica.
+while its node copies its log. A group that would not fit into the shard's WAL is refused.
 
 `synod status` shows each group's shard. The default is the group number modulo the shard count. A dynamic group's \
 number is first reduced modulo the cluster's initial shard count.
@@ -165,6 +165,9 @@ struct Place {
     /// Replace a move that is in progress
     #[arg(long)]
     force: bool,
+    /// Give up the copy of a leaving node that is down, even if only it may have some entries
+    #[arg(long)]
+    accept_loss: bool,
 }
 
 #[derive(clap::Args)]
@@ -185,22 +188,24 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Keep(SetKeep { target, keep }) => {
             set_keep(&mut target.client()?, target.group, *keep)?;
         }
-        Action::Place(Place { target, on, force }) => {
+        Action::Place(Place { target, on, force, accept_loss }) => {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
             quorum::check_move(&mut client, target.group)?;
             let replicas = on.replicas().expect("one of the flags must be given");
-            SoleCopies::find(&mut client)?.check_move(&mut client, target.group, &replicas)?;
             let order = PlacementCommand::Place { group: target.group, replicas: replicas.clone(), force: *force };
+            let wait = |client: &mut Client, version| {
+                placement::wait(client, (target.group, version), target.timeout(), SilentCopies::new(*accept_loss))
+            };
             let version = loop {
                 match retry_unknown(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place_replicas(&order))?
                 {
                     Some(version) => break version,
                     // The move in progress may be another client's, so wait for it and retry.
-                    None => drop(placement::wait(&mut client, (target.group, 0), target.timeout())?),
+                    None => drop(wait(&mut client, 0)?),
                 }
             };
-            let layout = placement::wait(&mut client, (target.group, version), target.timeout())?;
+            let layout = wait(&mut client, version)?;
             if layout.version != version && !satisfies(&layout, &replicas) {
                 return Err(ToolError::Failed(format!(
                     "a concurrent command has replaced this move: group {} is on nodes {}",
@@ -228,7 +233,6 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Move(Move { target, to_shard }) => {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
-            SoleCopies::find(&mut client)?.check_migration(&mut client, target.group, *to_shard)?;
             retry_unknown(target.timeout(), None, || client.migrate_group(target.group, *to_shard))?;
             say(format_args!("group {} goes to shard {to_shard} on every node\n", target.group));
         }
@@ -282,7 +286,7 @@ fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError
         })?;
     }
     match replicas {
-        Some(_) => show_placed(&placement::wait(&mut client, (group, 0), target.timeout())?),
+        Some(_) => show_placed(&placement::wait(&mut client, (group, 0), target.timeout(), SilentCopies::default())?),
         None => show(&[created]),
     }
     keep.into_iter().for_each(|keep| show_keep(group, keep));

@@ -8,7 +8,6 @@ use synod::admin::{Membership, MembershipChange};
 use crate::error::ToolError;
 use crate::introduce;
 use crate::placement::{list, placed};
-use crate::sole_copies::SoleCopies;
 use crate::target::VotersOf;
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -184,12 +183,6 @@ impl Change {
             if !membership.is_ok_and(|membership| membership.voters.contains(&self.node)) {
                 return Err(unknown);
             }
-        }
-        let (mut client, group) = (target.client()?, target.group());
-        if matches!(change, MembershipChange::Remove(_) | MembershipChange::Replace(..))
-            && placed(&mut client, group).is_some()
-        {
-            SoleCopies::find(&mut client)?.check(group, |node| node != self.node)?;
         }
         self.at.execute(change)
     }

@@ -7,6 +7,7 @@ use synod::placement::{GroupLayout, Replicas};
 use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
+use crate::holes::{SilentCopies, needed_copies};
 
 /// The polling interval for a replica move.
 pub(crate) const PAUSE: Duration = Duration::from_millis(20);
@@ -58,20 +59,27 @@ pub(crate) fn wait(
     client: &mut Client,
     (group, version): (GroupId, u64),
     limit: Duration,
+    mut copies: SilentCopies,
 ) -> Result<GroupLayout, ToolError> {
     let start = Instant::now();
     while start.elapsed() < limit {
         if let Some(layout) = moved(client, group, version) {
             return Ok(layout);
         }
+        if let Some(obstacle) = copies.obstacle(client, group)? {
+            return Err(ToolError::Failed(format!("group {group} cannot finish its move: {obstacle}")));
+        }
         std::thread::sleep(PAUSE);
     }
-    Err(still_moving(group))
+    Err(still_moving(client, group))
 }
 
-pub(crate) fn still_moving(group: GroupId) -> ToolError {
+pub(crate) fn still_moving(client: &mut Client, group: GroupId) -> ToolError {
+    let condition = match needed_copies(client, group).first() {
+        Some((node, copy)) => format!("and waits because {copy}, which node {node} lacks"),
+        None => "while a quorum of its voters and all its new nodes are up".into(),
+    };
     ToolError::Failed(format!(
-        "group {group} is still moving; the move continues in the background while a quorum of its voters and all its \
-         new nodes are up: see `synod status --placement`"
+        "group {group} is still moving; the move continues in the background {condition}: see `synod status --placement`"
     ))
 }

@@ -24,7 +24,6 @@ use synod::{GroupId, NodeId};
 use crate::clients::Clients;
 use crate::error::ToolError;
 use crate::output::STDOUT;
-use crate::sole_copies;
 use crate::survey::Survey;
 use crate::target::ClusterFile;
 use crate::terminal::{complain, say};
@@ -68,10 +67,11 @@ Problems are printed first, on stderr. The table has one line per replica:
   writer      the exclusive writer's epoch, or `sealed` (`synod help log`);
               shown if any group has either
 
---wait returns once any one node can be stopped without making a group or catalog unavailable. That requires that all \
-nodes and voters are up and caught up; each voter can vote, receives heartbeats from the other voters, and has WAL and \
-disk space; no group is moving; and no quorum needs every voter. A cluster or placed group configured with one or two \
-replicas cannot tolerate a failure: --wait then only waits for those replicas, and prints a notice.
+--wait returns once any one node can be stopped without making a group or catalog unavailable. That requires that \
+all nodes and voters are up and caught up; each voter can vote, receives heartbeats from the other voters, and has \
+WAL and disk space; no replica lacks entries that another may have; no group is moving; and no quorum needs every \
+voter. A cluster or placed group configured with one or two replicas cannot tolerate a failure: --wait then only \
+waits for those replicas, and prints a notice.
 
 The exit status is 1 if a group has no leader that a quorum follows, or if --wait times out.";
 
@@ -186,7 +186,6 @@ struct LogStatus {
     health: ReplicaHealth,
     writer_epoch: u64,
     is_sealed: bool,
-    sole_copy: Option<(NodeId, u64)>,
 }
 
 impl LogStatus {
@@ -197,19 +196,6 @@ impl LogStatus {
             (self.writer_epoch > 0).then(|| self.writer_epoch.to_string())
         }
     }
-}
-
-/// One message per group whose first entries are only on one node, or were.
-fn sole_copy_messages(logs: &Logs, is_witness: impl Fn(NodeId, GroupId) -> bool) -> impl Iterator<Item = String> {
-    let copies = BTreeMap::from_iter(logs.iter().filter_map(|((_, group), log)| Some((*group, log.sole_copy?))));
-    copies.into_iter().map(move |(group, (recorded, before))| {
-        let of_group = logs.iter().filter(|((node, of), _)| *of == group && !is_witness(*node, group));
-        let starts = of_group.map(|((node, _), log)| (*node, log.first_index));
-        match sole_copies::holders(recorded, before, starts).first() {
-            Some(holder) => sole_copies::describe(group, *holder, before),
-            None => sole_copies::describe_loss(group, recorded, before),
-        }
-    })
 }
 
 /// One message per node that rejects proposals for lack of space. The node's health report has the remedy.

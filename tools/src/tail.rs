@@ -29,7 +29,6 @@ use crate::placement::{holders, list, placed};
 use crate::reader::{CursorUpdater, Reader, log_of};
 use crate::signals;
 use crate::target::Source;
-use crate::terminal::complain;
 use crate::waiting::{REPORT_AFTER, WaitFor, Waiting, report_wait};
 
 const EXAMPLES: &str = "\
@@ -52,9 +51,10 @@ If the node restarts, the command reconnects and continues. It fails on permanen
 the node is a witness or belongs to another cluster, or the entries were trimmed. With --until-end, it also fails \
 after --patience seconds without progress. Without --until-end, it also fails if the node is unreachable at the start.
 
-With --reader, the cluster stores a named cursor and retains the entries after it. The next command with the same name \
-resumes from the cursor, on any node, once a quorum is up; --from is only for a new name, up to the log's next index. Run only one command per \
-name at a time. An unused reader pins the log until you drop it: see `synod help reader`.
+With --reader, the cluster stores a named cursor and retains the entries after it. The next command with the same \
+name resumes from the cursor, on any node, once a quorum is up; --from is only for a new name, up to the log's next \
+index. Run only one command per name at a time. An unused reader pins the log until you drop it: see `synod help \
+reader`.
 
 The cursor passes an entry only once it is safe:
   >> FILE     when the file is synced
@@ -130,10 +130,6 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     } else {
         u64::MAX
     };
-    // A new reader begins at the node's first entry, and so gets no error.
-    if args.reader.is_some() && args.from.is_none() {
-        never_copied(&mut client, (node, group), 1).iter().for_each(complain);
-    }
     let mut copier = Copier::new(&mut client, (node, group), end, args.until_end.then(|| args.patience(STALL_TIMEOUT)));
     copier.follows = args.source.node.is_none();
     match &args.reader {
@@ -172,6 +168,21 @@ fn copy_to_reader(args: &Args, name: &str, mut copier: Copier<'_>) -> Result<(),
         from = Some(next.index);
         *offset = next.offset;
     }
+    if from.is_none() && reader.cursor().is_none() {
+        let log = copier.retry(|client, node| log_of(client, node, group))?;
+        if log.backup.is_restoring {
+            return Err(ToolError::Failed(format!("group {group} is being restored: start the reader afterwards")));
+        }
+        if let Some(end) = log.backup.restored_end.filter(|end| log.first_index < *end) {
+            return Err(ToolError::Failed(format!(
+                "group {group} has no reader {name:?}, and was restored up to index {}: an earlier reader of that name \
+                 may have read those entries. Say where it begins, from `--from {}` for all entries to `--from {end}` \
+                 for only new ones",
+                end - 1,
+                log.first_index
+            )));
+        }
+    }
     let from = copier.retry(|client, node| reader.begin(client, node, from))?;
     let consumer = destination.open(from, reader.uid(), &interrupted)?;
     signals::interrupt_once(&interrupted)
@@ -184,24 +195,6 @@ fn copy_to_reader(args: &Args, name: &str, mut copier: Copier<'_>) -> Result<(),
         return Err(ToolError::Failed(format!("a signal came before the end: {}", copier.resume_hint(from))));
     }
     Ok(())
-}
-
-/// Says why a node lacks an entry that nobody trimmed: its log began after another node's damage.
-fn never_copied(client: &mut Client, (node, group): (NodeId, GroupId), index: u64) -> Option<String> {
-    let log = client.log(node, group, RESPONSE_TIMEOUT.0).ok()??;
-    let (holder, before) = log.sole_copy.filter(|(_, before)| index < *before && *before <= log.first_index)?;
-    let has_lost_them = |client: &mut Client| {
-        client.log(holder, group, RESPONSE_TIMEOUT.0).ok().flatten().is_some_and(|log| before <= log.first_index)
-    };
-    Some(if has_lost_them(client) {
-        format!(
-            "node {holder} has lost its sole copy of the entries of group {group} before index {before}: see `synod status`"
-        )
-    } else {
-        format!(
-            "the entries of group {group} before index {before} are only on node {holder}: read them with `--node {holder}`"
-        )
-    })
 }
 
 fn optional_with_archive(cluster: clap::Arg) -> clap::Arg {
@@ -488,9 +481,6 @@ impl<'a> Copier<'a> {
             }
             ClientError::Failed(_) => Stall::Refused,
             ClientError::Trimmed { first_index, .. } => {
-                if let Some(reason) = never_copied(self.client, (self.node, self.group), next) {
-                    return Err(ToolError::Failed(format!("entry {next} cannot be read: {reason}")));
-                }
                 return Err(ToolError::Failed(match &self.reader {
                     None => format!("{error}; read the remaining entries with `--from {first_index}`"),
                     Some(name) => format!(

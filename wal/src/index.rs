@@ -8,6 +8,7 @@
 //! - a segment lists a group exactly when the group records a highest slot for that segment.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use rustc_hash::FxHashMap;
 
@@ -176,6 +177,19 @@ impl Index {
         })
     }
 
+    /// The first slot from `from` on that has a location.
+    pub fn next_slot(&self, uid: u128, from: u64) -> Option<u64> {
+        let slots = self.groups.get(&uid)?;
+        let first_in = |key: u64, chunk: &Chunk| {
+            let passed = from.saturating_sub(key * CHUNK_SLOTS);
+            let occupied = if passed < CHUNK_SLOTS { chunk.occupied >> passed << passed } else { 0 };
+            (occupied != 0).then(|| key * CHUNK_SLOTS + u64::from(occupied.trailing_zeros()))
+        };
+        let closed = slots.chunks.range(from / CHUNK_SLOTS..).find_map(|(key, chunk)| first_in(*key, chunk));
+        let open = slots.open.as_ref().and_then(|open| first_in(open.key, &open.chunk));
+        closed.into_iter().chain(open).min()
+    }
+
     /// The total size of the records of group `uid`'s slots from `first` to `last`.
     pub fn bytes_of(&self, uid: u128, first: u64, last: u64) -> u64 {
         let Some(slots) = self.groups.get(&uid) else { return 0 };
@@ -220,6 +234,13 @@ impl Index {
         if chunk.occupied == 0 {
             slots.chunks.remove(&(slot / CHUNK_SLOTS));
             self.chunks -= 1;
+        }
+    }
+
+    /// [Vacates](Self::vacate) a range of slots.
+    pub fn vacate_all(&mut self, uid: u128, slots: Range<u64>) {
+        while let Some(slot) = self.next_slot(uid, slots.start).filter(|slot| *slot < slots.end) {
+            self.vacate(uid, slot);
         }
     }
 

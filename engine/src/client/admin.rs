@@ -7,6 +7,7 @@ pub(crate) mod abandon;
 mod create;
 mod create_hidden;
 mod forget;
+mod holes;
 
 use std::time::Duration;
 

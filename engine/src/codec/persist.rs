@@ -10,7 +10,9 @@ use crate::api::limits::SUMMARY_BYTES;
 use crate::bytes::Reader;
 use crate::codec::wire::{RECORD_VERSION, ValueFields, kind, plain_header, value_header};
 use crate::state::apply::ApplyState;
-use crate::state::payload::Payload;
+use crate::state::holes::{IndexedValue, RecordedHoles};
+use crate::state::large::PartOf;
+use crate::state::payload::{PART, Payload};
 use crate::state::requests::pages::Page;
 
 /// The header for a record of the Paxos core. The body, if any, is the value's batch.
@@ -44,6 +46,7 @@ pub(crate) struct Summary {
     pub(crate) stay: u64,
     /// (slot, ballot, origin) of each value accepted above the chosen prefix.
     pub(crate) accepted: Vec<(Slot, Ballot, Ballot)>,
+    pub(crate) holes: Option<RecordedHoles>,
 }
 
 impl Summary {
@@ -54,6 +57,11 @@ impl Summary {
         body.extend_from_slice(&(self.accepted.len() as u64).to_le_bytes());
         for (slot, ballot, origin) in &self.accepted {
             for number in [slot.0, ballot.pack(), origin.pack()] {
+                body.extend_from_slice(&number.to_le_bytes());
+            }
+        }
+        if let Some(RecordedHoles { first, last, floor, kept }) = self.holes {
+            for number in [first.0, last.0, floor, kept.map_or(0, |kept| kept.0 + 1)] {
                 body.extend_from_slice(&number.to_le_bytes());
             }
         }
@@ -83,10 +91,21 @@ impl Summary {
             let origin = reader.u64()?;
             accepted.push((Slot(slot), Ballot::unpack(ballot), Ballot::unpack(origin)));
         }
+        let mut holes = None;
+        if !reader.is_empty() {
+            let first = Slot(reader.u64()?);
+            let last = Slot(reader.u64()?);
+            let floor = reader.u64()?;
+            let kept = reader.u64()?.checked_sub(1).map(Slot);
+            if first == Slot::ZERO || last < first || apply.slot < last || kept.is_some_and(|kept| kept >= apply.slot) {
+                return None;
+            }
+            holes = Some(RecordedHoles { first, last, floor, kept });
+        }
         if !reader.is_empty() || apply.slot != Slot(slot) {
             return None;
         }
-        Some(Self { promised: Ballot::unpack(promised), chosen: Slot(chosen), apply, arrival, stay, accepted })
+        Some(Self { promised: Ballot::unpack(promised), chosen: Slot(chosen), apply, arrival, stay, accepted, holes })
     }
 }
 
@@ -107,8 +126,15 @@ pub(crate) fn is_interim(summary: &RecordHeader) -> bool {
 pub(crate) fn base_record(uid: u128, apply: &ApplyState, known: bool) -> (RecordHeader, Vec<u8>) {
     let chosen = apply.slot;
     let apply = apply.clone();
-    let summary =
-        Summary { promised: Ballot::ZERO, chosen, apply, arrival: u64::from(!known), stay: 0, accepted: Vec::new() };
+    let summary = Summary {
+        promised: Ballot::ZERO,
+        chosen,
+        apply,
+        arrival: u64::from(!known),
+        stay: 0,
+        accepted: Vec::new(),
+        holes: None,
+    };
     let (header, body) = summary.encode(uid);
     (RecordHeader { kind: kind::BASE, ..header }, body)
 }
@@ -125,10 +151,21 @@ pub(crate) fn base_of(header: &RecordHeader, body: &[u8]) -> Option<(ApplyState,
 }
 
 /// The header of a chosen value that compaction copies to the WAL's tail; the body is unchanged. `first_index` is the
-/// index of the first entry that took effect with the value, or 0 if none did.
+/// index of the first entry that took effect with the value, 0 if none did, or
+/// [`UNINDEXED`](crate::state::holes::UNINDEXED).
 pub(crate) fn kept_header(value: &RecordHeader, first_index: u64) -> RecordHeader {
     let [slot, ballot, origin, _, chosen, client, sequence] = value.numbers;
     RecordHeader { kind: kind::KEPT, numbers: [slot, ballot, origin, first_index, chosen, client, sequence], ..*value }
+}
+
+/// The effect of the value in a [`KEPT`](kept_header) record; `None` if the header is invalid.
+pub(crate) fn kept_effect(header: &RecordHeader) -> Option<IndexedValue> {
+    let [slot, _, _, first_index, ..] = header.numbers;
+    let (slots, entries) = match header.flags {
+        PART => (PartOf::unpack(header.entries, header.body_len)?.count.into(), 1),
+        _ => (1, header.entries.into()),
+    };
+    Some(IndexedValue { slot: Slot(slot), slots, first_index, entries })
 }
 
 /// The header with which a chosen value is appended again. It has no ballot and no commit index, so its replay raises
@@ -209,6 +246,7 @@ mod tests {
             arrival: 3,
             stay: 0,
             accepted: vec![(Slot(1), ballot, ballot), (Slot(2), ballot, Ballot::ZERO)],
+            holes: None,
         };
         let (header, body) = summary.encode(7);
         header.check_body(&body).unwrap();

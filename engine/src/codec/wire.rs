@@ -16,14 +16,17 @@ use crate::codec::checkpoints::{self, CheckpointMessage};
 use crate::state::apply::ApplyState;
 use crate::state::compression;
 use crate::state::configuration;
+use crate::state::holdings::Holdings;
 use crate::state::large::PartOf;
 use crate::state::payload::{
     BATCH, BATCH_STUB, BatchHeader, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB, Payload, PayloadLocation,
 };
+use crate::state::ranges::IndexRanges;
 
 pub(crate) mod condition;
 pub(crate) mod forwarding;
 pub(crate) mod group_commands;
+pub(crate) mod holes;
 pub(crate) mod log_calls;
 pub(crate) mod placement;
 pub(crate) mod queries;
@@ -59,7 +62,7 @@ pub(crate) const REPAIR_REQUEST_BYTES: u32 = 1;
 /// The version of all record layouts.
 pub(crate) const RECORD_VERSION: u16 = 8;
 
-/// Record kinds. Kinds 1 to 10 are WAL records, of which `ACCEPT` and `LEARNED` are also sent on the wire.
+/// Record kinds. Kinds 1 to 10 are WAL records, of which `ACCEPT`, `LEARNED` and `KEPT` are also sent on the wire.
 pub(crate) mod kind {
     pub(crate) const ACCEPT: u8 = 1;
     pub(crate) const PROMISE: u8 = 2;
@@ -88,6 +91,8 @@ pub(crate) mod kind {
     pub(crate) const APPLIED: u8 = 46;
     pub(crate) const DAMAGED: u8 = 60;
     pub(crate) const DOUBTFUL: u8 = 61;
+    pub(crate) const WANTED: u8 = 62;
+    pub(crate) const HOLDINGS: u8 = 63;
 }
 
 const _: () = assert!(*checkpoints::KINDS.end() < kind::DAMAGED);
@@ -398,6 +403,12 @@ pub(crate) enum Incoming {
     Damaged(Slot),
     /// The record holds a value for a repair, which the sender does not know to be chosen.
     Doubtful,
+    /// A request for the receiver's holdings, and for its values in these ranges of slots.
+    Wanted(IndexRanges),
+    /// The sender's retention floor, and its holdings.
+    Holdings(u64, Holdings),
+    /// The record holds a chosen value with its index, for a hole.
+    Copy,
     /// The sender's replica id in this group. It overrides the replica rules of the sender's hello.
     ReplicaId(u128),
     /// The chained checksum of the sender's apply state after a slot.
@@ -546,6 +557,13 @@ pub(crate) fn decode_record(
             return Ok(Incoming::Damaged(Slot(slot)));
         }
         kind::DOUBTFUL => return checked_value(owned()).map(|_| Incoming::Doubtful),
+        kind::KEPT => return checked_value(owned()).map(|_| Incoming::Copy),
+        kind::WANTED => return holes::decode_ranges(&buffer[body]).map(Incoming::Wanted),
+        kind::HOLDINGS => {
+            let [floor, _, state_index, ..] = numbers;
+            let entries = holes::decode_ranges(&buffer[body])?;
+            return Ok(Incoming::Holdings(floor, Holdings { entries, state_index }));
+        }
         kind::NAMED => {
             let [low, _, high, ..] = numbers;
             return Ok(Incoming::ReplicaId(u128::from(high) << 64 | u128::from(low)));

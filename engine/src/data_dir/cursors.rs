@@ -48,7 +48,7 @@ mod tests {
         for (name, index) in [("billing", Some(1001)), ("old", Some(5)), ("old", None)] {
             cursors.set(name, index);
         }
-        cursors.sole_copies.add(2, 71);
+        cursors.late_starts.0.insert(2, (71, false));
         let by_group = CursorsByGroup::from([((9, 7), cursors)]);
         let golden = include_bytes!("../../tests/golden/cursors-1.bin");
         assert_eq!(encode(&by_group), golden);

@@ -18,6 +18,7 @@ use super::layouts::RequestHeader;
 use super::v1::SHARDS;
 use crate::api::backup::BackupStatus;
 use crate::api::batch::Entries;
+use crate::api::holes::NeededCopy;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::api::placement::{Layout, PlacementCommand};
@@ -325,13 +326,16 @@ pub struct LogInfo {
     pub is_sealed: bool,
     /// The state of the group's archive and restore.
     pub backup: BackupStatus,
-    /// A node, and an index before which only that node has the entries: the other replicas could not copy its log
-    /// across a damaged record. The group cannot leave that node until those entries are trimmed.
-    pub sole_copy: Option<(NodeId, u64)>,
+    /// The retention floor: this replica needs no earlier entry. 0 from a node of release 0.1.3.
+    pub floor: u64,
+    /// How many entries from the floor on are in [holes](crate::client::Client::holes).
+    pub missing: u64,
+    /// A leaving replica that keeps the group's move from completing, because this one lacks entries of it.
+    pub needed_copy: Option<NeededCopy>,
 }
 
 impl LogInfo {
-    fn numbers(&self) -> [u64; 21] {
+    fn numbers(&self) -> [u64; 27] {
         let [low, high] = split_u128(self.uid);
         let keep = self.keep.map_or(0, Retention::number);
         // The position of the `Overload` variant plus 1; 0 means none.
@@ -343,7 +347,7 @@ impl LogInfo {
         let Self { group, first_index, next_index, bytes, .. } = *self;
         let voters = voters as u64;
         let available = voters_available as u64;
-        let (sole_node, sole_before) = self.sole_copy.unwrap_or_default();
+        let needed = |number: fn(NeededCopy) -> u64| self.needed_copy.map_or(0, number);
         [
             group,
             first_index,
@@ -364,15 +368,23 @@ impl LogInfo {
             optional(self.backup.lag_seconds),
             optional(self.backup.lacks_before),
             u64::from(self.backup.is_restoring) | optional(self.backup.restored_end) << 1,
-            sole_node,
-            sole_before,
+            // Release 0.1.3 has a sole copy here.
+            0,
+            0,
+            self.floor,
+            self.missing,
+            needed(|copy| copy.node),
+            needed(|copy| copy.first_index),
+            needed(|copy| copy.last_index),
+            needed(|copy| copy.has_reported.into()),
         ]
     }
 
-    fn of_numbers(numbers: [u64; 21]) -> Self {
+    fn of_numbers(numbers: [u64; 27]) -> Self {
         let [group, first_index, next_index, keep, low, high, bytes, why, seconds, later @ ..] = numbers;
         let [machine, reservation, flags, voters, available, writer_epoch, sealed, later @ ..] = later;
-        let [lag, lacks_before, restore, sole_node, sole_before] = later;
+        let [lag, lacks_before, restore, _, _, floor, missing, later @ ..] = later;
+        let [node, first_needed, last_index, has_reported] = later;
         let why = (why as usize).checked_sub(1).and_then(|position| Overload::ALL.get(position).copied());
         let keep = Retention::of_number(keep);
         let refuses = why.map(|why| (why, seconds));
@@ -406,7 +418,14 @@ impl LogInfo {
                 is_restoring: restore & 1 != 0,
                 restored_end: (restore >> 1).checked_sub(1),
             },
-            sole_copy: (sole_before > 0).then_some((sole_node, sole_before)),
+            floor,
+            missing,
+            needed_copy: (node > 0).then_some(NeededCopy {
+                node,
+                first_index: first_needed,
+                last_index,
+                has_reported: has_reported > 0,
+            }),
         }
     }
 }
@@ -788,7 +807,9 @@ mod tests {
         LogInfo {
             writer_epoch: 3,
             is_sealed: true,
-            sole_copy: Some((2, 3)),
+            floor: 2,
+            missing: 3,
+            needed_copy: Some(NeededCopy { node: 4, first_index: 5, last_index: 6, has_reported: true }),
             backup: BackupStatus {
                 lag_seconds: Some(0),
                 lacks_before: Some(3),
@@ -873,7 +894,7 @@ mod tests {
         };
         let later = [&log().numbers()[..], &[1, 2, 3]].concat();
         assert_eq!(reply(&later), Some(LogReply::Logs { logs: vec![log(); 2] }));
-        let shorter = LogInfo { sole_copy: None, ..log() };
+        let shorter = LogInfo { floor: 0, missing: 0, needed_copy: None, ..log() };
         assert_eq!(reply(&log().numbers()[..19]), Some(LogReply::Logs { logs: vec![shorter, log()] }));
     }
 

@@ -41,7 +41,7 @@ impl LogRequest {
             // A reader's cursor prevents trimming, so it can fill the disk.
             Self::PlaceReader { .. } | Self::PlaceReaderByUid { .. } | Self::DropReader { .. } => Access::Write,
             Self::Keep { .. } | Self::Place { .. } | Self::DropGroup { .. } => Access::Admin,
-            Self::Admin { request: AdminRequest::Forgotten, .. } => Access::Read,
+            Self::Admin { request: AdminRequest::Forgotten | AdminRequest::Holes(_), .. } => Access::Read,
             Self::Admin { .. } => Access::Admin,
         }
     }

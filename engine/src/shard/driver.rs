@@ -38,6 +38,7 @@ use crate::data_dir::superblock::Superblock;
 use crate::protocol::log_requests::ShardStatistics;
 use crate::protocol::message::Response;
 use crate::shard::context::request_address::RequestAddress;
+use crate::state::formats::HOLES;
 use crate::state::large::LargeBudget;
 
 /// The tick interval while work is in progress. It drives timeouts.
@@ -144,6 +145,9 @@ impl Shard {
         self.storage.wal.set_format_recorder(record);
         for group in self.groups.iter() {
             self.storage.wal.require_formats_of_state(group, &mut self.cx);
+            if !group.retention.holes.is_empty() {
+                self.storage.wal.require_format(HOLES, &mut self.cx);
+            }
         }
     }
 

@@ -1,19 +1,20 @@
 //! The state of a group that all parts of a shard share: its replica, its state machine, and the extent of its log and
 //! checkpoints. The parts keep the rest in [columns](super::groups::column) and in maps of their own.
 //!
-//! Invariant: the WAL keeps every slot after [`GroupRetention::reclaimed_to`].
+//! Invariant: the WAL keeps every slot after [`GroupRetention::reclaimed_to`] that is in no [hole](crate::state::holes).
 
 pub(crate) mod apply_job;
 pub(crate) mod apply_queue;
 pub(crate) mod checkpoints;
 pub(crate) mod delivery;
 pub(crate) mod move_pacer;
+pub(crate) mod peer_holdings;
 mod requests;
 pub(crate) mod role;
 pub(crate) mod routes;
 pub(crate) mod stored;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use synod_core::{Replica, Slot};
 use synod_wal::record::RecordHeader;
@@ -29,7 +30,7 @@ use crate::state::indexes::Indexes;
 use crate::state::kind::{BatchKind, KindFields, is_session};
 use crate::state::payload::Payload;
 use crate::state::peer_idx::PeerIdx;
-use crate::state::placements::{Assignment, Stage};
+use crate::state::placements::Assignment;
 use crate::state::requests::table::RequestTable;
 use checkpoints::{GroupCheckpoints, Restored};
 use delivery::GroupDelivery;
@@ -91,19 +92,11 @@ pub(crate) struct ReplicaPlacement {
     pub(crate) goal: Option<Slot>,
     /// The peers that have reached the commit index in `goal`.
     pub(crate) caught_up: Vec<PeerIdx>,
+    /// When each voter has last said that it needs no leaving replica's copy.
+    pub(crate) released_ns: BTreeMap<PeerIdx, u64>,
     /// This leader is being removed, and has already attempted a leadership transfer.
     pub(crate) transfer_attempted: bool,
-    /// The leader that is waiting for this replica to catch up.
-    pub(crate) awaited_by: Option<PeerIdx>,
     pub(crate) pacer: MovePacer,
-}
-
-impl ReplicaPlacement {
-    /// Whether a new replica may skip entries that the peers in `without` lack. During a move, the leader must be one
-    /// of them: it may be about to delete the only copy.
-    pub(crate) fn may_skip(&self, without: &BTreeSet<PeerIdx>) -> bool {
-        self.assignment.stage == Stage::Settled || self.awaited_by.is_some_and(|leader| without.contains(&leader))
-    }
 }
 
 /// A group's local replica.
@@ -203,7 +196,7 @@ impl Group {
             replica,
             apply,
             indexes: log.indexes,
-            retention: GroupRetention::new(log.reclaimed_to),
+            retention: GroupRetention::new(log.reclaimed_to, log.holes, log.floor),
             requests: RequestTable::default(),
             migration: 0,
             incarnation: 0,
@@ -230,6 +223,7 @@ impl Group {
             arrival: self.migration,
             stay: self.incarnation,
             accepted: accepted.collect(),
+            holes: self.retention.holes.to_record(self.retention.peers.floor(), self.retention.kept),
         }
     }
 

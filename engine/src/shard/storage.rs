@@ -9,6 +9,7 @@
 //! - A vote is sent only after the frame with its record, and every earlier frame, is durable ([`wal::frames`]).
 //! - A value leaves memory only after it is applied and can be read back ([`wal::cache`]).
 //! - A segment is reclaimed only when a restart needs nothing from it ([`retention`]).
+//! - One rule decides whether a copy of an entry may go ([`copies`]).
 //! - A slot whose record is damaged has no location until a good copy is durable ([`repair`]).
 
 mod account;
@@ -16,6 +17,7 @@ mod advice;
 pub(crate) mod archive;
 mod closing;
 pub(crate) mod compaction;
+pub(crate) mod copies;
 pub(crate) mod cursor_sharing;
 pub(crate) mod pins;
 pub(crate) mod recovery;
@@ -24,7 +26,6 @@ mod request_pages;
 pub(crate) mod retention;
 mod scan;
 mod scrub;
-pub(crate) mod sole_copies;
 pub(crate) mod space;
 pub(crate) mod steps;
 pub(crate) mod summaries;
@@ -127,6 +128,10 @@ impl Storage {
                 groups[idx].retention.anchors.insert(Anchor { slot, next_index, written, location, sequence });
                 self.scan.on_summary(sequence);
             }
+            TrackedRecord::Start { slot, next_index, written } if slot >= groups[idx].retention.reclaimed_to => {
+                groups[idx].retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
+            }
+            TrackedRecord::Start { .. } => {}
             TrackedRecord::Replacement { slot } => self.repairs.on_submitted(idx, slot, location, sequence),
             TrackedRecord::Page { first_index } => {
                 groups[idx].requests.saved.on_submitted(first_index, PagePlace { generation, sequence });

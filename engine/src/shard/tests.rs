@@ -166,19 +166,6 @@ fn after_a_restart_spare_segments_are_added_one_at_a_time() {
 }
 
 #[test]
-fn a_restarted_replica_waits_for_unconnected_peers_before_it_skips_trimmed_entries() {
-    let (mut shard, idx) = (started(), GroupIdx::new(0));
-    connect(&mut shard, 2, 0);
-    let mut state = shard.groups[idx].apply.clone();
-    (state.slot, state.next_index) = (synod_core::Slot(9), 10);
-    shard.on_peer_state(idx, FIRST_PEER, state.clone());
-    assert_eq!(shard.groups[idx].apply.next_index, 1, "node 3 may have the entries");
-    shard.cx.now_ns += 60_000_000_000;
-    shard.on_peer_state(idx, FIRST_PEER, state);
-    assert_eq!(shard.groups[idx].apply.next_index, 10, "the wait is bounded");
-}
-
-#[test]
 fn votes_wait_until_all_peers_have_connected() {
     let mut shard = started();
     assert!(!shard.storage.may_vote(&shard.cx, &shard.peers));

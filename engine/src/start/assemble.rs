@@ -24,7 +24,6 @@ use crate::shard::catalog::openings::OldData;
 use crate::shard::catch_up::checkpoints::CheckpointPolicy;
 use crate::shard::catch_up::limit::RateLimit;
 use crate::shard::group::checkpoints::Restored;
-use crate::shard::group::stored::LogExtent;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::storage::recovery::salvage::Salvager;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
@@ -291,9 +290,9 @@ impl GroupBuilder<'_> {
         let written = recovered.written();
         let counted = recovered.counted;
         let copied = recovered.copied;
+        let log = recovered.take_extent();
         let anchors = recovered.anchors;
         let bases = recovered.bases;
-        let log = LogExtent { indexes: recovered.indexes, reclaimed_to: recovered.reclaimed_to };
         let group = Group::new(ids, kind, replica, recovered.apply, log, machine, restored);
         let mut group = Group { migration, incarnation, requests: recovered.requests, ..group };
         group.records.resume(written, counted);
@@ -447,6 +446,7 @@ pub(crate) fn assemble(
     if let Some(generation) = salvager.as_ref().and_then(|salvager| salvager.segments().last()) {
         shard.begin_repairs(*generation, damage);
     }
+    shard.watch_holes();
     spec.pass_initial_members(&mut shard);
     Ok((shard, recovery))
 }

@@ -16,7 +16,6 @@ use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::config::Config;
-use crate::data_dir::cursors;
 use crate::data_dir::disks;
 use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, DataDir};
@@ -29,7 +28,6 @@ use crate::shard::Shard;
 use crate::shard::storage::recovery::Recoverer;
 use crate::shard::storage::wal::cache::MemoryLimits;
 use crate::start::assemble::{AssembleError, ShardSpec, assemble};
-use crate::state::cursors::SharedCursors;
 use crate::state::large::SplitLimits;
 use crate::state::placements::replica_in;
 
@@ -61,33 +59,15 @@ impl Opening<'_> {
         }
     }
 
-    fn group_with_sole_copy(&self) -> Option<GroupId> {
-        let shared = cursors::read(&self.config.dir).unwrap_or_default();
-        let is_here = |shared: &SharedCursors| shared.sole_copies.needed().any(|(node, _)| node == self.config.node);
-        shared.iter().find(|(_, shared)| is_here(shared)).map(|((group, _), _)| *group)
-    }
-
     /// Recovers a shard's WAL. One that may lack votes is quarantined and replaced by an empty one, whose replica is
-    /// not an initial member and must be made a voter by the other nodes. There are three exceptions: a missing WAL,
-    /// whose disk may just be unmounted, perhaps on every node; a WAL without which the other voters have no quorum to
-    /// add the new replica; and the WALs of a node with a [sole copy](crate::state::sole_copies).
+    /// not an initial member and must be made a voter by the other nodes. There are two exceptions: a missing WAL,
+    /// whose disk may just be unmounted, perhaps on every node; and a WAL without which the other voters have no quorum to
+    /// add the new replica.
     ///
     /// # Errors
     /// The reason why the node cannot start with this WAL, and the remedy.
     pub(crate) fn recover_or_renew(&self, shard: usize) -> Result<(Shard, Recovery, Store), String> {
-        let recovered = self.recover(shard);
-        // This comes first, because the other messages advise replacing the node.
-        if let Err(AssembleError::Damaged(reason)) = &recovered
-            && let Some(group) = self.group_with_sole_copy()
-        {
-            return Err(format!(
-                "{reason}. A new WAL would lose the entries of group {group} that only this node has. To save them, copy \
-                 the data directory, run `synod repair --damaged-too` on the copy, and read the group from the repaired \
-                 node, on another address. Then replace this node by a new one (`synod init --replace` in an empty \
-                 directory). Nothing was changed"
-            ));
-        }
-        match recovered {
+        match self.recover(shard) {
             Err(AssembleError::Damaged(reason)) if self.others_are_a_quorum() => {
                 if let Some(group) = self.needs_this_vote(shard) {
                     return Err(format!(
@@ -403,7 +383,15 @@ mod tests {
         apply.apply(Slot(1), &Value { origin: Ballot::ZERO, body });
         let mut writer =
             ShardWriter::create(&meta::log_dir(path, 0), 0, replica, node.config.segment_mib * MIB).unwrap();
-        let summary = Summary { promised: Ballot::ZERO, chosen: Slot(1), apply, arrival: 0, stay: 0, accepted: vec![] };
+        let summary = Summary {
+            promised: Ballot::ZERO,
+            chosen: Slot(1),
+            apply,
+            arrival: 0,
+            stay: 0,
+            accepted: vec![],
+            holes: None,
+        };
         let (header, body) = summary.encode(node.config.uid_of_group(group, Slot::ZERO));
         writer.push(&header, &body).unwrap();
         writer.finish().unwrap();

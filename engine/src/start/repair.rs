@@ -232,8 +232,8 @@ impl Repair {
         for subject in (1..=config.groups).filter(|id| !dropped.contains(id)).map(SourceGroup::of).chain(made) {
             let id = subject.id;
             let uid = subject.uid(&config);
-            if found_readers.sole_copies(id, uid).needed().next().is_some() {
-                sources.with_sole_copy.insert(uid);
+            if found_readers.has_late_starts(id, uid) {
+                sources.with_late_starts.insert(uid);
             }
             let (planned, finding, after) = sources.plan_group(&survivors, &config, &meta, subject)?;
             // Without any record of the group, `Self::warnings` reports it.
@@ -241,15 +241,6 @@ impl Repair {
                 && finding.accepted > 0
             {
                 sources.warnings.push(moved_warning(&finding, nodes, after.next_index));
-            }
-            for (node, before) in found_readers.sole_copies(id, uid).needed() {
-                if survivors.iter().all(|survivor| survivor.meta.node != node) {
-                    sources.warnings.push(format!(
-                        "only node {node} has the entries of {} before index {before}: they are lost, unless you add its \
-                         data directory with `--with`",
-                        finding.name()
-                    ));
-                }
             }
             let (cursors, moved_back) = found_readers.of_group(id, uid, after.next_index);
             for name in moved_back {

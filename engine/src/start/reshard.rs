@@ -308,8 +308,8 @@ impl<'a> Resharding<'a> {
 fn damaged(what: &str, shards: usize) -> String {
     format!(
         "{what}. Start the node with `shards = {shards}` first, and let it run until `synod wal verify` succeeds: it \
-         repairs this WAL from the other nodes, or replaces it. If no node has a good copy, `synod trim` the damaged \
-         entries"
+         repairs this WAL from the other nodes, or replaces it. If `synod status` reports lost entries, first run \
+         `synod trim --before 1` for their group on this node, which deletes only the damaged records"
     )
 }
 

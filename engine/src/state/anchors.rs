@@ -34,6 +34,11 @@ pub(crate) struct LogPosition {
     pub(crate) written: u64,
 }
 
+impl LogPosition {
+    /// The position before a log's first slot.
+    pub(crate) const START: Self = Self { slot: Slot::ZERO, next_index: 1, written: WRITTEN_AT_START };
+}
+
 impl Anchor {
     pub(crate) fn position(&self) -> LogPosition {
         LogPosition { slot: self.slot, next_index: self.next_index, written: self.written }
@@ -83,6 +88,13 @@ impl Anchors {
             .take_while(|anchor| anchor.slot < slots.end)
             .map(|anchor| u64::from(anchor.location.bytes))
             .sum()
+    }
+
+    /// Counts the bytes of values up to `slot` that were written after the later anchors.
+    pub(crate) fn add_written(&mut self, slot: Slot, bytes: u64) {
+        for anchor in self.0.iter_mut().filter(|anchor| anchor.slot >= slot) {
+            anchor.written += bytes;
+        }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Anchor> {

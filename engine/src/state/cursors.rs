@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::sole_copies::SoleCopies;
+use crate::api::outcome::NodeId;
 
 /// The limit on readers. The limit on all names, with those of dropped readers, is twice as high.
 pub(crate) const READERS_MAX: usize = 64;
@@ -28,18 +28,29 @@ pub(crate) struct CursorVersion {
 
 pub(crate) type NamedVersion = (String, CursorVersion);
 
+/// Release 0.1.3 has no holes: it begins a new replica's log after a damaged node's lost record. It lists each such node,
+/// with the index of that start, and whether the earlier entries were given up since.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct LateStarts(pub(crate) BTreeMap<NodeId, (u64, bool)>);
+
+impl LateStarts {
+    /// Whether a log that begins at this index may lack entries that nobody has trimmed.
+    pub(crate) fn explain(&self, first_index: u64) -> bool {
+        self.0.values().any(|(start, is_given_up)| (2..=*start).contains(&first_index) && !is_given_up)
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SharedCursors {
     by_name: BTreeMap<String, CursorVersion>,
     /// The readers whose own cursors, as this replica has persisted them, are of an earlier generation.
     void: BTreeSet<String>,
-    /// Like a cursor, a sole copy keeps entries from being deleted.
-    pub(crate) sole_copies: SoleCopies,
+    pub(crate) late_starts: LateStarts,
 }
 
 impl SharedCursors {
     pub(crate) fn is_empty(&self) -> bool {
-        self.by_name.is_empty() && self.sole_copies.is_empty()
+        self.by_name.is_empty() && self.late_starts.0.is_empty()
     }
 
     pub(crate) fn get(&self, name: &str) -> CursorVersion {

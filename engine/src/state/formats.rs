@@ -23,8 +23,11 @@ const WRITERS: Format = Format::new("synod.writers", 1);
 /// The format of the commands of backups, and of apply states after any of them.
 const BACKUPS: Format = Format::new("synod.backups", 1);
 
+/// The format of summaries and copies in a log with [holes](super::holes).
+pub(crate) const HOLES: Format = Format::new("synod.holes", 1);
+
 /// The highest version of each format that this release reads. The names begin with `synod.`.
-pub(crate) const KNOWN: &[Format] = &[SHARED_REQUESTS, EXTENDED_CHECKPOINTS, COMPRESSION, WRITERS, BACKUPS];
+pub(crate) const KNOWN: &[Format] = &[SHARED_REQUESTS, EXTENDED_CHECKPOINTS, COMPRESSION, WRITERS, BACKUPS, HOLES];
 
 /// The format that a batch requires.
 pub(crate) fn of_batch(kind: BatchKind) -> Option<Format> {

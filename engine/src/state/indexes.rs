@@ -124,7 +124,7 @@ impl Indexes {
         }
     }
 
-    /// Replaces the entries that begin in these slots. None of the replaced entries is large.
+    /// Replaces the entries that begin in these slots. The replaced large entries must be among the new ones.
     pub(crate) fn replace(&mut self, slots: RangeInclusive<Slot>, runs: impl IntoIterator<Item = IndexRun>) {
         self.end_run();
         let mut later = self.earlier.split_off(self.partition_point(|(slot, _)| slot <= slots.end()));

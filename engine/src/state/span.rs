@@ -9,6 +9,7 @@ use synod_core::{Body, Slot, Value};
 use synod_wal::index::SlotLocation;
 
 use super::apply::{ApplyState, Effect};
+use super::holes::IndexedValue;
 use super::indexes::IndexRun;
 use super::payload::{BatchHeader, Payload};
 
@@ -19,6 +20,8 @@ pub(crate) struct Candidate {
     pub(crate) location: SlotLocation,
     /// False for a *doubtful* value: a hidden record may have replaced it.
     pub(crate) is_chosen: bool,
+    /// Known without a replay if the record is a compaction copy.
+    pub(crate) effect: Option<IndexedValue>,
 }
 
 pub(crate) type Candidates = BTreeMap<Slot, Candidate>;

@@ -55,6 +55,9 @@ struct Args {
     /// Simulate clusters of 3 to 12 nodes whose replicas move between nodes.
     #[arg(long, conflicts_with_all = ["plan", "print", "without", "require_marks"])]
     placement: bool,
+    /// Simulate records that rot, also on all replicas, while replicas are replaced, moved, drained and migrated.
+    #[arg(long, conflicts_with_all = ["plan", "print", "without", "require_marks", "reshard", "placement", "database"])]
+    copies: bool,
     /// Simulate a partitioned database, whose groups have state machines and are dropped and re-created. With --seed,
     /// `RUST_LOG=debug` shows the calls and the nodes' logs.
     #[arg(long, conflicts_with_all = ["plan", "print", "without", "placement"])]
@@ -152,7 +155,10 @@ fn main() -> ExitCode {
         return database(&args);
     }
     if args.placement {
-        return placement(&args);
+        return run_mode(&args, "placement", placed::run);
+    }
+    if args.copies {
+        return run_mode(&args, "copies", placed::copies::run);
     }
     match args.plan.clone().or_else(|| args.seed.map(|seed| args.plan(seed))) {
         Some(plan) => one(&args, &plan),
@@ -160,18 +166,19 @@ fn main() -> ExitCode {
     }
 }
 
-fn placement(args: &Args) -> ExitCode {
+/// Runs the seeds of a mode whose runs panic if they fail.
+fn run_mode(args: &Args, flag: &str, run: fn(u64) -> placed::Counts) -> ExitCode {
     tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().init();
     let (mut sum, mut status) = (placed::Counts::new(), ExitCode::SUCCESS);
     let began = Instant::now();
     let is_wanted = |seed: &u64| args.seed.map_or(!args.is_done(*seed, began), |only| *seed == only);
     for seed in (args.seed.unwrap_or(args.from)..).take_while(is_wanted) {
         *sum.entry("seeds").or_default() += 1;
-        match std::panic::catch_unwind(|| placed::run(seed)) {
+        match std::panic::catch_unwind(|| run(seed)) {
             Ok(counts) => counts.into_iter().for_each(|(what, count)| *sum.entry(what).or_default() += count),
             Err(_) => {
-                println!("it fails: sim --placement --seed {seed}");
-                args.record(&format!("# sim --placement --seed {seed}"));
+                println!("it fails: sim --{flag} --seed {seed}");
+                args.record(&format!("# sim --{flag} --seed {seed}"));
                 status = ExitCode::FAILURE;
             }
         }

@@ -4,7 +4,7 @@ use synod::config::Retention;
 use synod::placement::{PlacementCommand, Replicas};
 use synod::simulation::{NoShard, directory_uid};
 use synod::{Config, GroupId, ReadError};
-use synod_wal::{Expect, recover};
+use synod_wal::recover;
 
 use super::incarnations::with_dynamic_group;
 use super::{Schedule, schedules};
@@ -30,7 +30,7 @@ pub(super) fn filled(machines: Option<Kind>) -> Shards {
 }
 
 /// The entry with an index. Its size identifies its record.
-fn entry(index: u64) -> Vec<u8> {
+pub(super) fn entry(index: u64) -> Vec<u8> {
     vec![index as u8; 600 + index as usize]
 }
 
@@ -45,13 +45,9 @@ pub(super) fn fill(world: &mut Shards, group: GroupId, indexes: impl IntoIterato
     world.run(200);
 }
 
-pub(super) fn expect(world: &Shards, at: usize) -> Expect {
-    Expect::new(0, world.nodes[at].replica, SEGMENT_BYTES).with(world.nodes[at].disk.extent())
-}
-
 /// Damages the newest record that `is_target` selects.
 fn harm_record(world: &mut Shards, at: usize, harm: Harm, is_target: impl Fn(&Stored) -> bool) {
-    let record = records(&world.nodes[at].disk, expect(world, at)).into_iter().rfind(is_target).expect("a record");
+    let record = records(&world.nodes[at].disk, world.expect(at)).into_iter().rfind(is_target).expect("a record");
     harm.apply(&mut world.nodes[at].disk, &record, &mut Dice::new(1 + at as u64));
     assert!(!is_intact(world, at));
 }
@@ -61,7 +57,7 @@ pub(super) fn harm_entry(world: &mut Shards, at: usize, harm: Harm, index: u64) 
 }
 
 pub(super) fn is_intact(world: &Shards, at: usize) -> bool {
-    recover(&mut world.nodes[at].disk.clone(), expect(world, at), &mut |_, _, _, _| ()).is_ok()
+    recover(&mut world.nodes[at].disk.clone(), world.expect(at), &mut |_, _, _, _| ()).is_ok()
 }
 
 pub(super) fn stop(world: &mut Shards, nodes: &[usize]) {
@@ -73,12 +69,12 @@ pub(super) fn start(world: &mut Shards, nodes: &[usize]) {
 }
 
 /// Afterwards, no entry is in memory.
-fn restart(world: &mut Shards, nodes: &[usize]) {
+pub(super) fn restart(world: &mut Shards, nodes: &[usize]) {
     stop(world, nodes);
     start(world, nodes);
 }
 
-fn read(world: &mut Shards, at: usize, group: GroupId, index: u64) -> Result<Vec<u8>, ReadError> {
+pub(super) fn read(world: &mut Shards, at: usize, group: GroupId, index: u64) -> Result<Vec<u8>, ReadError> {
     let (told, tell) = answer();
     world.shard(at).read(group, index, tell);
     world.run_until(4000, |_| told.lock().unwrap().is_some());
@@ -93,7 +89,7 @@ pub(super) fn check_logs(world: &mut Shards, group: GroupId, indexes: impl IntoI
     }
 }
 
-fn wait_intact(world: &mut Shards) {
+pub(super) fn wait_intact(world: &mut Shards) {
     for _ in 0..100 {
         if (0..world.nodes.len()).all(|at| is_intact(world, at)) {
             return;
@@ -167,7 +163,7 @@ fn a_lost_start_of_a_trimmed_log_is_fetched() {
     let (first, uid) = (ALL.map(|at| world.info(at).first_index), world.shard(2).uid(1).unwrap());
     assert!(first[2] > 50 && first[1] == first[2], "{first:?}");
     stop(&mut world, &[2]);
-    let all = records(&world.nodes[2].disk, expect(&world, 2));
+    let all = records(&world.nodes[2].disk, world.expect(2));
     let summary = all.iter().find(|of| of.header.uid == uid && of.header.kind == 5).unwrap();
     harm_record(&mut world, 2, Harm::ZeroSector, |of| of.place == summary.place);
     world.start(2);
@@ -217,7 +213,7 @@ fn a_value_that_a_hidden_record_has_replaced_is_not_served() {
     world.run(500);
     fill(&mut world, 1, [ENTRIES + 2]);
     stop(&mut world, &[0]);
-    let all = records(&world.nodes[0].disk, expect(&world, 0));
+    let all = records(&world.nodes[0].disk, world.expect(0));
     let replaced = all.iter().find(|of| of.header.body_len == 20).and_then(Stored::value);
     harm_record(&mut world, 0, Harm::ZeroSector, |of| of.value() == replaced);
     world.start(0);
@@ -330,79 +326,6 @@ pub(super) fn place(world: &mut Shards, group: GroupId, nodes: &[u64]) {
     world.shard(0).order(&order, 2000 * MS, |outcome| assert!(outcome.is_ok(), "{outcome:?}"));
 }
 
-/// Group 9 on three nodes, of which only the third has the entries before the damaged fifth.
-fn with_sole_copy(configure: impl Fn(&mut Config)) -> Shards {
-    let mut world = cluster(Setup::default(), configure);
-    world.change_groups(0, 9, true, 1000);
-    world.run(1000);
-    place(&mut world, 9, &[3]);
-    world.run(3000);
-    // A log can begin only at the summary of a later segment.
-    fill(&mut world, 9, 1..=80);
-    stop(&mut world, &[2]);
-    harm_entry(&mut world, 2, Harm::BodyBit, 5);
-    start(&mut world, &[2]);
-    world.run(3000);
-    place(&mut world, 9, &[1, 2, 3]);
-    world.run(60_000);
-    assert!(matches!(read(&mut world, 0, 9, 2), Err(ReadError::Trimmed { .. })));
-    world
-}
-
-fn a_sole_copy_stays_until_it_has_left_the_window() {
-    let mut world = with_sole_copy(|config| {
-        config.keep = Retention::Window;
-        config.retain_mib = 4;
-    });
-    restart(&mut world, &[2]);
-    world.run(60_000);
-    assert_eq!(read(&mut world, 2, 9, 2), Ok(entry(2)));
-
-    fill(&mut world, 9, 81..=1500);
-    world.run(60_000);
-    assert!(matches!(read(&mut world, 2, 9, 2), Err(ReadError::Trimmed { .. })));
-}
-
-/// The move off the damaged node is requested while that node is down.
-fn a_move_keeps_the_only_copy_of_the_entries_before_damage() {
-    let mut world = with_sole_copy(|_| ());
-    stop(&mut world, &[2]);
-    world.run(3000);
-    place(&mut world, 9, &[1, 2]);
-    world.run(10_000);
-    start(&mut world, &[2]);
-    world.run(10_000);
-    assert_eq!(read(&mut world, 2, 9, 2), Ok(entry(2)));
-
-    world.shard(0).trim(9, 81, 2000 * MS);
-    world.run(10_000);
-    assert_eq!(world.shard(2).uid(9), None, "a trim gives the entries up");
-}
-
-fn a_move_keeps_the_good_copy_of_a_node_that_is_down() {
-    // The first node of a placement leads. Node 1 has trimmed the entry that is damaged on node 2.
-    for staying in [[1, 2], [2, 1]] {
-        let mut world = cluster(Setup::default(), |config| config.keep = Retention::UntilTrimmed);
-        world.change_groups(0, 9, true, 1000);
-        world.run(1000);
-        place(&mut world, 9, &[1, 2, 3]);
-        world.run(3000);
-        fill(&mut world, 9, 1..=80);
-        world.shard(0).trim(9, 70, 2000 * MS);
-        world.run(3000);
-        stop(&mut world, &[1, 2]);
-        harm_entry(&mut world, 1, Harm::BodyBit, 5);
-        start(&mut world, &[1]);
-        world.run(3000);
-        place(&mut world, 9, &staying);
-        world.run(60_000);
-        start(&mut world, &[2]);
-        world.run(30_000);
-        assert_eq!(read(&mut world, 1, 9, 5), Ok(entry(5)));
-        assert_eq!(world.shard(2).uid(9), None, "the move completes after the repair");
-    }
-}
-
 fn a_lagging_replica_catches_up_from_peers_that_are_both_damaged() {
     let mut world = cluster(Setup { machines: Some(Kind::WithoutCheckpoints), ..Setup::default() }, |_| ());
     world.kill(2);
@@ -484,9 +407,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     the_scrub_finds_damage_that_nobody_reads shows TheWalIsNotScrubbed,
     the_scrub_covers_a_recreated_group,
     an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment,
-    a_move_keeps_the_only_copy_of_the_entries_before_damage shows MovesDeleteSoleCopies,
-    a_move_keeps_the_good_copy_of_a_node_that_is_down shows MovesDeleteGoodCopies,
-    a_sole_copy_stays_until_it_has_left_the_window shows WindowsDeleteSoleCopies,
     a_lagging_replica_catches_up_from_peers_that_are_both_damaged,
     a_checkpoint_replaces_a_damaged_entry_that_the_peers_have_trimmed,
     a_single_node_saves_its_state_machine_when_the_scrub_finds_damage,

@@ -6,8 +6,9 @@ use synod_wal::PAGE_BYTES;
 use synod_wal::recover::recover;
 
 use super::damage::{
-    ALL, ENTRIES, check_healed, check_logs, cluster, expect, fill, filled, harm_entry, is_intact, start, stop,
+    ALL, ENTRIES, check_healed, check_logs, cluster, fill, filled, harm_entry, is_intact, start, stop,
 };
+use super::holes::holes_of;
 use super::{Schedule, schedules};
 use crate::disk::harm::Harm;
 use crate::disk::{OpKind, Outcome};
@@ -15,7 +16,7 @@ use crate::shards::{MS, Setup, Shards};
 
 /// Zeroes `pages` pages, from `back` pages before the WAL's end on.
 fn zero(world: &mut Shards, at: usize, back: usize, pages: usize) {
-    let (expect, disk) = (expect(world, at), &mut world.nodes[at].disk);
+    let (expect, disk) = (world.expect(at), &mut world.nodes[at].disk);
     let end = recover(disk, expect, &mut |_, _, _, _| ()).unwrap().last.unwrap();
     disk.overwrite(end.generation, end.offset - (back * PAGE_BYTES) as u64, &vec![0; pages * PAGE_BYTES]);
 }
@@ -48,7 +49,7 @@ fn a_wal_that_has_lost_its_end_does_not_vote() {
         fill(&mut world, 1, 1..=ENTRIES);
         let before = world.shard(0).durable_through();
         end(&mut world);
-        let found = recover(&mut world.nodes[0].disk.clone(), expect(&world, 0), &mut |_, _, _, _| ()).unwrap();
+        let found = recover(&mut world.nodes[0].disk.clone(), world.expect(0), &mut |_, _, _, _| ()).unwrap();
         let lost = (found.durable_through - before) as usize;
         zero(&mut world, 0, lost, lost);
         assert!(matches!(world.try_start(0), Err(NoShard::Damaged(_))), "case {case}");
@@ -121,7 +122,7 @@ fn a_damaged_marker_costs_no_vote_at_a_second_start() {
     // The superblock ends with a marker, and the WAL with two more votes.
     load(&mut world, 2, 1);
     world.kill(0);
-    let found = recover(&mut world.nodes[0].disk.clone(), expect(&world, 0), &mut |_, _, _, _| ()).unwrap();
+    let found = recover(&mut world.nodes[0].disk.clone(), world.expect(0), &mut |_, _, _, _| ()).unwrap();
     let back = found.next_sequence - world.nodes[0].disk.extent().durable;
     zero(&mut world, 0, back as usize, 1);
     world.nodes[0].stalled = true;
@@ -160,7 +161,7 @@ fn a_lost_start_stays_lost_until_a_peer_responds() {
     for _ in 0..3 {
         world.start(2);
         world.run(15_000);
-        assert!(!is_intact(&world, 2), "the evidence is gone");
+        assert_ne!(holes_of(world.shard(2), 1), [], "the loss is forgotten");
         world.stop(2);
     }
     start(&mut world, &ALL);
@@ -194,7 +195,7 @@ fn a_reclaimed_segment_is_not_reported_as_lost() {
         while let Some(op) = disk.pending().iter().find(|op| op.ready && !matches!(op.kind, OpKind::Write { .. })) {
             disk.finish(op.id, Outcome::Done);
         }
-        recover(&mut disk, expect(&world, 0), &mut |_, _, _, _| ()).unwrap();
+        recover(&mut disk, world.expect(0), &mut |_, _, _, _| ()).unwrap();
         world.release_disk(0);
     }
     assert!(world.nodes[0].disk.extent().oldest > 2);
@@ -208,7 +209,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     no_single_page_of_a_full_disk_costs_the_vote,
     a_damaged_marker_costs_no_vote_at_a_second_start shows StartsForgetRedundantFrames,
     lost_oldest_segments_are_fetched,
-    a_lost_start_stays_lost_until_a_peer_responds shows LostStartsAreReclaimed,
+    a_lost_start_stays_lost_until_a_peer_responds shows LostStartsAreReclaimed ReclaimingIgnoresTheRule,
     segments_that_are_deleted_under_a_running_node_are_restored shows MissingSegmentsAreIgnored,
     a_reclaimed_segment_is_not_reported_as_lost shows SegmentsGoBeforeTheSuperblock,
 ];

@@ -66,9 +66,23 @@ fn a_node_that_missed_a_drop_forgets_its_own_cursor() {
     assert_eq!(cursors(&mut world), [Some(2); 3]);
 }
 
+fn a_node_that_missed_an_update_advances_its_own_cursor() {
+    let mut world = without_window();
+    for at in ALL {
+        world.shard(at).set_cursor(1, "search", Some(2)).unwrap();
+    }
+    world.run(10);
+    world.shard(0).set_cursor(1, "search", Some(5)).unwrap();
+    world.turn(0);
+    world.lose(0, 2);
+    world.run(6000);
+    assert_eq!(cursors(&mut world), [Some(5); 3]);
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_cursor_on_one_node_holds_the_log_on_all shows CursorsStayOnTheirNode,
     a_cursor_outlives_the_node_that_stored_it,
     a_node_that_missed_a_drop_does_not_bring_the_reader_back,
     a_node_that_missed_a_drop_forgets_its_own_cursor,
+    a_node_that_missed_an_update_advances_its_own_cursor shows OwnCursorsStayBehind,
 ];

@@ -511,12 +511,9 @@ fn a_replica_move_takes_nothing_from_the_archive() {
     admin(&cluster)
         .place_replicas(&PlacementCommand::Place { group: 5, replicas: Replicas::Nodes(vec![2]), force: true })
         .unwrap();
-    wait_until("a new leader", || {
-        cluster.node(2).info(5).is_some_and(|info| info.epoch > 0 && info.first_index > index)
-    });
+    wait_until("the move's end", || cluster.node(1).info(5).is_none());
     archive.start(&cluster.configs[0], |_| ()).catch_up();
     assert_eq!(archived(&archive, 5, index).unwrap(), [b"only on node 1!"]);
-    wait_until("the move's end", || cluster.node(1).info(5).is_none());
 }
 
 fn objects(dir: &Path) -> Vec<String> {

@@ -28,7 +28,7 @@ pub struct Contents {
     pub groups: Vec<ArchivedGroup>,
     /// The dropped groups, each with the time of its last point.
     pub dropped: Vec<(GroupId, SystemTime)>,
-    /// The entries that were deleted before they were archived.
+    /// The entries that were deleted or lost before they were archived.
     pub gaps: Vec<Gap>,
 }
 

@@ -1,8 +1,10 @@
 //! Lists the groups of a cluster, with a few requests per node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use synod::admin::HoleState;
 use synod::client::log_requests::LogInfo;
 use synod::client::{AsyncClient, Client, ClientError, Connector};
 use synod::{GroupId, NodeId};
@@ -18,6 +20,16 @@ const SILENCE: Duration = Duration::from_secs(30);
 
 /// The most advanced replica of each group, by id and uid. A lagging node may still report a dropped group.
 pub(crate) type Logs = BTreeMap<(GroupId, u128), LogInfo>;
+
+/// The entries that no replica has, by group id and uid, in order.
+pub(crate) type Lost = BTreeMap<(GroupId, u128), Vec<Range<u64>>>;
+
+/// What one node reports.
+struct Response {
+    peers: Vec<NodeId>,
+    replicas: Vec<LogInfo>,
+    lost: Lost,
+}
 
 pub(crate) fn connect(cluster: &Connector) -> Result<AsyncClient> {
     AsyncClient::on_tokio(cluster.clone()).map_err(Error::refused)
@@ -39,8 +51,7 @@ pub(crate) struct Survey {
     /// The nodes that the last survey has not heard from.
     silent: BTreeSet<NodeId>,
     clocks: Clocks,
-    /// The uids of the groups whose sole copies have been reported.
-    reported: BTreeSet<u128>,
+    lost: Lost,
 }
 
 impl Survey {
@@ -51,12 +62,17 @@ impl Survey {
             timed_out: BTreeMap::new(),
             silent: BTreeSet::new(),
             clocks: Clocks::default(),
-            reported: BTreeSet::new(),
+            lost: Lost::new(),
         }
     }
 
     pub(crate) fn clocks(&self) -> &Clocks {
         &self.clocks
+    }
+
+    /// As of the last survey.
+    pub(crate) fn lost(&self) -> &Lost {
+        &self.lost
     }
 
     /// Like [`Self::logs`], for a caller that must know whether it has seen all commits before this call.
@@ -95,20 +111,6 @@ impl Survey {
         Ok((logs, Doubts { stale: groups, failure }))
     }
 
-    /// A new archive begins where the leader's log does, and so may lack entries that another node still has.
-    fn report_sole_copy(&mut self, log: &LogInfo) {
-        if let Some((node, before)) = log.sole_copy
-            && self.reported.insert(log.uid)
-        {
-            tracing::warn!(
-                group = log.group,
-                node,
-                before,
-                "the archive may lack the entries before this index, which only one damaged replica has: see `synod status`"
-            );
-        }
-    }
-
     /// Asks the cluster file's nodes and their peers. Fails only if no node responds.
     pub(crate) async fn logs(&mut self) -> Result<Logs> {
         let mut due = Vec::from_iter(self.cluster.members.iter().map(|member| member.node));
@@ -118,6 +120,7 @@ impl Survey {
         let mut outcome = None;
         let started = Instant::now();
         self.silent.clear();
+        self.lost.clear();
         loop {
             for node in due.drain(..).filter(|node| known.insert(*node)) {
                 self.silent.insert(node);
@@ -140,11 +143,11 @@ impl Survey {
             if response.is_err() && started.elapsed() > TIMEOUT / 2 {
                 self.timed_out.insert(node, Instant::now());
             }
-            let response = response.map(|(peers, replicas)| {
+            let response = response.map(|Response { peers, replicas, lost }| {
                 due = peers;
+                self.lost.extend(lost);
                 self.silent.remove(&node);
                 for replica in replicas {
-                    self.report_sole_copy(&replica);
                     let best = logs.entry((replica.group, replica.uid)).or_insert(replica);
                     // The size must not depend on which replica is ahead: its growth starts a round.
                     let bytes = best.bytes.max(replica.bytes);
@@ -168,8 +171,16 @@ impl Survey {
     }
 }
 
-fn ask(client: &mut Client, node: NodeId) -> std::result::Result<(Vec<NodeId>, Vec<LogInfo>), ClientError> {
-    Ok((client.peers(node, TIMEOUT)?.iter().map(|peer| peer.node).collect(), client.logs(node, TIMEOUT)?))
+fn ask(client: &mut Client, node: NodeId) -> std::result::Result<Response, ClientError> {
+    let peers = client.peers(node, TIMEOUT)?.iter().map(|peer| peer.node).collect();
+    let replicas = client.logs(node, TIMEOUT)?;
+    let mut lost = Lost::new();
+    for log in replicas.iter().filter(|log| log.missing > 0) {
+        for hole in client.holes(node, log.group, TIMEOUT)?.into_iter().filter(|hole| hole.state == HoleState::Lost) {
+            lost.entry((log.group, log.uid)).or_default().push(hole.indexes);
+        }
+    }
+    Ok(Response { peers, replicas, lost })
 }
 
 fn read_clock(client: &mut Client, node: NodeId) -> Option<Reading> {

@@ -9,7 +9,6 @@ use synod::{CommittedEntries, Consistency, ErrorKind, GroupId, NodeId};
 use super::pin::LogPin;
 use crate::clients::Clients;
 use crate::error::ToolError;
-use crate::sole_copies;
 use crate::survey::Survey;
 use crate::waiting::{WaitFor, Waiting};
 
@@ -106,13 +105,6 @@ impl Log {
         self.nodes.iter().map(with_failover).collect()
     }
 
-    /// The node that alone has the entries before an index, and that index.
-    pub(crate) fn sole_copy(&mut self) -> Option<(NodeId, u64)> {
-        let logs = Vec::from_iter(self.logs().into_iter().filter_map(|(node, log)| Some((node, log.ok()?))));
-        let (holders, before) = sole_copies::recorded_copy(&logs)?;
-        Some((holders[0], before))
-    }
-
     /// Whether the group has a state machine. A checkpoint shows that even if the nodes no longer respond.
     pub(crate) fn has_machine(&mut self) -> bool {
         self.has_checkpoint || self.logs().into_iter().any(|(_, log)| log.is_ok_and(|log| log.has_machine))
@@ -136,13 +128,6 @@ impl Log {
                 }
                 Ok(read)
             });
-            if read.is_err()
-                && let Some((node, before)) = self.sole_copy()
-                && index < before
-            {
-                let sole_copy = sole_copies::describe(self.group, node, before);
-                return Err(ToolError::Failed(format!("entry {index} cannot be read: {sole_copy}")));
-            }
             self.read = read.map_err(|error| match error {
                 // The entry was trimmed after the command started.
                 ClientError::Trimmed { .. } => {

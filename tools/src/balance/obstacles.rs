@@ -11,18 +11,18 @@ use crate::placement::list;
 /// The limit on the groups that an error names for one reason.
 const NAMED_MAX: usize = 100;
 
-/// The groups whose moves have stalled for lack of a quorum. A layout does not show that if their nodes are up.
+/// The groups whose moves have stalled, each with a reason that a layout does not show.
 #[derive(Default)]
-pub(super) struct Stalled(Vec<GroupId>);
+pub(super) struct Stalled(BTreeMap<GroupId, String>);
 
 impl Stalled {
-    pub(super) fn add(&mut self, group: GroupId) {
-        self.0.push(group);
+    pub(super) fn add(&mut self, group: GroupId, reason: String) {
+        self.0.insert(group, reason);
     }
 
     /// Takes these groups out of a layout, so that no plan moves them or waits for them.
     pub(super) fn leave_out(&self, layout: &mut Layout) {
-        layout.groups.retain(|entry| !self.0.contains(&entry.group));
+        layout.groups.retain(|entry| !self.0.contains_key(&entry.group));
     }
 
     /// Fails if a group has stalled, or if the plan has an obstacle.
@@ -31,11 +31,8 @@ impl Stalled {
         for (group, reason) in &plan.obstacles {
             by_reason.entry(reason).or_default().push(*group);
         }
-        for group in &self.0 {
-            by_reason
-                .entry("it has lost its quorum: bring its nodes back, or see `synod help group`")
-                .or_default()
-                .push(*group);
+        for (group, reason) in &self.0 {
+            by_reason.entry(reason).or_default().push(*group);
         }
         if by_reason.is_empty() {
             return Ok(());

@@ -13,7 +13,6 @@ use super::{Args, NODE_TIMEOUT};
 use crate::error::ToolError;
 use crate::placement::PAUSE;
 use crate::retry::retry_unknown;
-use crate::sole_copies::SoleCopies;
 use crate::terminal::{complain, say};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,13 +37,8 @@ pub(super) fn spread(
     let Some((shards, groups)) = survey(client, &layout) else { return Ok(Vec::new()) };
     let is_large = |of: &Hosted| loads.get(&of.group).is_some_and(|load| load.bytes >= LARGE_BYTES);
     let (mut migrated, mut in_flight) = (Vec::new(), Vec::new());
-    let sole_copies = SoleCopies::find(client)?;
     for target in plan(shards, groups) {
         let Hosted { group, shard, .. } = target;
-        if let Err(refusal) = sole_copies.check_migration(client, group, shard) {
-            complain(refusal);
-            continue;
-        }
         let competes = |other: &Hosted| other.shard == shard && is_large(other) && is_large(&target);
         if in_flight.len() >= args.at_once.into() || in_flight.iter().any(competes) {
             in_flight.drain(..).try_for_each(|other| wait(client, &other, args))?;

@@ -4,6 +4,7 @@
 //! group is gone, a second run starts over; from then on, it continues from the saved data.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -19,9 +20,11 @@ use super::quorum;
 use super::saved::{Saved, SavedDir, failed};
 use crate::backup::format::{Origin, cluster_id};
 use crate::error::ToolError;
+use crate::holes::SilentCopies;
 use crate::placement::{self, PAUSE, Where, list};
 use crate::target::Target;
 use crate::terminal::say;
+use synod::admin::Hole;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -56,6 +59,10 @@ struct Rebuild<'a> {
 struct Source {
     node: NodeId,
     survivor: Survivor,
+    /// The log is intact from this index on.
+    first_index: u64,
+    /// The intact entries before that, which a new log cannot have: it has no holes.
+    earlier: Vec<Range<u64>>,
 }
 
 pub(super) fn run(args: &Args) -> Result<(), ToolError> {
@@ -179,7 +186,7 @@ impl Rebuild<'_> {
         Ok(())
     }
 
-    fn choose_source(&self, survey: &GroupSurvey) -> Result<Source, ToolError> {
+    fn choose_source(&mut self, survey: &GroupSurvey) -> Result<Source, ToolError> {
         let group = survey.group;
         let mut sources = Vec::new();
         for replica in survey.replicas.iter().filter(|replica| !replica.info.witness) {
@@ -191,18 +198,26 @@ impl Rebuild<'_> {
             let unusable = |reason: String| {
                 ToolError::Failed(format!(
                     "group {group} cannot be rebuilt from node {node}: {reason}. If another node has a replica, choose \
-                     it with --from; `synod tail --node {node}` still reads this one"
+                     it with --from; `synod read --node {node} --consistency stale` still reads this one"
                 ))
             };
-            if replica.log.health.damaged {
-                return Err(unusable("some of its entries are damaged".into()));
-            }
+            let holes = self.client.holes(node, group, self.args.target.timeout())?;
             let opened = self.runtime.block_on(self.async_client()?.open_survivor(node, group, survey.uid));
-            sources.push(Source { node, survivor: opened.map_err(|error| unusable(error.to_string()))? });
+            let survivor = opened.map_err(|error| unusable(error.to_string()))?;
+            let mut first_index = survivor.state().bounds.first_index;
+            if replica.log.health.damaged {
+                // No hole is listed before the floor.
+                first_index = first_index.max(replica.log.floor);
+            }
+            let mut earlier = Vec::new();
+            for Hole { indexes, .. } in holes {
+                earlier.extend(Some(first_index..indexes.start).filter(|intact| !intact.is_empty()));
+                first_index = indexes.end;
+            }
+            sources.push(Source { node, survivor, first_index, earlier });
         }
-        let newest = sources.into_iter().max_by_key(|Source { survivor, .. }| {
-            let bounds = survivor.state().bounds;
-            (survivor.epoch(), bounds.next_index, std::cmp::Reverse(bounds.first_index))
+        let newest = sources.into_iter().max_by_key(|Source { survivor, first_index, .. }| {
+            (survivor.epoch(), survivor.state().bounds.next_index, std::cmp::Reverse(*first_index))
         });
         newest.ok_or_else(|| {
             let nodes = self.args.from.map_or("no node that responds has".into(), |node| format!("node {node} has no"));
@@ -226,10 +241,11 @@ impl Rebuild<'_> {
         Ok(newest.into_iter().map(|(name, (_, index))| (name, index)).collect())
     }
 
-    fn save(&mut self, Source { node, survivor }: &Source, saved: &mut Saved) -> Result<(), ToolError> {
+    fn save(&mut self, source @ Source { node, survivor, .. }: &Source, saved: &mut Saved) -> Result<(), ToolError> {
         self.dir.reset()?;
+        saved.state.bounds.first_index = source.first_index;
         let bounds = saved.state.bounds;
-        if needs_checkpoint(survivor) {
+        if source.needs_checkpoint() {
             saved.checkpoint = Some(self.runtime.block_on(self.dir.write_checkpoint(survivor))?);
         }
         if saved.first_index() > bounds.next_index {
@@ -238,6 +254,11 @@ impl Rebuild<'_> {
         let first_index = bounds.first_index.min(saved.first_index());
         let origin = Origin { cluster: saved.cluster, group: saved.group, first_index };
         self.dir.write_entries(&mut self.client, *node, survivor, origin)?;
+        for Range { start, end } in source.earlier.iter().cloned() {
+            let origin = Origin { first_index: start, ..origin };
+            let path = self.dir.write_earlier_entries(&mut self.client, *node, origin, end)?;
+            say(format_args!("the export {} keeps the entries {start} to {}\n", path.display(), end - 1));
+        }
         self.runtime.block_on(survivor.check_unchanged()).map_err(failed)?;
         self.dir.commit(saved)?;
         say(format_args!("the survivor's data is in {}\n", self.dir.path().display()));
@@ -270,7 +291,8 @@ impl Rebuild<'_> {
             };
             self.runtime.block_on(restore.open(opening, &saved.state.requests)).map_err(failed)?;
         }
-        let nodes = placement::wait(&mut self.client, (into, 0), self.args.target.timeout())?.nodes;
+        let nodes =
+            placement::wait(&mut self.client, (into, 0), self.args.target.timeout(), SilentCopies::default())?.nodes;
         let has_earlier_entries = bounds.first_index < first_index;
         self.dir.delete(has_earlier_entries)?;
         if has_earlier_entries {
@@ -329,21 +351,23 @@ impl Rebuild<'_> {
     }
 }
 
-/// A state machine can also replay a log that is whole, and readers then keep all entries.
-fn needs_checkpoint(survivor: &Survivor) -> bool {
-    survivor.state().has_machine && survivor.state().bounds.first_index > 1
+impl Source {
+    /// A state machine can also replay a log that is whole, and readers then keep all entries.
+    fn needs_checkpoint(&self) -> bool {
+        self.survivor.state().has_machine && self.first_index > 1
+    }
 }
 
 /// Says what the rebuild keeps and loses. Fails if it would lose the state machine's state.
 fn explain(
     survey: &GroupSurvey,
-    Source { node, survivor }: &Source,
+    source @ Source { node, survivor, .. }: &Source,
     cursors: &[(String, u64)],
 ) -> Result<(), ToolError> {
     let state = survivor.state();
-    let first = state.bounds.first_index;
+    let first = source.first_index;
     let end = state.bounds.next_index;
-    if needs_checkpoint(survivor) && !state.takes_checkpoints {
+    if source.needs_checkpoint() && !state.takes_checkpoints {
         return Err(ToolError::Failed(format!(
             "group {} cannot be rebuilt: its state machine takes no checkpoints, and the log of node {node} begins at \
              index {first}. See `synod help repair`",
@@ -356,11 +380,14 @@ fn explain(
     } else {
         say(format_args!("node {node} has no entries, and its log ends before index {end}\n"));
     }
+    if state.bounds.first_index < first {
+        say(format_args!("it has damage before index {first}: the intact entries before that stay only in exports\n"));
+    }
     let adopted = survivor.first_adopted_index();
     if adopted < end {
         say(format_args!("those from {adopted} on may not have been committed: they are kept\n"));
     }
-    if needs_checkpoint(survivor) {
+    if source.needs_checkpoint() {
         say(format_args!("the new log begins after the node's checkpoint: earlier entries stay in an export\n"));
     }
     say(format_args!("entries from index {end} on may have been acknowledged, and are lost\n"));

@@ -4,6 +4,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `entries` | the survivor's log, as an [export](crate::backup::format) |
+//! | `entries-N` | intact entries from index N on that a hole follows, likewise. They are never deleted |
 //! | `checkpoint` | the state machine's data, if the log does not begin at index 1 |
 //! | `group.json` | [`Saved`] |
 //!
@@ -120,31 +121,22 @@ impl SavedDir {
         survivor: &Survivor,
         origin: Origin,
     ) -> Result<(), ToolError> {
-        let path = self.entries();
-        let file = File::create(&path).map_err(at(&path))?;
-        let mut writer = Writer::new(BufWriter::new(&file), origin).map_err(at(&path))?;
         let applied_end = survivor.first_adopted_index();
-        let mut index = origin.first_index;
-        while index < applied_end {
-            let unreadable = |reason: String| {
-                ToolError::Failed(format!("node {node} cannot read its log from index {index} on: {reason}"))
-            };
-            let read = client
-                .read(node, origin.group, index, Duration::ZERO)
-                .map_err(|error| unreadable(error.to_string()))?;
-            if read.entries.is_empty() || read.first_index != index {
-                return Err(unreadable("the replica has changed meanwhile".into()));
-            }
-            for entry in read.entries.iter().take((applied_end - index) as usize) {
-                writer.push(entry).map_err(at(&path))?;
-                index += 1;
-            }
-        }
-        for entry in survivor.adopted().skip((index - applied_end) as usize) {
-            writer.push(entry).map_err(at(&path))?;
-        }
-        writer.finish().map_err(at(&path))?;
-        file.sync_all().map_err(at(&path))
+        let adopted = survivor.adopted().skip(origin.first_index.saturating_sub(applied_end) as usize);
+        export(&self.entries(), client, node, origin, applied_end, adopted)
+    }
+
+    /// Exports applied entries that the new group does not get, and returns their file.
+    pub(super) fn write_earlier_entries(
+        &self,
+        client: &mut Client,
+        node: NodeId,
+        origin: Origin,
+        end: u64,
+    ) -> Result<PathBuf, ToolError> {
+        let path = self.0.join(format!("entries-{}", origin.first_index));
+        export(&path, client, node, origin, end, std::iter::empty())?;
+        Ok(path)
     }
 
     /// Makes the copy count as complete.
@@ -211,6 +203,39 @@ impl SavedDir {
         let _ = fs::remove_dir(&self.0);
         Ok(())
     }
+}
+
+/// Writes a node's entries from `origin` to `end` to a file, and then the `later` ones.
+fn export<'a>(
+    path: &Path,
+    client: &mut Client,
+    node: NodeId,
+    origin: Origin,
+    end: u64,
+    later: impl Iterator<Item = &'a [u8]>,
+) -> Result<(), ToolError> {
+    let file = File::create(path).map_err(at(path))?;
+    let mut writer = Writer::new(BufWriter::new(&file), origin).map_err(at(path))?;
+    let mut index = origin.first_index;
+    while index < end {
+        let unreadable = |reason: String| {
+            ToolError::Failed(format!("node {node} cannot read its log from index {index} on: {reason}"))
+        };
+        let read =
+            client.read(node, origin.group, index, Duration::ZERO).map_err(|error| unreadable(error.to_string()))?;
+        if read.entries.is_empty() || read.first_index != index {
+            return Err(unreadable("the replica has changed meanwhile".into()));
+        }
+        for entry in read.entries.iter().take((end - index) as usize) {
+            writer.push(entry).map_err(at(path))?;
+            index += 1;
+        }
+    }
+    for entry in later {
+        writer.push(entry).map_err(at(path))?;
+    }
+    writer.finish().map_err(at(path))?;
+    file.sync_all().map_err(at(path))
 }
 
 pub(super) fn failed(error: impl ToString) -> ToolError {

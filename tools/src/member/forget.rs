@@ -5,7 +5,7 @@ use std::time::Duration;
 use synod::NodeId;
 
 use crate::error::ToolError;
-use crate::sole_copies::SoleCopies;
+use crate::holes;
 use crate::target::ClusterFile;
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -31,17 +31,22 @@ pub(super) struct Args {
     /// The node
     #[arg(long)]
     node: NodeId,
+    /// Forget the node even if it may have entries that the other replicas lack, and lose those
+    #[arg(long)]
+    accept_loss: bool,
     /// Timeout in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     timeout: u32,
 }
 
-pub(super) fn run(&Args { ref cluster, node, timeout }: &Args) -> Result<(), ToolError> {
+pub(super) fn run(&Args { ref cluster, node, accept_loss, timeout }: &Args) -> Result<(), ToolError> {
     let cluster = cluster.read()?;
     let mut client = cluster.client();
     client.set_timeout(Duration::from_secs(timeout.into()));
     let waiting = Waiting::new(&cluster, WaitFor::All, format!("to check whether node {node} is still needed"));
-    SoleCopies::find(&mut client)?.check_node(node)?;
+    if accept_loss {
+        holes::give_up_node(&mut client, node)?;
+    }
     let unaware = client.forget(node)?;
     drop(waiting);
     for other in unaware {

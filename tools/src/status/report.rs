@@ -11,8 +11,9 @@ use synod::{GroupId, NodeId};
 
 use super::snapshot::Snapshot;
 use super::verdict::{Obstacle, Verdict, find_divergence, judge, name};
-use super::{Logs, TIMEOUT, out_of_space_messages, sole_copy_messages, why_leaderless};
+use super::{Logs, TIMEOUT, out_of_space_messages, why_leaderless};
 use crate::clients::Clients;
+use crate::holes;
 use crate::survey::Survey;
 use crate::terminal::Progress;
 use crate::waiting::{REPORT_AFTER, WaitFor, Waiting, report_wait};
@@ -69,7 +70,7 @@ impl Report {
     /// With `wait`, first waits up to that many seconds until any one node can be stopped.
     pub(super) fn take(clients: &mut Clients, cluster: &Connector, wait: Option<u32>) -> Self {
         let timeout = wait.map(|seconds| Duration::from_secs(seconds.into()));
-        let (Snapshot { survey, logs, peers, .. }, verdict) = poll_until_healthy(clients, cluster, timeout);
+        let (Snapshot { survey, logs, holes, peers, .. }, verdict) = poll_until_healthy(clients, cluster, timeout);
 
         let down = survey.nodes.iter().filter_map(|(_, answer)| answer.as_ref().err());
         let mut problems: Vec<String> = down
@@ -91,8 +92,7 @@ impl Report {
             }
         }
         problems.extend(out_of_space_messages(&logs));
-        let is_witness = |node, group| survey.group(node, group).is_some_and(|info| info.witness);
-        problems.extend(sole_copy_messages(&logs, is_witness));
+        problems.extend(holes::describe(&holes));
         problems.extend(disconnected_pairs(&peers));
         problems.extend(find_divergence(&survey).map(|obstacle| obstacle.to_string()));
 

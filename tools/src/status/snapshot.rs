@@ -11,6 +11,7 @@ use synod::{GroupId, NodeId};
 
 use super::{LogStatus, Logs, TIMEOUT};
 use crate::clients::Clients;
+use crate::holes::Holes;
 use crate::survey::Survey;
 
 /// A snapshot of the cluster's state.
@@ -22,6 +23,7 @@ pub(super) struct Snapshot {
     pub(super) directories: Survey,
     pub(super) directory_count: u64,
     pub(super) logs: Logs,
+    pub(super) holes: Holes,
     pub(super) peers: BTreeMap<NodeId, Vec<PeerInfo>>,
     /// The voters of each group or catalog, unless the nodes' status responses already show them all voting.
     pub(super) voters: BTreeMap<GroupId, Vec<NodeId>>,
@@ -66,6 +68,7 @@ impl Snapshot {
             self.directories.nodes.extend(part.directories.nodes);
             self.introduced.extend(part.introduced);
             self.logs.extend(part.logs);
+            self.holes.extend(part.holes);
             self.peers.extend(part.peers);
             self.silent = self.silent.or(part.silent);
         }
@@ -78,16 +81,14 @@ impl Snapshot {
         self.introduced.extend(client.registered_nodes(node, TIMEOUT)?.iter().map(|introduction| introduction.node));
         let mut logs = client.logs(node, TIMEOUT)?;
         logs.extend(client.logs_of_groups(node, &catalogs, TIMEOUT)?);
-        self.logs.extend(logs.into_iter().map(
-            |LogInfo {
-                 group, first_index, keep, refuses, health, writer_epoch, is_sealed, backup, sole_copy, ..
-             }| {
-                (
-                    (node, group),
-                    LogStatus { first_index, keep, refuses, health, writer_epoch, is_sealed, backup, sole_copy },
-                )
-            },
-        ));
+        for LogInfo { group, first_index, keep, refuses, health, writer_epoch, is_sealed, backup, missing, .. } in logs
+        {
+            let status = LogStatus { first_index, keep, refuses, health, writer_epoch, is_sealed, backup };
+            self.logs.insert((node, group), status);
+            if missing > 0 {
+                self.holes.insert((node, group), client.holes(node, group, TIMEOUT)?);
+            }
+        }
         self.peers.insert(node, client.peers(node, TIMEOUT)?);
         Ok(())
     }

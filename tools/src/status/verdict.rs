@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use synod::admin::catalog_group;
+use synod::admin::{HoleState, catalog_group};
 use synod::client::protocol::GroupInfoV1;
 use synod::config::Cluster;
 use synod::monitoring::FaultTolerance;
@@ -42,6 +42,8 @@ pub(super) enum Obstacle {
          has caught up"
     )]
     LacksUnarchived(NodeId, GroupId),
+    #[error("node {0} lacks entries of group {1}, of which another node may have the only copy")]
+    LacksEntries(NodeId, GroupId),
     #[error("node {0} is stopping")]
     Stopping(NodeId),
     #[error("node {0} has no room for proposals of {group}", group = name(*.1))]
@@ -103,6 +105,10 @@ pub(super) fn judge(cluster: &Cluster, snapshot: &Snapshot, before: &Snapshot) -
         let voters = voters(snapshot, survey, leader)?;
         // Clients never read from a catalog's learners, so their lag does not matter.
         let replicas: Vec<_> = survey.replicas(group).filter(|(_, info)| info.votes || !is_directory).collect();
+        // A replica that is catching up passes through the restore again.
+        if snapshot.logs.get(&(leader.leader, group)).is_some_and(|log| log.backup.is_restoring) {
+            return Err(Obstacle::Restoring(group));
+        }
         check_backup(snapshot, group, &replicas)?;
         for (node, info) in &replicas {
             check_replica(snapshot, *node, info, &voters)?;
@@ -121,11 +127,8 @@ fn check_backup(snapshot: &Snapshot, group: GroupId, replicas: &[(NodeId, &Group
     let with_data = replicas.iter().filter(|(_, info)| !info.witness);
     let backups = with_data.filter_map(|(node, _)| Some((*node, snapshot.logs.get(&(*node, group))?.backup)));
     let longest = backups.clone().map(|(_, backup)| backup.lacks_before).min().flatten();
-    backups.clone().try_for_each(|(node, backup)| match backup {
-        _ if backup.is_restoring => Err(Obstacle::Restoring(group)),
-        _ if backup.lacks_before > longest => Err(Obstacle::LacksUnarchived(node, group)),
-        _ => Ok(()),
-    })
+    let shorter = backups.clone().find(|(_, backup)| backup.lacks_before > longest);
+    shorter.map_or(Ok(()), |(node, _)| Err(Obstacle::LacksUnarchived(node, group)))
 }
 
 fn check_placement(survey: &Survey, group: GroupId) -> Result<(), Obstacle> {
@@ -156,6 +159,9 @@ fn check_replica(snapshot: &Snapshot, node: NodeId, info: &GroupInfoV1, voters: 
     let health = log.map(|log| log.health).unwrap_or_default();
     if health.stopping {
         return Err(Obstacle::Stopping(node));
+    }
+    if snapshot.holes.get(&(node, group)).into_iter().flatten().any(|hole| hole.state != HoleState::Lost) {
+        return Err(Obstacle::LacksEntries(node, group));
     }
     if health.catching_up {
         return Err(Obstacle::CatchingUp(node, group));

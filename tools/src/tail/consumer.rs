@@ -59,7 +59,9 @@ impl<'a> Destination<'a> {
         match (command, advance) {
             ([program, arguments @ ..], _) => Ok(Self::Command { program, arguments }),
             ([], Some(advance)) => Ok(Self::Stream(advance)),
-            ([], None) if out.metadata().map_err(unusable)?.is_file() => Ok(Self::File { file: LockedFile::lock(out)?, offset: 0 }),
+            ([], None) if out.metadata().map_err(unusable)?.is_file() => {
+                Ok(Self::File { file: LockedFile::lock(out)?, offset: 0 })
+            }
             ([], None) => Err(ToolError::Usage(
                 "stdout is not a regular file, so --reader cannot know when an entry is safe. Choose: `-- COMMAND` runs \
                  a command for each batch, which confirms it by exiting with 0; `>> FILE` syncs a file; `--advance \

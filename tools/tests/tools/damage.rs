@@ -149,7 +149,7 @@ fn a_segment_missing_at_the_beginning_is_reported_until_it_is_trimmed() {
     cluster.wait_leaders();
     assert_eq!(cluster.leader(1).1, 10);
     let tail = || cluster.run("tail --group 1 --node 1 --until-end");
-    tail().check_failure(&["index 1 in group 1 is damaged", "trim the log"]);
+    tail().check_failure(&["index 1 in group 1 is damaged", "The next intact entry has index 4"]);
     cluster.run("trim --node 1 --group 1 --before 7").success();
     wait_for("the trim", || tail().stderr.contains("group 1 was trimmed").then_some(()));
     let lines: Vec<&[u8]> = lines.split_inclusive(|byte| *byte == b'\n').collect();

@@ -10,7 +10,6 @@ use synod::config::{Retention, new_cluster_id};
 use crate::cluster::TestCluster;
 use crate::damage::find_in_segments;
 use crate::process::{Finished, Running, arg, check, run, run_with_input, wait_for};
-use crate::rot::wait_intact;
 
 /// All files below a directory.
 pub(crate) fn bytes(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -199,9 +198,6 @@ fn a_repair_keeps_the_entries_on_both_sides_of_damage_and_the_readers() {
         assert_eq!(tail_of_node_2(&file, &["--from", "8"]).success(), b"line number 8\nline number 9\n");
         let out = file.with_file_name("export");
         check(&["export", "--cluster", arg(&file), "--group", "1", "--node", "2", "--out", arg(&out)], &["damaged"]);
-        let place = ["group", "place", "--cluster", arg(&file), "--group", "1", "--nodes", "1"];
-        check(&place, &["cannot leave node 2", "First place the group on node 2"]);
-        check(&["member", "forget", "--cluster", arg(&file), "--node", "2"], &["cannot leave node 2"]);
     }
 }
 
@@ -222,46 +218,32 @@ fn a_second_repair_keeps_the_entries_before_the_first_ones_hole() {
 }
 
 #[test]
-fn a_sole_copy_is_named_by_every_command_until_a_trim_gives_it_up() {
+fn a_group_with_a_lost_entry_leaves_its_node_with_all_others() {
     let cluster = survivor_with_damage(|bytes, at| bytes[at] ^= 1);
     let (_, _damaged_node, file) = repair_node_2(&cluster, &[]);
     let command = |line: &str| run(&Vec::from_iter(line.split(' ').chain(["--cluster", arg(&file)])));
-    let text = |finished: Finished| String::from_utf8_lossy(&finished.stdout).into_owned() + &finished.stderr;
     let cluster_id = Config::read(&file.with_file_name("new-2.toml")).unwrap().cluster;
     let _new_nodes = [1, 3].map(|node| {
         let config = write_new(&cluster, node, u128::from_str_radix(&cluster_id, 16).unwrap());
         run(&["init", "--replace", "--config", arg(&config)]).success();
         serve(&config)
     });
-    command("member add --group 1 --node 1").success();
+    command("group place --group 1 --nodes 1 --timeout 120").success();
 
-    let remedy = wait_for("the sole copy in the status", || {
-        let status = text(command("status"));
-        let (_, advice) = status.split_once("only node 2 has the entries of group 1")?;
-        let (_, remedy) = advice.split_once("`synod trim").unwrap();
-        Some(format!("trim{}", remedy.split('`').next().unwrap()))
-    });
-    for flags in ["", " --reader billing --advance unconfirmed"] {
-        let refusal = text(command(&format!("tail --node 1 --group 1 --until-end{flags}")));
-        assert!(refusal.contains("are only on node 2") && !refusal.contains("trimmed"), "{refusal}");
-    }
-    let export = format!("export --group 1 --out {}", arg(&file.with_file_name("all.export")));
-    command(&export).check_failure(&["only node 2 has the entries", "synod trim"]);
-    command(&format!("{export} --node 1")).check_failure(&["only node 2 has the entries", "`--from 5`"]);
-    command("group move --group 1 --to-shard 1").check_failure(&["cannot change its shard", &remedy]);
-    let archive = format!("archive run --once --to {}", arg(&file.with_file_name("archive")));
-    assert!(text(command(&archive)).contains("only one damaged replica has"));
-    command("group place --group 1 --nodes 1").check_failure(&["cannot leave node 2", &remedy]);
-    command("group place --group 1 --copies 1").check_failure(&["cannot leave node 2", "--nodes"]);
-
-    command("reader drop --group 1 billing").success();
-    command(&remedy).success();
-    wait_for("the end of the sole copy", || (!text(command("status")).contains("only node 2 has")).then_some(()));
-    wait_for("the move", || command("group place --group 1 --nodes 1").status.success().then_some(()));
+    let tail = command("tail --node 1 --group 1 --until-end");
+    assert_eq!(tail.stdout, b"line number 1\nline number 2\nline number 3\n");
+    tail.check_failure(&["The next intact entry has index 5"]);
+    assert!(command("tail --node 1 --group 1 --until-end --from 5").success().starts_with(b"line number 5\n"));
+    assert!(command("status").stderr.contains("group 1 has lost entry 4"));
+    let archive = file.with_file_name("archive");
+    command(&format!("archive run --once --allow-tmpfs --to {}", arg(&archive))).check_failure(&["gap"]);
+    let archived = |from| run(&["tail", "--archive", arg(&archive), "--group", "1", "--from", from]).stdout;
+    assert_eq!(archived("1"), tail.stdout);
+    assert!(archived("5").starts_with(b"line number 5\n"));
 }
 
 #[test]
-fn a_sole_copy_whose_segment_is_restored_can_be_ended_without_a_loss() {
+fn a_restored_segment_fills_the_hole_on_all_replicas() {
     let mut cluster = TestCluster::start_with(2, 1, 1, |config| config.keep = Retention::UntilTrimmed);
     cluster.run("group place --group 1 --nodes 1").success();
     let expected = append_nine_lines(&cluster);
@@ -272,26 +254,17 @@ fn a_sole_copy_whose_segment_is_restored_can_be_ended_without_a_loss() {
         fs::write(segment, bytes).unwrap();
         cluster.serve(1);
     };
-    let names_sole_copy = |cluster: &TestCluster| cluster.status().stderr.contains("only node 1 has");
     flip(&mut cluster, b"line number 4");
     cluster.run("group place --group 1 --nodes 1,2 --timeout 120").success();
-    assert!(names_sole_copy(&cluster));
+    wait_for("the loss in the status", || cluster.status().stderr.contains("group 1 has lost entry 4").then_some(()));
 
     flip(&mut cluster, b"mine number 4");
-    cluster.run("group place --group 1 --nodes 1").success();
-    assert!(names_sole_copy(&cluster), "no other replica has the entries yet");
-    cluster.run("group place --group 1 --nodes 1,2").success();
-    cluster.check_tails(1, &expected);
-    cluster.run("trim --node 1 --group 1 --before 10").success();
-    wait_for("the end of the sole copy", || (!names_sole_copy(&cluster)).then_some(()));
-    for nodes in ["2", "2,1"] {
-        cluster.run(&format!("group place --group 1 --nodes {nodes}")).success();
-    }
+    wait_for("the end of the hole", || (!cluster.status().stderr.contains("entry 4")).then_some(()));
     cluster.check_tails(1, &expected);
 }
 
-#[test]
-fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
+/// Node 3 is down, and has the only good copy of entry 4. Returns all entries too.
+fn with_good_copy_on_stopped_node() -> (TestCluster, Vec<u8>) {
     let mut cluster = TestCluster::start_with(3, 1, 1, |config| config.keep = Retention::UntilTrimmed);
     let expected = append_nine_lines(&cluster);
     cluster.check_tails(1, &expected);
@@ -304,17 +277,37 @@ fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
         fs::write(segment, bytes).unwrap();
         cluster.serve(node);
     }
-    let shrink = "group place --group 1 --nodes 1,2";
-    cluster.run(shrink).check_failure(&["cannot leave node 3", "only good copy"]);
+    (cluster, expected)
+}
+
+#[test]
+fn a_node_that_is_down_keeps_its_replica_while_another_is_damaged() {
+    let (mut cluster, expected) = with_good_copy_on_stopped_node();
+    let refusal = ["node 3 does not report, and may have the entries 4 to 4", "--accept-loss"];
     // Without its vote, the node still has its replica.
     cluster.run("member remove --group 1 --node 3").success();
-    cluster.run(shrink).check_failure(&["cannot leave node 3", "only good copy"]);
-    cluster.run("member forget --node 3").check_failure(&["cannot leave node 3"]);
+    let is_awaited = || cluster.status().stderr.contains("only node 3 may have a copy").then_some(());
+    wait_for("the learner in the status", is_awaited);
+    cluster.run("member remove --directory 0 --node 3").success();
+    cluster.run("member forget --node 3").check_failure(&refusal);
+    let drain = "balance --drain 3 --copies 2";
+    cluster.run(drain).check_failure(&refusal);
 
     cluster.serve(3);
-    wait_intact(&cluster);
-    cluster.run(shrink).success();
+    wait_for("the repair", || (!cluster.status().stderr.contains("lacks entry 4")).then_some(()));
+    cluster.run(drain).success();
     cluster.check_tails_at(&[1, 2], 1, &expected);
+}
+
+#[test]
+fn an_operator_can_give_up_the_copy_of_a_node_that_is_down() {
+    let (cluster, _) = with_good_copy_on_stopped_node();
+    cluster.run("balance --drain 3 --copies 2").check_failure(&["group 1 cannot move", "node 3 does not report"]);
+    let drain = cluster.run("balance --drain 3 --copies 2 --accept-loss");
+    assert!(drain.stderr.contains("giving up node 3's copy of group 1, although node 1 lacks entry 4"), "{drain:?}");
+    drain.success();
+    cluster.run("member forget --node 3").success();
+    assert_eq!(cluster.tail(1, 1, &["--from", "9"]), b"line number 9\n");
 }
 
 #[test]

@@ -7,8 +7,7 @@ use super::{Malformed, append_record, kind, plain_header};
 use crate::api::outcome::GroupId;
 use crate::api::placement::Move;
 use crate::api::placement::choice::check_zone;
-use crate::state::cursors::NamedVersion;
-use crate::state::sole_copies::SoleCopies;
+use crate::state::cursors::{LateStarts, NamedVersion};
 use crate::state::varint;
 
 /// Wire frame kind: a [`PlacementMessage`].
@@ -19,7 +18,8 @@ pub(crate) const GREETING: u128 = 0;
 pub(crate) fn append_greeting(out: &mut Vec<u8>, lacks_initial_members: bool) {
     // Without this, release 0.1.3 would keep placed groups on their catalogs' shards.
     let keeps_roster = 1;
-    let numbers = [keeps_roster, lacks_initial_members.into(), 0, 0, 0, 0, 0];
+    let knows_holes = 1;
+    let numbers = [keeps_roster, lacks_initial_members.into(), knows_holes, 0, 0, 0, 0];
     append_record(out, &plain_header(kind::RESIGN, GREETING, numbers), &[]);
 }
 
@@ -27,6 +27,12 @@ pub(crate) fn append_greeting(out: &mut Vec<u8>, lacks_initial_members: bool) {
 pub(crate) fn lacks_initial_members(greeting: &RecordHeader) -> bool {
     let [_, lacks_members, ..] = greeting.numbers;
     lacks_members > 0
+}
+
+/// Whether a greeting's sender understands the records of [holes](super::holes), as release 0.1.3 does not.
+pub(crate) fn knows_holes(greeting: &RecordHeader) -> bool {
+    let [_, _, knows_holes, ..] = greeting.numbers;
+    knows_holes > 0
 }
 
 /// The placement settings in a node's config.
@@ -37,17 +43,6 @@ pub(crate) struct Profile {
     /// The maximum number of groups per catalog on this node.
     pub(crate) groups_max: u64,
     pub(crate) groups_everywhere: bool,
-}
-
-/// A replica that cannot follow its group to another shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct StrandedReplica {
-    pub(crate) id: GroupId,
-    /// The slot of the group's create command; 0 for a static group.
-    pub(crate) created_slot: u64,
-    /// The replica's shard, and its node's shard count.
-    pub(crate) shard: u16,
-    pub(crate) shards: u16,
 }
 
 /// New variants go last.
@@ -71,17 +66,16 @@ pub(crate) enum PlacementMessage {
     Cursors { uid: u128, updates: Vec<NamedVersion> },
     /// The initial voters of one of the cluster's original shards, as (node, replica id).
     InitialMembers { first_shard: u64, members: Vec<(u64, u128)> },
-    /// The nodes that have the only copy of a group's first entries.
-    SoleCopies { uid: u128, copies: SoleCopies },
-    /// To the catalog: the group should return to this replica's shard.
-    Stranded(StrandedReplica),
+    /// Only release 0.1.3 sends this.
+    LateStarts { uid: u128, starts: LateStarts },
+    /// Likewise. It asks for a group's return to a damaged replica's shard, and is ignored.
+    Stranded(GroupId, u64, u16, u16),
 }
 
 impl PlacementMessage {
     pub(crate) fn decode(body: &[u8]) -> Result<Self, Malformed> {
         let is_valid = |message: &Self| match message {
             Self::Profile(Profile { zone: Some(zone), .. }) => check_zone(zone).is_ok(),
-            Self::Stranded(StrandedReplica { shard, shards, .. }) => shard < shards,
             _ => true,
         };
         varint::decode(body).filter(is_valid).ok_or(Malformed("a placement message"))

@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::api::backup::{Beginning, Claim};
+use crate::api::holes::Hole;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Replicas;
@@ -76,6 +77,10 @@ pub enum AdminRequest {
         /// How long the node expects the restore; 0 ends that.
         hold_ms: u32,
     },
+    /// List a replica's holes, from this index on.
+    Holes(u64),
+    /// Let this node's copy of the group go for a while, whatever entries only it has. Send it to each replica.
+    AcceptLoss(NodeId),
 }
 
 /// A node's response to an [`AdminRequest`].
@@ -105,4 +110,6 @@ pub enum AdminReply {
     },
     /// The requested list of nodes.
     Nodes(Vec<NodeId>),
+    /// The first of the requested holes.
+    Holes(Vec<Hole>),
 }

@@ -29,7 +29,6 @@ pub(crate) mod depart;
 pub(crate) mod repair_traffic;
 pub(crate) mod room;
 pub(crate) mod steps;
-mod stranded;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -177,7 +176,6 @@ pub(crate) struct Migrations {
     /// When each failed migration may be retried.
     pub(super) retry_ns: BTreeMap<GroupId, u64>,
     blocked: Option<room::Blocked>,
-    returns: stranded::Returns,
     meta_deletions: Vec<MetaDeletion>,
     /// Migrated groups that a local catalog no longer lists, and the WAL frame that records this.
     dropped_frames: BTreeMap<CreationKey, u64>,

@@ -20,7 +20,7 @@ use synod_wal::record::RecordHeader;
 
 use super::Catalog;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::codec::wire::placement::{PlacementMessage, Profile, append_greeting, lacks_initial_members};
+use crate::codec::wire::placement::{PlacementMessage, Profile, append_greeting, knows_holes, lacks_initial_members};
 use crate::shard::context::Context;
 use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
@@ -95,6 +95,7 @@ impl Catalog {
         peers[peer].greeting.profile_requested_ns = cx.now_ns;
         peers.identity_mut(peer).incarnations.clear();
         peers[peer].greeting.lacks_initial_members = false;
+        peers[peer].greeting.knows_holes = false;
         let lacks_initial_members = self.lacks_initial_members(cx, groups);
         peers[peer].push_control(|out| append_greeting(out, lacks_initial_members));
         let moved = groups.iter().filter(|group| group.incarnation > 0);
@@ -150,5 +151,6 @@ fn profile(cx: &Context) -> Profile {
 /// Responds to a peer's first placement message with this node's placement profile.
 pub(crate) fn on_greeting(peer: PeerIdx, greeting: &RecordHeader, cx: &Context, peers: &mut Peers) {
     peers[peer].greeting.lacks_initial_members = lacks_initial_members(greeting);
+    peers[peer].greeting.knows_holes = knows_holes(greeting);
     peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)));
 }

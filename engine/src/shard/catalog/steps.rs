@@ -117,7 +117,7 @@ impl Shard {
             dynamic
                 .lingering
                 .entry(*idx)
-                .or_insert_with(|| self.storage.wal.persist_catalog_slot(&groups[catalog_idx]));
+                .or_insert_with(|| self.storage.wal.persist_applied_slot(&groups[catalog_idx]));
         }
 
         // Defer a group that is migrating or waits for its state machine, and a new group whose id is still in use.
@@ -141,7 +141,7 @@ impl Shard {
         // The catalog's slot enters the WAL before a new group's first record, so recovery knows each group whose votes
         // it finds. After a deletion, `deleting` keeps all segments until that record is durable.
         if !gone.is_empty() || !new.is_empty() || !orphans.is_empty() {
-            let frame = self.storage.wal.persist_catalog_slot(&groups[catalog_idx]);
+            let frame = self.storage.wal.persist_applied_slot(&groups[catalog_idx]);
             if !gone.is_empty() || !orphans.is_empty() {
                 dynamic.deleting = Some(frame);
             }

@@ -9,8 +9,7 @@ use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
 
-/// How long a replica keeps requesting entries that some peers have trimmed, before it installs a peer's apply state
-/// and leaves a gap in its log.
+/// How long a replica keeps requesting entries that some peers lack, before it installs a peer's apply state.
 pub(super) const ENTRY_FETCH_TIMEOUT_NS: u64 = 5_000_000_000;
 
 /// Entries that a replica lacks, and the peers that report having trimmed them.

@@ -1,5 +1,7 @@
 //! Serves a lagging peer: chosen values from memory or the WAL, else a checkpoint or the apply state.
 
+use std::cmp::Reverse;
+
 use synod_core::{Body, Slot, Value};
 use synod_wal::ops::DiskError;
 
@@ -17,8 +19,8 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
-use crate::shard::storage::Storage;
-use crate::shard::storage::retention::retention_policy;
+use crate::shard::storage::copies::send_holdings;
+use crate::shard::storage::wal::Wal;
 use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::shard::storage::wal::records::{split_record, split_value_record};
 use crate::state::apply::ApplyState;
@@ -115,22 +117,23 @@ pub(super) fn offer_checkpoint(
 
 /// Sends a peer the apply state that replaces a group's trimmed slots. If the group retains entries, this is the
 /// state at the start of the log, so that the peer can fetch the retained slots. Otherwise it is the newest state.
-pub(super) fn send_state(
-    idx: GroupIdx,
-    peer: PeerIdx,
-    cx: &Context,
-    groups: &Groups,
-    peers: &mut Peers,
-    storage: &mut Storage,
-) {
-    let group = &groups[idx];
-    let retains_entries = retention_policy(group, cx).is_some() && !peers.replica_of(group, peer).is_witness();
-    let log_start = group
-        .anchor_at(group.retention.reclaimed_to)
-        .filter(|anchor| retains_entries && anchor.sequence <= storage.wal.writer().durable_through());
-    match log_start {
+pub(super) fn send_state(group: &Group, peer: PeerIdx, peers: &mut Peers, wal: &mut Wal) {
+    if group.role.retains_entries() && !peers.replica_of(group, peer).is_witness() {
+        send_state_from(group, group.retention.reclaimed_to, peer, peers, wal);
+    } else {
+        send_newest_state(group, peer, peers);
+    }
+}
+
+/// Sends the first known state from a slot on. The floor precedes it, by which the peer tells trimmed entries from a hole.
+pub(crate) fn send_state_from(group: &Group, slot: Slot, peer: PeerIdx, peers: &mut Peers, wal: &mut Wal) {
+    send_holdings(group, peer, peers);
+    let durable = wal.writer().durable_through();
+    let anchors =
+        [&group.retention.anchors, &group.retention.bases].map(|anchors| anchors.first_durable_from(slot, durable));
+    match anchors.into_iter().flatten().min_by_key(|anchor| (anchor.slot, Reverse(anchor.sequence))) {
         Some(anchor) => {
-            storage.wal.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: true })
+            wal.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: group.idx, peer, or_newest: true })
         }
         None => send_newest_state(group, peer, peers),
     }

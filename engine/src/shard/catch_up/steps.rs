@@ -22,7 +22,7 @@ use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::GroupKind;
 use crate::shard::storage::cursor_sharing::send_readers;
-use crate::shard::storage::retention::skip_to;
+use crate::shard::storage::retention::{leave_hole, skip_to};
 use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::state::apply::ApplyState;
 use crate::state::backup::Phase;
@@ -38,7 +38,7 @@ impl Shard {
         }
         let checkpoints = &groups[idx].checkpoints;
         if !groups[idx].role.has_checkpoints() || peers.replica_of(&groups[idx], peer).is_witness() {
-            return send_state(idx, peer, cx, groups, peers, storage);
+            return send_state(&groups[idx], peer, peers, &mut storage.wal);
         }
         let group = &groups[idx];
         // A group that is being restored has no state for a checkpoint yet, and no entry precedes its beginning.
@@ -111,8 +111,8 @@ impl Shard {
         }
     }
 
-    /// Whether to try the other replicas' logs before a peer's checkpoint. Installing discards the log, so a gap in the
-    /// entries that an archive has claimed would spread from one replica to all.
+    /// Whether to try the other replicas' logs before a peer's checkpoint. The entries that an archive has claimed would
+    /// otherwise be a hole, which release 0.1.3 cannot fill.
     fn awaits_claimed_log(&mut self, idx: GroupIdx, peer: PeerIdx, offered: &ApplyState) -> bool {
         let group = &mut self.groups[idx];
         let now_ns = self.cx.now_ns;
@@ -148,8 +148,8 @@ impl Shard {
         let index = newest.index();
         // The state machine may have caught up from the log in the meantime.
         let is_needed = group.delivery.machine_next <= index;
-        if group.replica.can_install(state.slot) {
-            self.install_state(idx, state);
+        if group.replica.can_install(state.slot) && !self.install_state(idx, state) {
+            return;
         }
         if is_needed {
             let group = &mut self.groups[idx];
@@ -165,15 +165,15 @@ impl Shard {
     }
 
     /// At startup: installs checkpoints that were completed before a crash but not yet recorded in the WAL.
-    /// Installing discards the log, so a replica whose readers need that log learns the slots instead.
+    /// A replica whose readers or archive need the entries before such a checkpoint learns the slots instead.
     pub(crate) fn install_local_checkpoints(&mut self) {
         for idx in self.groups.indexes() {
             let group = &self.groups[idx];
             if let Some(kept) = group.checkpoints.newest()
                 && group.delivery.machine_next > kept.index()
                 && group.replica.can_install(kept.slot())
-                && kept.state.backup().claim().is_none_or(|claim| claim.next_index > kept.index())
-                && group.pinned_below(kept.index() + 1).is_none()
+                && !group.needs_entries_before(&kept.state)
+                && !group.retention.pins.trimming_paused
             {
                 mark(Mark::CheckpointBeforeLog);
                 self.install_state(idx, kept.state.clone());
@@ -313,8 +313,18 @@ impl Shard {
         catch_up.take_due_checkpoints(cx, groups, storage, applier);
     }
 
-    /// Installs a peer's apply state in place of slots that the peer has trimmed and this replica lacks.
-    pub(crate) fn on_peer_state(&mut self, idx: GroupIdx, peer: PeerIdx, state: ApplyState) {
+    /// Handles the state with which a peer responds to a request for a slot that it lacks.
+    pub(crate) fn on_log_start(&mut self, idx: GroupIdx, peer: PeerIdx, state: ApplyState) {
+        let retention = &mut self.groups[idx].retention;
+        // Release 0.1.3 reports no floor.
+        if !self.peers[peer].greeting.knows_holes && !retention.pins.shared.late_starts.explain(state.next_index) {
+            retention.peers.raise_floor(state.next_index);
+        }
+        self.on_peer_state(idx, peer, state);
+    }
+
+    /// Installs a peer's apply state in place of slots that both replicas lack.
+    fn on_peer_state(&mut self, idx: GroupIdx, peer: PeerIdx, state: ApplyState) {
         let group = &self.groups[idx];
         // A lagging state machine still needs the current log. The replica will retry.
         let is_behind =
@@ -327,17 +337,28 @@ impl Shard {
         let first_missing = if group.role.has_machine() { group.delivery.machine_next } else { group.apply.next_index };
         let skips_entries = first_missing < state.next_index && !group.replica.is_witness();
         if skips_entries {
+            let node = self.peers[peer].node;
+            let holdings = group.retention.peers.of(node, self.cx.now_ns);
+            // A peer that has no state at the start of its log sends a later one.
+            let can_fill =
+                holdings.is_some_and(|theirs| theirs.entries.first_gap(first_missing..state.next_index).is_none());
+            let is_trimmed = group.role.has_checkpoints() || first_missing < group.retention.peers.floor();
+            if group.role.has_machine() && !can_fill && !is_trimmed {
+                // A state machine must apply every entry, so it waits for a replica that has them.
+                return;
+            }
             let is_new_report =
                 self.catch_up.missing[idx].on_trimmed(first_missing, peer, state.next_index, self.cx.now_ns);
-            if group.role.has_machine() {
-                // A state machine must apply every entry, so the state is not installed.
+            if group.role.has_machine() && !can_fill {
                 return self.report_if_trimmed_everywhere(idx, first_missing, state.next_index, is_new_report);
             }
-            if self.awaits_missing_entries(idx, state.next_index) {
+            if !can_fill && is_trimmed && self.awaits_longer_log(idx, state.next_index) {
                 return;
             }
         }
-        self.install_state(idx, state);
+        if self.install_state(idx, state) && skips_entries {
+            self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
+        }
     }
 
     /// Reports a state machine whose next entry all other replicas have trimmed. That stops the node, unless the replica
@@ -375,35 +396,29 @@ impl Shard {
         ));
     }
 
-    /// Whether a replica without a state machine keeps asking for its missing entries, instead of skipping to a peer's
-    /// log that begins at `peer_first_index`.
-    fn awaits_missing_entries(&self, idx: GroupIdx, peer_first_index: u64) -> bool {
-        let group = &self.groups[idx];
+    /// Whether a replica keeps asking for its missing entries, instead of skipping to a peer's state before
+    /// `peer_first_index`. A trim of one node should not spread. No entry that is needed depends on this wait.
+    fn awaits_longer_log(&self, idx: GroupIdx, peer_first_index: u64) -> bool {
         let missing = &self.catch_up.missing[idx];
         let now_ns = self.cx.now_ns;
-        let joins_and_needs_entries = match group.placed.as_deref() {
-            Some(placed) => {
-                let is_joining =
-                    group.incarnation > 0 && placed.assignment.wants(self.cx.node) && !group.replica.votes();
-                is_joining && !placed.may_skip(&missing.trimmed_by)
-            }
-            None => group.incarnation > 0,
-        };
-        // Bound the wait: this replica may be a voter without knowing it, and be needed to elect a leader.
-        if joins_and_needs_entries && now_ns < missing.since_ns + 6 * ENTRY_FETCH_TIMEOUT_NS {
-            return true;
-        }
-        // Installing leaves a gap for readers, so first try the peers that may have the entries, up to a timeout.
-        if missing.may_arrive(&self.peers.replica_peers(group), &self.peers, now_ns) {
-            return true;
-        }
-        // The peer whose log begins earliest is preferred.
         let has_longest_log = missing.lowest_first_index == peer_first_index;
-        now_ns < missing.since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS && !has_longest_log
+        missing.may_arrive(&self.peers.replica_peers(&self.groups[idx]), &self.peers, now_ns)
+            || now_ns < missing.since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS && !has_longest_log
     }
 
-    /// Like [`Shard::on_peer_state`], but unconditional: the state machine needs no skipped entry, or is restored.
-    fn install_state(&mut self, idx: GroupIdx, mut state: ApplyState) {
+    /// Continues a replica after a later state. Its log stays if entries up to there are needed, and the skipped slots
+    /// are a hole. Returns false if the replica must ask again.
+    fn install_state(&mut self, idx: GroupIdx, mut state: ApplyState) -> bool {
+        let group = &self.groups[idx];
+        // After a checkpoint, a hole is no reason to end a rolling upgrade's way back.
+        let is_released_peer = |peer: PeerIdx| self.peers[peer].is_up() && self.peers[peer].greeting.lacks_holes();
+        let is_upgrading =
+            group.role.has_checkpoints() && self.peers.replica_peers(group).into_iter().any(is_released_peer);
+        let keeps_log = group.needs_entries_before(&state) && !is_upgrading;
+        // The values that stay leave memory, so they must be applied, and readable from the WAL.
+        if keeps_log && (!group.records.are_durable() || group.apply.slot < group.replica.log().chosen()) {
+            return false;
+        }
         self.catch_up.cancel_queued_checkpoint(idx, &mut self.groups);
         let group = &mut self.groups[idx];
         debug_assert!(group.replica.can_install(state.slot), "the state is ahead of the commit index");
@@ -414,20 +429,27 @@ impl Shard {
         if !group.role.has_machine() {
             group.delivery.machine_next = state.next_index;
         }
+        if keeps_log {
+            leave_hole(group, &state, &mut self.cx, &mut self.storage.wal);
+        } else {
+            skip_to(group, slot, &mut self.storage.wal);
+        }
         group.apply = state;
-        skip_to(group, slot, &mut self.storage.wal);
+        self.storage.repairs.watch(group);
         // A restart would not replay the requests before the skipped slots if their segment were reclaimed.
         self.storage.pages.save_requests(group, group.apply.next_index);
         self.writes.forwarding.upkeep.schedule(group);
-        tracing::info!(group = group.ids.id, %slot, "installed a peer's state in place of trimmed slots");
+        tracing::info!(group = group.ids.id, %slot, keeps_log, "installed a peer's state in place of missing slots");
         self.step_replica(idx, &[], |replica, out| {
             replica.install(slot, configuration, out);
         });
-        let group = &self.groups[idx];
+        let group = &mut self.groups[idx];
+        group.retention.kept = None;
         if group.kind == GroupKind::Catalog {
             self.catalog.on_catalog_changed(group.ids.home);
             self.cx.due.mark(Part::Catalog);
         }
+        true
     }
 
     /// Handles a peer's progress report. A learner that polls rarely polls that peer now, which also reports its own

@@ -6,12 +6,15 @@ use std::collections::BTreeMap;
 use synod_core::{RecordSeq, Slot};
 use synod_wal::index::RowHint;
 
+use super::peer_holdings::PeerHoldings;
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
 use crate::state::anchors::{Anchors, WRITTEN_AT_START};
 use crate::state::compacted::Copied;
 use crate::state::cursors::SharedCursors;
+use crate::state::holes::Holes;
 use crate::state::indexes::Indexes;
+use crate::state::ranges::IndexRanges;
 
 /// The part of a group's log that the WAL holds when the group starts on a shard.
 #[derive(Default)]
@@ -19,6 +22,9 @@ pub(crate) struct LogExtent {
     pub(crate) indexes: Indexes,
     /// The WAL holds the slots after this one.
     pub(crate) reclaimed_to: Slot,
+    pub(crate) holes: Holes,
+    /// The retention floor that the last summary has recorded with the holes.
+    pub(crate) floor: u64,
 }
 
 /// Slots that were appended again, in WAL frames that may not be durable.
@@ -114,6 +120,12 @@ pub(crate) struct EndSample {
 pub(crate) struct GroupRetention {
     /// Slots up to and including this one have been removed from the WAL.
     pub(crate) reclaimed_to: Slot,
+    pub(crate) holes: Holes,
+    /// While a peer's state is being installed after a hole: the last slot before that hole.
+    pub(crate) kept: Option<Slot>,
+    pub(crate) peers: PeerHoldings,
+    /// The damaged slots whose repair is overdue. Until then, their remains may be of use to a peer's repair.
+    pub(crate) unrepaired: IndexRanges,
     /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
     pub(crate) anchors: Anchors,
     pub(crate) bases: Anchors,
@@ -137,8 +149,10 @@ pub(crate) struct GroupRetention {
 }
 
 impl GroupRetention {
-    pub(crate) fn new(reclaimed_to: Slot) -> Self {
-        Self { reclaimed_to, ..Self::default() }
+    pub(crate) fn new(reclaimed_to: Slot, holes: Holes, floor: u64) -> Self {
+        let mut retention = Self { reclaimed_to, holes, ..Self::default() };
+        retention.peers.raise_floor(floor);
+        retention
     }
 
     /// Restores the anchors and copies that recovery found.

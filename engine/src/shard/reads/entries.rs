@@ -64,7 +64,8 @@ impl Reads {
                 ReadPurpose::Ahead { .. }
                 | ReadPurpose::Scrub
                 | ReadPurpose::Reread { .. }
-                | ReadPurpose::Doubtful { .. } => {}
+                | ReadPurpose::Doubtful { .. }
+                | ReadPurpose::Copies { .. } => {}
             }
         }
         for request in requests.into_iter().chain(waiters) {

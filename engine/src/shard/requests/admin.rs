@@ -3,9 +3,11 @@
 use synod_core::Slot;
 
 use crate::api::groups::{GroupChange, GroupError, GroupOutcome, catalog_number};
+use crate::api::holes::Hole;
 use crate::api::keep::Retention;
-use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
+use crate::api::outcome::{GroupId, NodeId, Outcome, ProposeError, Rejection};
 use crate::api::placement::{PlacementCommand, PlacementError, Replicas};
+use crate::codec::wire::holes::RANGES_MAX;
 use crate::protocol::log_requests::{AdminReply, AdminRequest, AdminResult, LogReply, retry};
 use crate::shard::Shard;
 use crate::shard::catalog::Catalog;
@@ -46,9 +48,46 @@ impl Shard {
                 respond(Ok(AdminReply::Done))
             }
             AdminRequest::Claim(claim) => respond(Ok(self.claim_catalog(target, claim))),
+            AdminRequest::Fence { node, hold_ms: 1.., .. } if let Some(refusal) = self.why_needed(node) => {
+                respond(Err(refusal))
+            }
             AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.ban(node, token, deadline(hold_ms)))),
+            AdminRequest::Holes(from) => respond(Ok(AdminReply::Holes(self.holes(target, from)))),
+            AdminRequest::AcceptLoss(node) => {
+                self.accept_loss(target, node);
+                respond(Ok(AdminReply::Done));
+            }
             AdminRequest::Forget { node, token } => respond(self.peers.request_forgetting(node, token, &mut self.cx)),
             AdminRequest::Forgotten => respond(Ok(AdminReply::Nodes(self.peers.forgotten_nodes().collect()))),
+        }
+    }
+
+    /// Why a node must not be forgotten: it has a copy of each group that is not placed, with or without a vote.
+    fn why_needed(&self, node: NodeId) -> Option<String> {
+        let may_need = |group: &&Group| !group.is_placed() && !self.storage.repairs.missing(group).is_empty();
+        let nodes = if self.cx.config.is_witness(node) { &[][..] } else { &[node] };
+        self.groups.user_groups().filter(may_need).find_map(|group| {
+            let needed = self.storage.repairs.needed_copy(group, nodes, &self.cx)?;
+            Some(format!(
+                "node {node} cannot be forgotten: {needed} of group {}, which node {} lacks. Start node {node}, and wait \
+                 until they are copied, or give them up with `--accept-loss`",
+                group.ids.id, self.cx.node
+            ))
+        })
+    }
+
+    /// A page of a group's holes, from an index on.
+    fn holes(&self, id: GroupId, from: u64) -> Vec<Hole> {
+        let Some(idx) = self.groups.find(id) else { return Vec::new() };
+        let mut holes = self.storage.repairs.holes(&self.groups[idx], &self.cx, &self.peers);
+        holes.retain(|hole| hole.indexes.end > from);
+        holes.truncate(RANGES_MAX);
+        holes
+    }
+
+    pub(crate) fn accept_loss(&mut self, id: GroupId, node: NodeId) {
+        if let Some(idx) = self.groups.find(id) {
+            self.groups[idx].retention.peers.write_off(node, self.cx.now_ns);
         }
     }
 

@@ -7,6 +7,7 @@ use synod_core::Voter;
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
 use crate::api::groups::name_of;
+use crate::api::holes::NeededCopy;
 use crate::api::limits::GROUPS_TOLD_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::outcome::Overload;
@@ -20,13 +21,15 @@ use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::leadership::refusals::leader_refuses;
 use crate::shard::peers::peer::Peer;
+use crate::shard::storage::copies::leaving_nodes;
 use crate::shard::storage::pins::hold;
 use crate::shard::storage::pins::{PINS_MAX, pin_stats};
 use crate::state::cursors::READERS_MAX;
 use crate::state::group_idx::GroupIdx;
+use crate::state::placements::Stage;
 
 /// An upper bound on the encoded size of one log or reader in a response, excluding its name.
-const ITEM_BYTES_MAX: usize = 160;
+const ITEM_BYTES_MAX: usize = 224;
 const _: () = assert!(
     (GROUPS_TOLD_MAX + PINS_MAX + READERS_MAX) * (ITEM_BYTES_MAX + READER_NAME_BYTES_MAX)
         < FRAME_BODY_BYTES_MAX as usize,
@@ -132,8 +135,19 @@ impl Shard {
             writer_epoch: group.apply.control().writer_epoch(),
             is_sealed: group.apply.control().is_sealed(),
             backup: group.backup_status(&self.cx),
-            sole_copy: group.sole_copies().max_by_key(|(_, before)| *before),
+            floor: group.floor().0.min(group.apply.next_index),
+            missing: self.storage.repairs.missing(group).iter().map(|indexes| indexes.end - indexes.start).sum(),
+            needed_copy: self.needed_copy(group),
         }
+    }
+
+    /// The leaving replica that a staying one waits for.
+    fn needed_copy(&self, group: &Group) -> Option<NeededCopy> {
+        let assignment = &group.placed.as_ref()?.assignment;
+        if assignment.stage == Stage::Settled || !assignment.wants(self.cx.node) {
+            return None;
+        }
+        self.storage.repairs.needed_copy(group, &leaving_nodes(group, &self.cx, &self.peers), &self.cx)
     }
 
     fn replica_health(&self, idx: GroupIdx) -> ReplicaHealth {
@@ -151,7 +165,7 @@ impl Shard {
         ReplicaHealth {
             catching_up: self.is_catching_up(idx),
             stopping: self.cx.stopping || self.leadership.is_leaving(),
-            damaged: self.storage.repairs.has_damaged_records(idx),
+            damaged: self.storage.repairs.has_damaged_records(idx) || !self.storage.repairs.missing(group).is_empty(),
             voters: voters.len(),
             voters_available: voters.iter().filter(is_available).count(),
         }
@@ -368,6 +382,7 @@ impl Shard {
         self.catch_up.is_behind(group, &self.cx)
             || replays
             || group.retention.replay_awaits_repair
+            || self.storage.repairs.expects_entries(idx)
             || checkpoints.restoring
             || checkpoints.needs_fetch
             || self.catch_up.is_fetching(idx)

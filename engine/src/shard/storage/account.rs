@@ -44,10 +44,16 @@ impl Account {
 }
 
 impl Group {
-    /// The start of the group's log. No anchor record marks it if entries precede the group's first summary.
-    pub(super) fn log_start(&self) -> LogPosition {
+    /// The start of the group's log. No anchor record marks it if entries precede the group's first summary, or if
+    /// it begins with a hole.
+    pub(crate) fn log_start(&self) -> LogPosition {
         let slot = self.retention.reclaimed_to;
-        let unmarked = || LogPosition { slot, next_index: self.first_index(), written: WRITTEN_AT_START };
+        let unmarked = || {
+            // Copies that a restart has found count as written before it.
+            let firsts = [&self.retention.anchors, &self.retention.bases].map(|anchors| anchors.iter().next());
+            let written = firsts.into_iter().flatten().map(|anchor| anchor.written).fold(WRITTEN_AT_START, u64::min);
+            LogPosition { slot, next_index: self.first_index(), written }
+        };
         self.anchor_at(slot).map_or_else(unmarked, Anchor::position)
     }
 

@@ -31,15 +31,6 @@ impl Storage {
         let live = account.live >> 20;
         let size = account.size >> 20;
         let state = format!("shard {shard} is out of space: {cause}, with {live} MiB live in a WAL of {size} MiB");
-        if let Some((group, before)) = self.repairs.lost_record(groups, &self.wal) {
-            let id = group.ids.id;
-            let node = cx.node;
-            let remedy = format!(
-                "save its entries with `synod tail --node {node} --group {id}`, and run `synod trim --node {node} \
-                 --group {id} --before {before}`"
-            );
-            return (id, format!("{state}. A damaged record of group {id} stops compaction: {remedy}, or {more_room}"));
-        }
         if let Some((id, text)) = self.advice_without_reserve(cx, groups) {
             return (id, format!("{state}, and {text}"));
         }

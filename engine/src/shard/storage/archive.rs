@@ -7,6 +7,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::group::stored::EndSample;
 use crate::state::backup::Phase;
+use crate::state::holdings::{RetentionFloor, may_give_up};
 
 impl Group {
     /// The first index that this replica stores and the group's archive does not.
@@ -21,7 +22,7 @@ impl Group {
     }
 
     /// Whether the archive needs entries from before the start of this replica's log.
-    pub(crate) fn lacks_unarchived(&self) -> bool {
+    fn lacks_unarchived(&self) -> bool {
         self.apply.backup().irreplaceable_from(self.apply.next_index).is_some_and(|index| index < self.first_index())
     }
 
@@ -42,8 +43,14 @@ impl Group {
     pub(crate) fn is_ready_to_end(&self) -> bool {
         let backup = self.apply.backup();
         let log = self.replica.log();
-        let is_archived = backup.claim().is_none_or(|claim| claim.next_index.max(1) >= self.apply.next_index);
-        log.last() == log.chosen() && !self.has_chosen_slots && (is_archived || backup.is_restoring())
+        // A drop raises the floor, but not past the claim.
+        let floor = match backup.claim() {
+            Some(claim) if !backup.is_restoring() => RetentionFloor(claim.next_index),
+            _ => RetentionFloor::TOP,
+        };
+        log.last() == log.chosen()
+            && !self.has_chosen_slots
+            && may_give_up(1..self.apply.next_index, floor, &[]).is_ok()
     }
 
     /// A lower bound on the age of the oldest entry that is not archived.

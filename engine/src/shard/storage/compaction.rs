@@ -5,6 +5,8 @@
 //! by a *base*: the apply state before the first of them, which it gets by replaying the dead values after the
 //! previous anchor. Recovery orders the copies before the rest of the log ([`crate::state::compacted`]).
 //!
+//! A [hole](crate::state::holes) is passed, since the group's summaries record it. Damage must first become one.
+//!
 //! Compaction copies only chosen values, and deletes nothing: [retention](super::retention) reclaims the segment once
 //! the copies are durable. Votes for unchosen slots are re-appended by the replica instead (`Shard::rewrite_unchosen`).
 //!
@@ -46,6 +48,7 @@ use crate::state::anchors::{Anchor, LogPosition};
 use crate::state::apply::ApplyState;
 use crate::state::compacted::Copied;
 use crate::state::group_idx::GroupIdx;
+use crate::state::holes::UNINDEXED;
 use crate::state::payload::PayloadLocation;
 
 /// The byte limit of a compaction batch. A batch has at least one record.
@@ -76,9 +79,12 @@ enum CopyItem {
     Anchor { position: LogPosition, is_read: bool },
     /// Applies a dead value to that state.
     Dead(Slot),
+    /// Forgets that state, because no replay can pass a hole.
+    Absent,
     /// Writes that state, which has reached this position.
     Base(LogPosition),
-    /// Copies a chosen value. `first_index` is that of the first entry that took effect with it, or 0.
+    /// Copies a chosen value. `first_index` is that of the first entry that took effect with it, as in
+    /// [`Group::index_at`].
     Value { slot: Slot, first_index: u64 },
     /// Re-appends a chosen part of an unfinished large entry.
     Part(Slot),
@@ -155,8 +161,12 @@ impl Compaction {
 }
 
 impl Group {
-    /// The index of the first entry that took effect with the Paxos value in a slot; 0 when none did.
-    pub(super) fn index_at(&self, slot: Slot) -> u64 {
+    /// The index of the first entry that took effect with the Paxos value in a slot; 0 when none did, and
+    /// [`UNINDEXED`] in a hole.
+    pub(crate) fn index_at(&self, slot: Slot) -> u64 {
+        if self.retention.holes.contains(slot) {
+            return UNINDEXED;
+        }
         let after = self.indexes.partition_point(|(first, _)| *first <= slot);
         let Some(position) = after.checked_sub(1) else { return 0 };
         let (first_slot, index) = self.indexes.at(position);
@@ -187,6 +197,10 @@ impl Storage {
         }
         // On a full disk, the repair needs the reserve first.
         if self.wal.writer().out_of_space().is_some() && self.repairs.is_busy() {
+            return;
+        }
+        // The copy of a value without its index must not follow the one that has it.
+        if self.repairs.is_filling() {
             return;
         }
         let storage = &*self;
@@ -233,10 +247,11 @@ impl Storage {
         };
         let plans: VecDeque<CopyPlan> = retaining.iter().map(plan).collect();
         let planned_bytes = |plan: &CopyPlan| {
-            let slots = plan.cut.position.slot.0 + 1..=plan.to.0;
-            let slots = slots.filter(|slot| !self.wal.has_copy_after(&groups[plan.idx], Slot(*slot), generation));
+            let group = &groups[plan.idx];
+            let slots = self.wal.stored_slots(group, plan.cut.position.slot, plan.to);
+            let slots = slots.filter(|slot| !self.wal.has_copy_after(group, *slot, generation));
             slots
-                .filter_map(|slot| self.wal.index().get(plan.uid, slot))
+                .filter_map(|slot| self.wal.index().get(plan.uid, slot.0))
                 .map(|location| u64::from(location.bytes))
                 .sum::<u64>()
         };
@@ -340,7 +355,10 @@ impl Compaction {
                 TrackedRecord::Base { slot, next_index, written } => {
                     group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
                 }
-                TrackedRecord::State { .. } | TrackedRecord::Replacement { .. } | TrackedRecord::Page { .. } => {
+                TrackedRecord::State { .. }
+                | TrackedRecord::Start { .. }
+                | TrackedRecord::Replacement { .. }
+                | TrackedRecord::Page { .. } => {
                     unreachable!("these are no copies")
                 }
             }
@@ -387,8 +405,14 @@ impl Compaction {
                 if slot == cut.anchor.slot {
                     let item = CopyItem::Anchor { position: cut.anchor, is_read: anchor.is_some() };
                     push(item, anchor.map(|anchor| anchor.location));
+                } else if location.is_none() && group.retention.holes.contains(slot) {
+                    let stop = if slot < cut.position.slot { cut.position.slot } else { to.next() };
+                    plan.next = wal.next_stored(group, slot).min(stop);
+                    if slot <= cut.position.slot {
+                        push(CopyItem::Absent, None);
+                    }
                 } else if location.is_none() {
-                    // Skipping the slot would leave a hole in the copied log, so the segment stays.
+                    // Nothing would record the loss, so the segment stays until the slot is repaired, or is a hole.
                     let reason = format!("slot {slot} is damaged, or missing from the WAL index");
                     return self.fail_compaction(idx, &reason, cx, groups);
                 } else if slot <= cut.position.slot {
@@ -474,7 +498,8 @@ impl Compaction {
         let mut records = std::mem::take(records).into_iter().filter_map(|kept| kept.map(Ok).or_else(|| read.next()));
         let mut frame = 0;
         for BatchItem { idx, uid, item } in items {
-            let is_read = !matches!(item, CopyItem::Base(_) | CopyItem::Anchor { is_read: false, .. });
+            let is_read =
+                !matches!(item, CopyItem::Base(_) | CopyItem::Absent | CopyItem::Anchor { is_read: false, .. });
             let record = if is_read { records.next() } else { None };
             if !groups[idx].may_copy(uid) {
                 // The plan cannot continue after a skipped step, even if the migration is called off.
@@ -530,6 +555,10 @@ impl Compaction {
                     .filter(|(state, _)| state.slot == position.slot);
                 let (state, known) = found.ok_or("the state record at the start of the group's log is invalid")?;
                 self.state = if known { Some(Box::new(state)) } else { None };
+                return Ok(None);
+            }
+            CopyItem::Absent => {
+                self.state = None;
                 return Ok(None);
             }
             CopyItem::Dead(slot) => {

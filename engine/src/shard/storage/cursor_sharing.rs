@@ -6,7 +6,6 @@
 //!
 //! An update is sent at once. Replicas that miss it get it when they catch up, or with the next periodic exchange.
 
-use super::sole_copies;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::context::{Context, Notice};
 use crate::shard::group::Group;
@@ -36,7 +35,6 @@ impl CursorExchange {
                 publish(group, &name, Some(index), cx, peers);
             }
             broadcast(group, &group.retention.pins.shared.current(), peers);
-            sole_copies::exchange(group, cx, peers);
         }
     }
 }
@@ -87,10 +85,9 @@ fn merge(group: &mut Group, name: &str, update: CursorVersion) -> bool {
     is_new
 }
 
-/// Sends all readers and sole copies to a replica that catches up, and so may be new.
+/// Sends all readers to a replica that catches up, and so may be new.
 pub(crate) fn send_readers(group: &Group, peer: PeerIdx, peers: &mut Peers) {
     send(group, peer, &group.retention.pins.shared.current(), peers);
-    sole_copies::send(group, peer, peers);
 }
 
 /// Takes a peer's updates, and responds to the outdated ones.
@@ -137,6 +134,6 @@ fn send(group: &Group, peer: PeerIdx, updates: &[NamedVersion], peers: &mut Peer
     }
 }
 
-pub(super) fn shares_with(group: &Group, peer: PeerIdx, peers: &Peers) -> bool {
+fn shares_with(group: &Group, peer: PeerIdx, peers: &Peers) -> bool {
     peers[peer].connection.is_some() && !peers.replica_of(group, peer).is_witness()
 }

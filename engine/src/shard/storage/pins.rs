@@ -318,7 +318,7 @@ mod tests {
     }
 
     fn hold(shard: &mut Shard, id: u64, index: u64, lease_ns: u64) -> Result<(), String> {
-        hold(&mut shard.groups[GroupIdx::new(0)], id, index, lease_ns, &shard.cx, &shard.storage.wal)
+        super::hold(&mut shard.groups[GroupIdx::new(0)], id, index, lease_ns, &shard.cx, &shard.storage.wal)
     }
 
     fn stats(shard: &Shard) -> (u64, u64, u64) {

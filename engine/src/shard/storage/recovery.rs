@@ -27,17 +27,18 @@ use synod_wal::record::RecordHeader;
 
 use crate::api::groups::name_of;
 use crate::api::roster::Roster;
-use crate::codec::persist::{Summary, base_of, is_interim, page_of, readable_runs, record_header};
+use crate::codec::persist::{Summary, base_of, is_interim, kept_effect, page_of, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, packed_ballot, value_with};
 use crate::config::Config;
+use crate::shard::group::stored::LogExtent;
 use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::compacted::{CompactedValue, CompactedValues, Copied, LogStart};
 use crate::state::compression;
+use crate::state::holes::{Holes, RecordedHoles};
 use crate::state::indexes::Indexes;
 use crate::state::kind::has_user_entries;
-use crate::state::large::PartOf;
-use crate::state::payload::{BATCH, PART, Payload, PayloadLocation};
+use crate::state::payload::{BATCH, Payload, PayloadLocation};
 use crate::state::requests::pages::PagePlace;
 use crate::state::requests::table::RequestTable;
 
@@ -79,6 +80,11 @@ pub(crate) struct RecoveredGroup {
     /// The chosen values that compaction copied to the WAL's tail.
     copies: CompactedValues,
     pub(crate) copied: Copied,
+    pub(crate) holes: Holes,
+    /// According to the last summary.
+    pub(crate) recorded_holes: Option<RecordedHoles>,
+    /// The log begins at the first summary after a gap. The values before the gap are not absent, but yet to be salvaged.
+    follows_gap: bool,
     /// For a catalog: every dynamic group that it has listed in this WAL, by creation slot.
     pub(crate) listed: BTreeMap<Slot, u64>,
 }
@@ -196,10 +202,7 @@ impl Recoverer {
         let mut recovered = self.groups.remove(&uid).unwrap_or_default();
         recovered.advance();
         recovered.requests.truncate(recovered.apply.next_index);
-        let copies = std::mem::take(&mut recovered.copies);
-        let RecoveredGroup { reclaimed_to, indexes, anchors, bases, .. } = &mut recovered;
-        let start = LogStart { gone: reclaimed_to, indexes, anchors, bases };
-        recovered.copied = copies.restore(uid, start, &mut self.index);
+        recovered.restore_copies(uid, &mut self.index);
         let floor = recovered.apply.slot;
         debug_assert!(recovered.values.keys().all(|slot| *slot > floor), "only unapplied values are held");
         let mut entries = Vec::new();
@@ -277,6 +280,7 @@ pub(crate) struct GroupDigest {
     accepted: Vec<RecordHeader>,
     /// Compaction copies: their slots with their entries, and the slots of their bases.
     copies: (Vec<(Slot, u64, u64)>, Vec<Slot>),
+    holes: Holes,
 }
 
 impl RecoveredGroup {
@@ -294,12 +298,23 @@ impl RecoveredGroup {
             indexes: self.indexes.clone(),
             accepted: self.values.iter().map(record).collect(),
             copies: self.copies.digest(),
+            holes: self.holes.clone(),
         }
     }
 
     /// WAL bytes used by the group's values, as [`Anchor::written`] counts them.
     pub(crate) fn written(&self) -> u64 {
         WRITTEN_AT_START + self.written
+    }
+
+    /// Takes the part of the log that the WAL holds.
+    pub(crate) fn take_extent(&mut self) -> LogExtent {
+        LogExtent {
+            indexes: std::mem::take(&mut self.indexes),
+            reclaimed_to: self.reclaimed_to,
+            holes: std::mem::take(&mut self.holes),
+            floor: self.recorded_holes.map_or(0, |holes| holes.floor),
+        }
     }
 
     /// The first missing slot that is followed by a present one.
@@ -324,12 +339,43 @@ impl RecoveredGroup {
             arrival: self.migration,
             stay: self.incarnation,
             accepted: accepted.collect(),
+            holes: self.recorded_holes,
         }
     }
 
     /// The highest commit index in the records. Values below it may be missing.
     pub(crate) fn recorded_chosen(&self) -> Slot {
         self.chosen
+    }
+
+    /// Completes the log with the copies, once all records are replayed.
+    fn restore_copies(&mut self, uid: u128, index: &mut Index) {
+        let copies = std::mem::take(&mut self.copies);
+        let recorded = self.recorded_holes.map(RecordedHoles::slots);
+        let skipped = self.holes.clone();
+        for hole in skipped.iter() {
+            let slots = Slot(hole.start)..Slot(hole.end);
+            let bytes = copies.values.range(slots.clone()).map(|(_, value)| u64::from(value.location.bytes)).sum();
+            self.written += bytes;
+            self.anchors.add_written(slots.end.prev(), bytes);
+        }
+        let late_bases = Vec::from_iter(copies.bases.values().copied().filter(|base| skipped.contains(base.slot)));
+        let Self { reclaimed_to, indexes, anchors, bases, holes, apply, .. } = self;
+        let start = LogStart { gone: reclaimed_to, indexes, anchors, bases, holes, next_index: apply.next_index };
+        self.copied = copies.restore(uid, if self.follows_gap { None } else { recorded.clone() }, start, index);
+        // A hole that the last summary does not list was trimmed.
+        let listed_from = recorded.map_or(u64::MAX, |slots| slots.start().0);
+        let Some(hole) = self.holes.iter().rfind(|hole| hole.start < listed_from) else { return };
+        let start = Slot(hole.end.min(listed_from) - 1);
+        for base in late_bases.into_iter().filter(|base| base.slot == start) {
+            self.bases.insert(Anchor { written: WRITTEN_AT_START, ..base });
+        }
+        self.reclaimed_to = start;
+        self.holes.remove(Slot::ZERO..=start);
+        self.indexes.trim(start);
+        self.anchors.trim(start);
+        self.bases.trim(start);
+        index.trim(uid, start.0);
     }
 
     /// Replays one record of the WAL frame `sequence`; `None` if the record is malformed.
@@ -364,40 +410,12 @@ impl RecoveredGroup {
                 // A later record for a slot replaces the earlier vote.
                 if slot > self.apply.slot {
                     self.values.insert(slot, AcceptedValue { ballot, value: value()? });
+                } else if self.arrived {
+                    self.holes.remove(slot..=slot);
                 }
             }
             kind::SUMMARY => {
-                let summary = Summary::decode(header, body)?;
-                let slot = summary.apply.slot;
-                let next_index = summary.apply.next_index;
-                let anchor = Anchor { slot, next_index, written: self.written(), location, sequence };
-                self.promised = self.promised.max(summary.promised);
-                self.advance_to(summary.apply.slot);
-                let is_ahead = slot > self.apply.slot;
-                let differs = slot == self.apply.slot && summary.apply != self.apply;
-                if is_ahead || differs {
-                    // Either the slots in between were in reclaimed segments, or the replica installed a peer's state
-                    // and its own values for those slots were never chosen.
-                    self.apply = summary.apply;
-                    self.listed.extend(self.apply.catalog.iter().map(|(slot, group)| (slot, group.id)));
-                    if !self.arriving {
-                        self.reclaimed_to = self.apply.slot;
-                    }
-                    self.indexes.clear();
-                    self.anchors.clear();
-                    // The summary holds no values, so the votes for later slots stay.
-                    self.values = self.values.split_off(&self.apply.slot.next());
-                }
-                // An anchor lets earlier segments go. An interim summary may be lost, so it is one only if the log
-                // begins there.
-                let begins_log = slot > Slot::ZERO && slot == self.reclaimed_to && self.anchors.last().is_none();
-                if !self.arriving && (!is_interim(header) || begins_log) {
-                    self.anchors.insert(anchor);
-                }
-                self.chosen = self.chosen.max(summary.chosen);
-                self.migration = summary.arrival;
-                self.incarnation = summary.stay;
-                self.arriving = false;
+                self.replay_summary(Summary::decode(header, body)?, is_interim(header), sequence, location)
             }
             // All earlier records belong to a previous incarnation of the group in this WAL.
             kind::ARRIVAL => {
@@ -417,14 +435,9 @@ impl RecoveredGroup {
             }
             kind::KEPT => {
                 self.promised = self.promised.max(ballot);
-                let slots = match header.flags {
-                    PART => u64::from(PartOf::unpack(header.entries, header.body_len)?.count),
-                    _ => 1,
-                };
                 let RecordPlace { generation, offset, bytes } = location;
                 let location = SlotLocation { generation, offset, bytes, ballot: packed_ballot(header) };
-                let [_, _, _, first_index, ..] = header.numbers;
-                self.copies.values.insert(slot, CompactedValue { location, slots, first_index });
+                self.copies.values.insert(slot, CompactedValue { location, effect: kept_effect(header)? });
                 if slot > self.apply.slot {
                     self.values.insert(slot, AcceptedValue { ballot, value: value()? });
                     // Compaction and repair copy only chosen values.
@@ -451,6 +464,51 @@ impl RecoveredGroup {
         }
         self.advance();
         Some(())
+    }
+
+    fn replay_summary(&mut self, summary: Summary, is_interim: bool, sequence: u64, location: RecordPlace) {
+        let slot = summary.apply.slot;
+        let next_index = summary.apply.next_index;
+        let anchor = Anchor { slot, next_index, written: self.written(), location, sequence };
+        self.promised = self.promised.max(summary.promised);
+        let kept = summary.holes.and_then(|holes| holes.kept);
+        self.advance_to(kept.unwrap_or(slot));
+        let is_ahead = slot > self.apply.slot;
+        let differs = slot == self.apply.slot && summary.apply != self.apply;
+        if is_ahead || differs {
+            if kept == Some(self.apply.slot) {
+                self.holes.open(self.apply.slot.next()..=slot, self.apply.next_index..next_index, &mut self.indexes);
+            } else {
+                // Either the slots in between were in reclaimed segments, or the replica installed a peer's state
+                // and its own values for those slots were never chosen.
+                if !self.arriving {
+                    self.reclaimed_to = slot;
+                }
+                self.indexes.clear();
+                self.anchors.clear();
+                self.holes = Holes::default();
+            }
+            self.apply = summary.apply;
+            self.listed.extend(self.apply.catalog.iter().map(|(slot, group)| (slot, group.id)));
+            // The summary holds no values, so the votes for later slots stay.
+            self.values = self.values.split_off(&slot.next());
+        }
+        // An anchor lets earlier segments go. An interim summary may be lost, so it is one only if the log begins there.
+        let begins_log = slot > Slot::ZERO && slot == self.reclaimed_to && self.anchors.last().is_none();
+        if !self.arriving && (!is_interim || begins_log) {
+            self.anchors.insert(anchor);
+        }
+        if let Some(holes) = summary.holes
+            && self.arriving
+        {
+            // The values that follow take their slots out again.
+            self.holes.add(holes.slots());
+        }
+        self.recorded_holes = summary.holes.map(|holes| RecordedHoles { kept: None, ..holes });
+        self.chosen = self.chosen.max(summary.chosen);
+        self.migration = summary.arrival;
+        self.incarnation = summary.stay;
+        self.arriving = false;
     }
 
     /// Replays a migrated group's readable slots after `reclaimed_to`. Its summary has already been replayed.
@@ -505,6 +563,7 @@ mod tests {
     use crate::api::batch::Entries;
     use crate::codec::persist::{arrival_header, base_record, kept_header, readable_record};
     use crate::state::kind::KindFields;
+    use crate::state::large::PartOf;
     use crate::state::payload::BatchHeader;
     use crate::state::sessions::command::Command;
     use crate::state::sessions::ids::SessionId;
@@ -552,7 +611,8 @@ mod tests {
             apply.apply(Slot(slot), &batch(ballot(1), b"entry"));
         }
         let accepted = vec![(Slot(5), ballot(1), ballot(1))];
-        let summary = Summary { promised: ballot(6), chosen: Slot(4), apply, arrival: number, stay: 0, accepted };
+        let summary =
+            Summary { promised: ballot(6), chosen: Slot(4), apply, arrival: number, stay: 0, accepted, holes: None };
         feed_raw(recoverer, summary.encode(7));
         (3..=4).for_each(|slot| feed(recoverer, 0, &accept(slot, 1, batch(ballot(1), b"entry"))));
         feed(recoverer, 0, &accept(5, 1, batch(ballot(1), b"not chosen")));
@@ -608,8 +668,15 @@ mod tests {
         for slot in 3..=4 {
             apply.apply(Slot(slot), &batch(ballot(1), b"entry"));
         }
-        let summary =
-            Summary { promised: ballot(1), chosen: Slot(4), apply, arrival: 0, stay: 0, accepted: Vec::new() };
+        let summary = Summary {
+            promised: ballot(1),
+            chosen: Slot(4),
+            apply,
+            arrival: 0,
+            stay: 0,
+            accepted: Vec::new(),
+            holes: None,
+        };
         feed_raw(&mut recoverer, summary.encode(7));
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!((recovered.chosen, group.apply.next_index, recoverer.malformed), (Slot(4), 4, None));
@@ -682,7 +749,8 @@ mod tests {
         let mut apply = ApplyState::default();
         apply.apply(Slot(1), &epoch_start(1));
         apply.apply(Slot(2), &batch(ballot(1), b"gone"));
-        let summary = Summary { promised: ballot(4), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted: vec![] };
+        let summary =
+            Summary { promised: ballot(4), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted: vec![], holes: None };
         let mut recoverer = Recoverer::default();
         let (header, body) = summary.encode(7);
         recoverer.record(RecordPlace { generation: 2, offset: 0, bytes: 96 }, &header, &body);
@@ -717,6 +785,7 @@ mod tests {
             arrival: 0,
             stay: 0,
             accepted: vec![],
+            holes: None,
         };
         let mut recoverer = Recoverer::default();
         let (header, body) = summary.encode(7);
@@ -758,6 +827,7 @@ mod tests {
             arrival: 0,
             stay: 0,
             accepted: vec![],
+            holes: None,
         };
         let (header, body) = summary.encode(7);
         let mut recoverer = Recoverer::default();
@@ -785,6 +855,7 @@ mod tests {
             arrival: 0,
             stay: 0,
             accepted: vec![],
+            holes: None,
         };
         let mut recoverer = Recoverer::default();
         feed(&mut recoverer, 0, &accept(1, 1, epoch_start(1)));

@@ -1,4 +1,5 @@
-//! Replaces damaged WAL records of chosen values with good copies, and then has the damaged segments compacted away.
+//! Fetches the chosen values that a replica lacks: good copies of damaged records, and the values in its
+//! [holes](crate::state::holes). Then has the damaged segments compacted away.
 //!
 //! Only chosen values are repaired. All replicas have the same value for a chosen slot, so any replica's copy restores
 //! the acknowledged entries. Damage that a running shard finds costs no vote: the acceptor's state is in memory, and
@@ -6,40 +7,36 @@
 //!
 //! Invariants:
 //! - A good copy is appended, never written over the damage, and enters the WAL index only once it is durable.
-//! - Until then its slot has no location, so compaction and migration stop there, and the segment stays for as long as
-//!   retention needs the slot.
+//! - Until then its slot has no location, so compaction and migration stop there. Damage without a good copy becomes a
+//!   hole, which they pass.
 //! - Repair changes no acceptor's state, and needs no leader.
 
 pub(crate) mod damage;
 mod fetch;
+mod holes;
+pub(crate) mod serve;
+mod status;
 mod steps;
 
 use std::collections::{BTreeMap, HashSet};
-use std::ops::Range;
 
 use synod_core::{Slot, Value};
 use synod_wal::index::SlotLocation;
 use synod_wal::ops::RecordPlace;
 
-use super::Storage;
-use super::retention::policy_covers;
 use super::space::Space;
 use super::summaries::SummaryQueue;
 use super::wal::Wal;
 use super::wal::disk_reads::{FailedRead, ReadPurpose};
-use super::wal::pressure::Pressure;
-use crate::api::reads::ReadError;
+use crate::api::outcome::NodeId;
 use crate::marks::{Mark, mark};
-use crate::protocol::texts::NO_GOOD_COPY;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::state::anchors::Anchor;
-use crate::state::apply::ApplyState;
-use crate::state::compacted::Copied;
 use crate::state::group_idx::GroupIdx;
+use crate::state::holes::IndexedValue;
 use crate::state::payload::BatchHeader;
-use crate::state::span::{Candidate, Span};
+use crate::state::span::Candidate;
 use damage::{DamagedValue, GroupDamage};
 use fetch::Search;
 
@@ -54,20 +51,10 @@ pub(crate) enum RepairState {
     Failed,
 }
 
-impl Group {
-    /// The first index at which the log can begin after a damaged slot. Compaction cannot replay a damaged record, so
-    /// that takes an anchor, or the end of the log.
-    fn first_start_after(&self, damaged: Slot) -> u64 {
-        let anchor = self.retention.anchors.first_durable_from(damaged, u64::MAX);
-        anchor.map_or(self.apply.next_index, |anchor| anchor.next_index)
-    }
-}
-
-/// A record that repair has appended.
+/// A value that repair has appended.
 enum Replacement {
-    Value(Value<BatchHeader>),
-    /// A peer's state at the start of its log.
-    Start(Box<ApplyState>),
+    Damaged(Value<BatchHeader>),
+    InHole(IndexedValue),
 }
 
 /// The location of a record in a submitted WAL frame, and the sequence number of that frame.
@@ -89,6 +76,14 @@ struct GroupRepair {
     damage: GroupDamage,
     search: Search,
     appended: BTreeMap<Slot, AppendedReplacement>,
+    /// The node that has last sent a value for a hole.
+    supplier: Option<NodeId>,
+    /// How many ranges of needed entries the holes have, as of the last step.
+    needed_holes: u64,
+    /// The newest segment with damaged records that have become holes. Their remains may still be of use to an
+    /// operator, so only a trim of the group or the need for space reclaims them.
+    remains_through: u64,
+    holds_up_migration: bool,
 }
 
 /// A shard's repairs in progress.
@@ -121,11 +116,31 @@ impl Repairs {
     }
 
     fn count(&self) -> u64 {
-        self.groups.values().map(|repair| repair.damage.count()).sum()
+        self.groups.values().map(|repair| repair.damage.count() + repair.needed_holes).sum()
     }
-}
 
-impl Repairs {
+    /// Starts to fill a group's holes, if it has any.
+    pub(crate) fn watch(&mut self, group: &Group) {
+        if !group.retention.holes.is_empty() {
+            let repair = self.groups.entry(group.idx).or_default();
+            repair.search = Search::default();
+            repair.count_needed_holes(group);
+        }
+    }
+
+    /// Lets the segments with a group's lost records go.
+    pub(super) fn release_remains(&mut self, idx: GroupIdx) {
+        if let Some(repair) = self.groups.get_mut(&idx) {
+            repair.remains_through = 0;
+        }
+    }
+
+    /// Whether values for holes are appended, but not in use yet.
+    pub(super) fn is_filling(&self) -> bool {
+        let mut appended = self.groups.values().flat_map(|repair| repair.appended.values());
+        appended.any(|appended| matches!(appended.replacement, Replacement::InHole(_)))
+    }
+
     /// Starts the repair of the records that a read found damaged.
     pub(super) fn on_damage(
         &mut self,
@@ -148,21 +163,24 @@ impl Repairs {
             let uid = group.ids.uid;
             let highest = generations.iter().filter_map(|generation| wal.index().highest_in(uid, *generation)).max();
             // Only applied slots are repaired: their values are chosen.
-            let slots = group.retention.reclaimed_to.0 + 1..=highest.unwrap_or(0).min(group.apply.slot.0);
-            for slot in slots.rev() {
+            let last = Slot(highest.unwrap_or(0)).min(group.apply.slot);
+            let mut damaged = Vec::new();
+            for slot in wal.stored_slots(group, group.retention.reclaimed_to, last) {
                 if left.is_empty() {
                     break;
                 }
-                let Some(location) = wal.index().get(uid, slot) else { continue };
-                if !left.remove(&location.record()) {
-                    continue;
-                }
+                let location = wal.index().get(uid, slot.0).filter(|location| left.remove(&location.record()));
+                damaged.extend(location.map(|location| (slot, location)));
+            }
+            for (slot, location) in damaged.into_iter().rev() {
                 // Without a location, readers wait for the repair, and compaction cannot pass the slot.
-                wal.index_mut().vacate(uid, slot);
-                let repair = self.groups.entry(idx).or_default();
-                let value = DamagedValue { location: location.record(), ballot: location.ballot, remains: None };
-                repair.damage.values.insert(Slot(slot), value);
-                repair.search = Search::from(Slot(slot));
+                wal.index_mut().vacate(uid, slot.0);
+                if !group.retention.holes.contains(slot) {
+                    let repair = self.groups.entry(idx).or_default();
+                    let value = DamagedValue { location: location.record(), ballot: location.ballot, remains: None };
+                    repair.damage.values.insert(slot, value);
+                    repair.search = Search::from(slot);
+                }
             }
             let records = (before - left.len()) as u64;
             let error = failed[0].error;
@@ -195,88 +213,6 @@ impl Repairs {
         tracing::error!(shard = cx.shard, file, "a WAL segment's file was deleted: repairing its records");
     }
 
-    pub(crate) fn has_damaged_records(&self, idx: GroupIdx) -> bool {
-        self.groups.get(&idx).is_some_and(|repair| repair.damage.count() > 0)
-    }
-
-    /// Whether the repair of a group's records has made no progress for about 10 s.
-    pub(crate) fn is_repair_stalled(&self, idx: GroupIdx) -> bool {
-        self.groups.get(&idx).is_some_and(|repair| repair.search.is_slow())
-    }
-
-    /// The state of the repair that a read of these slots from the WAL must wait for, if any.
-    pub(crate) fn repair_of_slots(&self, idx: GroupIdx, slots: Range<u64>, group: &Group) -> Option<RepairState> {
-        let GroupRepair { damage, search, .. } = self.groups.get(&idx)?;
-        let is_awaited = |slot: Slot| {
-            if slot <= group.retention.reclaimed_to {
-                damage.has_lost_start()
-            } else {
-                slot <= group.replica.log().floor() && damage.lacks(slot)
-            }
-        };
-        if slots.map(Slot).any(is_awaited) { Some(search.state()) } else { None }
-    }
-
-    /// Like [`Self::repair_of_slots`], for an applied entry.
-    pub(crate) fn repair_of_entry(&self, idx: GroupIdx, index: u64, group: &Group) -> Option<RepairState> {
-        let repair = self.groups.get(&idx)?;
-        let Some(position) = group.indexes.partition_point(|(_, first)| *first <= index).checked_sub(1) else {
-            let start = repair.damage.start?;
-            let state = repair.search.state();
-            let is_lost = start.is_evident && index >= group.released_index();
-            return if is_lost || state == RepairState::Pending { Some(state) } else { None };
-        };
-        let (slot, _) = group.indexes.at(position);
-        self.repair_of_slots(idx, slot.0..slot.0 + group.indexes.slots(slot), group)
-    }
-
-    /// The error for a reader of a damaged entry; `None` while the reader should wait.
-    pub(crate) fn damage_error(&self, state: RepairState, group: &Group, index: u64) -> Option<ReadError> {
-        let damage = format!("the WAL record of index {index} in group {} is damaged on this node", group.ids.id);
-        let text = match state {
-            RepairState::Pending => return None,
-            RepairState::Overdue => {
-                format!("{damage}, and no other replica has sent a copy yet: check that all nodes are up")
-            }
-            RepairState::Failed => {
-                let intact = self.next_intact_index(group, index);
-                let last_damaged = group.last_slot_before(intact - 1).next();
-                let start = group.first_start_after(last_damaged).max(intact);
-                format!(
-                    "{damage}, and {NO_GOOD_COPY}. The next intact entry has index {intact}. Restore the segment file \
-                     from a backup, or save the intact entries, and trim the log before index {start}"
-                )
-            }
-        };
-        Some(ReadError::Disk(text))
-    }
-
-    /// The first index after a damaged entry that can be read, or else the end of the log.
-    fn next_intact_index(&self, group: &Group, damaged: u64) -> u64 {
-        let later = group.indexes.partition_point(|(_, first)| *first <= damaged);
-        let mut first_indexes = group.indexes.iter_from(later).map(|(_, first)| first);
-        let intact = first_indexes.find(|index| self.repair_of_entry(group.idx, *index, group).is_none());
-        intact.unwrap_or(group.apply.next_index)
-    }
-
-    /// A group with a record in the oldest segment for which no replica has a copy, and the index before which a trim
-    /// removes that record. Compaction cannot pass the record.
-    pub(super) fn lost_record<'a>(&self, groups: &'a Groups, wal: &Wal) -> Option<(&'a Group, u64)> {
-        let oldest = wal.oldest_generation();
-        for (idx, GroupRepair { damage, search, .. }) in &self.groups {
-            let may_be_oldest =
-                !damage.spans.is_empty() || damage.values.values().any(|value| value.location.generation == oldest);
-            if search.state() == RepairState::Failed
-                && may_be_oldest
-                && let Some(slot) = damage.next_lacking(Slot::ZERO)
-            {
-                let group = &groups[*idx];
-                return Some((group, group.first_start_after(slot)));
-            }
-        }
-        None
-    }
-
     /// Holds a client's read of a damaged part of a large entry.
     pub(crate) fn await_repair(&mut self, read: ReadPurpose) {
         self.waiting.push(read);
@@ -284,7 +220,12 @@ impl Repairs {
 
     /// Whether the oldest segment should be compacted because it is damaged, or precedes one that is.
     pub(super) fn is_purging_damage(&self, wal: &Wal) -> bool {
-        wal.writer().oldest().is_some_and(|oldest| oldest.generation <= self.damaged_through) && self.groups.is_empty()
+        let Some(oldest) = wal.writer().oldest().filter(|oldest| oldest.generation <= self.damaged_through) else {
+            return false;
+        };
+        let keeps_remains =
+            |repair: &GroupRepair| repair.needed_holes > 0 && oldest.generation <= repair.remains_through;
+        self.groups.values().all(|repair| repair.damage.is_empty() && !keeps_remains(repair))
     }
 
     /// Whether damage may still lie after the last durable summaries.
@@ -310,59 +251,46 @@ impl Repairs {
     }
 }
 
-impl Storage {
-    /// Whether no segment may be reclaimed, because a group has lost the start of its log. The damaged segments hold
-    /// the values that are left of it, and are the only evidence that it was not trimmed.
-    pub(super) fn keeps_lost_start(&self, cx: &Context, groups: &Groups) -> bool {
-        let mut lost = self.repairs.groups.iter().filter(|(_, repair)| repair.damage.has_lost_start());
-        lost.any(|(idx, _)| self.wal.pressure() == Pressure::Low || self.misses_retained_entries(*idx, cx, groups))
-    }
-
-    /// Whether a group's retention policy covers entries before the start of its log.
-    pub(super) fn misses_retained_entries(&self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
-        let group = &groups[idx];
-        let window = self.space.retention_window(groups, &self.wal);
-        policy_covers(group, group.log_start(), window, cx)
-    }
-
-    /// Puts a group's durable replacements to use, and forgets the damage that the log no longer includes.
-    fn use_replacements(&mut self, repair: &mut GroupRepair, group: &mut Group, cx: &mut Context) {
-        let GroupRepair { damage, search, appended } = repair;
+impl GroupRepair {
+    /// Puts the durable replacements to use, and forgets the damage that the log no longer includes.
+    fn use_replacements(&mut self, group: &mut Group, cx: &mut Context, wal: &mut Wal) {
+        let Self { damage, search, appended, .. } = self;
         let uid = group.ids.uid;
         let start = group.retention.reclaimed_to;
-        damage.values.retain(|slot, _| *slot > start && self.wal.index().get(uid, slot.0).is_none());
+        damage.values.retain(|slot, _| *slot > start && wal.index().get(uid, slot.0).is_none());
         damage.spans.retain(|span| *span.slots().end() > start);
-        damage.start.take_if(|lost| lost.end.slot != start);
-        let mut usable = Vec::new();
-        for (slot, AppendedReplacement { replacement, submitted }) in appended.iter() {
-            let Some(submitted) = *submitted else { continue };
-            // The end of a repair lets the damaged segment be reclaimed, so a crash must not lose the replacement.
-            let is_durable = submitted.sequence <= self.wal.writer().durable_through();
-            // A compaction that is in progress relies on the start of the log.
-            let awaits_compaction = matches!(replacement, Replacement::Start(_)) && self.compaction.is_active();
-            if is_durable && !awaits_compaction {
-                usable.push((*slot, submitted));
-            }
-        }
-        for &(slot, submitted) in &usable {
-            match appended.remove(&slot).expect("the slot was listed").replacement {
-                Replacement::Value(value) if damage.lacks(slot) => {
-                    let RecordPlace { generation, offset, bytes } = submitted.location;
-                    let location = SlotLocation { generation, offset, bytes, ballot: 0 };
-                    self.wal.index_mut().restore(uid, slot.0, location);
+        // The end of a repair lets the damaged segment be reclaimed, so a crash must not lose the replacement.
+        let durable = wal.writer().durable_through();
+        let is_durable = |_: &Slot, appended: &mut AppendedReplacement| {
+            appended.submitted.is_some_and(|submitted| submitted.sequence <= durable)
+        };
+        let mut last = None;
+        let mut filled = Vec::new();
+        let mut filled_bytes = 0;
+        for (slot, AppendedReplacement { replacement, submitted }) in appended.extract_if(.., is_durable) {
+            let RecordPlace { generation, offset, bytes } = submitted.expect("the record is durable").location;
+            let location = SlotLocation { generation, offset, bytes, ballot: 0 };
+            last = Some(slot);
+            match replacement {
+                Replacement::Damaged(value) if damage.lacks(slot) => {
                     damage.values.remove(&slot);
-                    damage.candidates.insert(slot, Candidate { value, location, is_chosen: true });
+                    damage.candidates.insert(slot, Candidate { value, location, is_chosen: true, effect: None });
                 }
-                Replacement::Value(_) => {}
-                Replacement::Start(state) => self.extend_log(damage, *state, submitted, group),
+                Replacement::InHole(effect) if group.retention.holes.contains(slot) => {
+                    filled.push(effect);
+                    filled_bytes += u64::from(bytes);
+                }
+                Replacement::Damaged(_) | Replacement::InHole(_) => continue,
             }
+            wal.index_mut().restore(uid, slot.0, location);
         }
-        let Some((last, _)) = usable.last() else { return };
-        *search = Search::from(*last);
+        let Some(last) = last else { return };
+        *search = Search::from(last);
         group.retention.old_copy.set(None);
+        group.fill_holes(&filled, filled_bytes);
         for span in &mut damage.spans {
             for slot in span.confirm(&mut damage.candidates) {
-                self.wal.index_mut().restore(uid, slot.0, damage.candidates[&slot].location);
+                wal.index_mut().restore(uid, slot.0, damage.candidates[&slot].location);
             }
             let slots = span.slots();
             let runs = span.advance(&damage.candidates);
@@ -377,27 +305,5 @@ impl Storage {
             }
         }
         damage.spans.retain(|span| !span.is_done());
-    }
-
-    /// Makes a group's log begin at a peer's earlier state, whose record is durable.
-    fn extend_log(&mut self, damage: &mut GroupDamage, state: ApplyState, record: Submitted, group: &mut Group) {
-        let Some(lost) = damage.start.take() else { return };
-        let slot = state.slot;
-        let next_index = state.next_index;
-        let span = Span::new(state, lost.end);
-        let oldest = self.wal.oldest_generation();
-        damage.candidates.retain(|_, candidate| candidate.location.generation >= oldest);
-        let mut written = group.log_start().written;
-        for (slot, candidate) in damage.candidates.range(span.slots()) {
-            if candidate.is_chosen {
-                self.wal.index_mut().restore(group.ids.uid, slot.0, candidate.location);
-                written -= u64::from(candidate.location.bytes);
-            }
-        }
-        let Submitted { location, sequence } = record;
-        group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
-        group.retention.reclaimed_to = slot;
-        group.retention.copied = Copied::default();
-        damage.spans.insert(0, span);
     }
 }

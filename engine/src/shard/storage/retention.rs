@@ -34,7 +34,11 @@ use crate::shard::group::role::LogRole;
 use crate::shard::group::stored::{GroupRetention, LostEntries, Pins, UnreadEntries};
 use crate::shard::groups::Groups;
 use crate::state::anchors::{Anchor, LogPosition};
+use crate::state::apply::ApplyState;
+use crate::state::formats::HOLES;
 use crate::state::group_idx::GroupIdx;
+use crate::state::holdings::{RetentionFloor, may_give_up};
+use crate::state::holes::Holes;
 
 /// The minimum interval, per group, between reports of entries deleted unread.
 const UNREAD_REPORT_NS: u64 = 3_600_000_000_000;
@@ -146,7 +150,6 @@ impl Storage {
             // On a shard without groups, no missing summary makes a sealed segment wait for its successor.
             && oldest.sealed
             && self.wal.writer().segments().nth(1).is_some()
-            && !self.keeps_lost_start(cx, groups)
             && self.may_reclaim(oldest.generation, cx, groups)
         {
             mark(Mark::SegmentReleased);
@@ -308,6 +311,7 @@ pub(super) fn advance_log_start(group: &mut Group, reclaimed_to: Slot, cx: &Cont
     let first_before = group.first_index();
     wal.index_mut().trim(group.ids.uid, reclaimed_to.0);
     group.retention.reclaimed_to = reclaimed_to;
+    group.retention.holes.remove(Slot::ZERO..=reclaimed_to);
     group.indexes.trim(reclaimed_to);
     group.retention.anchors.trim(reclaimed_to);
     group.retention.bases.trim(reclaimed_to);
@@ -356,18 +360,17 @@ pub(super) fn is_retained(group: &Group, up_to: LogPosition, window: RetentionWi
     up_to.next_index > group.first_index() && policy_covers(group, up_to, window, cx)
 }
 
-/// Like [`Self::is_retained`], whether or not the log has those entries.
+/// Like [`is_retained`], whether or not the log has those entries. A replica goes by its own trims and its own window:
+/// another's floor permits a deletion, but orders none.
 pub(super) fn policy_covers(group: &Group, up_to: LogPosition, window: RetentionWindow, cx: &Context) -> bool {
-    if up_to.next_index <= group.released_index().max(1) {
-        return false;
-    }
-    let newer_bytes = group.records.written - up_to.written;
-    let newer_slots = group.apply.slot.0 - up_to.slot.0;
-    match retention_policy(group, cx) {
-        None => false,
-        Some(Retention::UntilTrimmed | Retention::Auto) => true,
-        Some(Retention::Window) => newer_bytes < window.bytes && newer_slots < window.slots,
-    }
+    let has_left_window =
+        || group.records.written - up_to.written >= window.bytes || group.apply.slot.0 - up_to.slot.0 >= window.slots;
+    let floor = match retention_policy(group, cx) {
+        None => RetentionFloor::TOP,
+        Some(Retention::Window) if has_left_window() => RetentionFloor(up_to.next_index),
+        Some(Retention::Window | Retention::UntilTrimmed | Retention::Auto) => RetentionFloor(group.released_index()),
+    };
+    may_give_up(1..up_to.next_index, floor, &[]).is_err()
 }
 
 /// The slot after which peers catching up from a checkpoint need a group's log. Without this the log could be
@@ -381,10 +384,22 @@ fn served_from(group: &Group, cx: &Context, wal: &Wal) -> Option<Slot> {
 /// Discards a group's log: an installed state replaces everything up to `slot`.
 pub(crate) fn skip_to(group: &mut Group, slot: Slot, wal: &mut Wal) {
     group.retention.reclaimed_to = slot;
+    group.retention.holes = Holes::default();
     group.indexes.clear();
     group.retention.anchors.clear();
     group.retention.bases.clear();
     wal.index_mut().trim(group.ids.uid, slot.0);
+}
+
+/// Keeps a group's log before a state that is about to be installed. The slots between are a hole.
+pub(crate) fn leave_hole(group: &mut Group, state: &ApplyState, cx: &mut Context, wal: &mut Wal) {
+    let kept = group.apply.slot;
+    wal.require_format(HOLES, cx);
+    wal.persist_applied_slot(group);
+    // This replica's votes for those slots may never have been chosen.
+    wal.index_mut().vacate_all(group.ids.uid, kept.0 + 1..state.slot.0 + 1);
+    group.retention.holes.open(kept.next()..=state.slot, group.apply.next_index..state.next_index, &mut group.indexes);
+    group.retention.kept = Some(kept);
 }
 
 /// A group's retention policy; `None` if the replica need not retain entries.

@@ -98,7 +98,7 @@ impl Scrub {
                 cx.counters.damage.wal.scrubbed_bytes += u64::from(location.bytes);
                 locations.push(location);
             }
-            pass.slot = slot.next();
+            pass.slot = wal.next_stored(group, slot.next());
         }
         pass.bytes += bytes;
         if pass.group >= groups.len() {

@@ -7,10 +7,11 @@ use synod_wal::record::RecordHeader;
 
 use super::closing::groups_to_copy;
 use super::closing::{Closing, ROUNDS_MAX};
+use super::copies::send_holdings;
 use super::cursor_sharing;
 use super::pins::CursorStep;
+use super::repair::serve::on_copies_read;
 use super::retention::{BlockingGroup, TrimBlocker};
-use super::sole_copies;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
 use super::wal::batches::{entries_of, expansion_of};
 use super::wal::disk_reads::{ReadPurpose, is_damage};
@@ -83,6 +84,7 @@ impl Shard {
                 pins.by_name.retain(|name, pin| pin.until_ns.is_some() || !cursors.is_void(name));
                 pins.shared = cursors;
                 self.groups[idx].follow_shared_cursors();
+                self.reopen_late_start(idx);
             }
         }
     }
@@ -122,6 +124,7 @@ impl Shard {
                     peers.send_records(peer, record);
                 }
             }
+            ReadPurpose::Copies { group, peer } => on_copies_read(&groups[group], peer, &result, peers),
             ReadPurpose::Scrub => storage.scrub.on_scrub_read(cx, groups, &mut storage.wal),
             ReadPurpose::Reread { group } => {
                 for (header, body) in result.iter().flatten().filter_map(|record| split_value_record(record)) {
@@ -336,7 +339,9 @@ impl Shard {
                 mark(Mark::TrimOrdered);
                 let trimmed = &mut self.groups[idx].retention.trim_index;
                 *trimmed = before.max(*trimmed);
-                sole_copies::exchange(&mut self.groups[idx], &mut self.cx, &mut self.peers);
+                for peer in self.peers.replica_peers(&self.groups[idx]) {
+                    send_holdings(&self.groups[idx], peer, &mut self.peers);
+                }
                 assert!(self.storage.trim_requests.len() < TRIM_REQUESTS_MAX, "the limit was just checked");
                 let oldest = self.storage.wal.oldest_generation();
                 self.storage.trim_requests.push(TrimRequest {
@@ -347,6 +352,7 @@ impl Shard {
                     is_exhausted: false,
                     reply,
                 });
+                self.storage.repairs.release_remains(idx);
                 self.storage.wal.record_trims();
                 self.storage.scan.schedule();
                 self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);

@@ -159,7 +159,7 @@ impl SummaryQueue {
 
     /// Queues interim summaries if they are due: a gap after the last summaries would cost the replicas their votes.
     pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups, wal: &Wal, space: &Space) {
-        let SummaryQueue { checked_ns, checked_end, interim_end, .. } = *self;
+        let Self { checked_ns, checked_end, interim_end, .. } = *self;
         let follows_votes = self.has_votes && self.affordable_ns <= cx.now_ns;
         if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS {
             return;

@@ -134,12 +134,6 @@ impl Storage {
         let blocker = |group| self.segment_blocker(group, oldest.generation, window, cx);
         let own = own_blocker().map(|why| (group.ids.id, why));
         let reason = match own.or_else(|| groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?)))) {
-            Some((id, TrimBlocker::Archive)) if id == group.ids.id && self.repairs.has_damaged_records(group.idx) => {
-                format!(
-                    "group {id} has damaged records that are not archived. If no replica has a good copy, add a replica, \
-                 from which the archive continues after a gap, or end the archive with `synod archive release`"
-                )
-            }
             Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
             None => "trimming the rest timed out".into(),
         };

@@ -92,7 +92,7 @@ impl ShardWriter {
                 let promised = *promised;
                 let chosen = state.slot;
                 let apply = state.at_entry_boundary();
-                Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(*uid)
+                Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new(), holes: None }.encode(*uid)
             };
             self.log.flush_and_summarize(self.groups.iter().map(summary)).map_err(failed)?;
         }
@@ -135,7 +135,8 @@ impl ShardWriter {
         let promised = Ballot::ZERO;
         let chosen = state.slot;
         let apply = state.clone();
-        let (header, body) = Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(uid);
+        let (header, body) =
+            Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new(), holes: None }.encode(uid);
         self.push(&header, &body)?;
         self.group().state = state;
         Ok(())

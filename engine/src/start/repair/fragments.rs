@@ -18,6 +18,7 @@ use super::survey::RecordReader;
 use crate::api::outcome::NodeId;
 use crate::codec::persist::{base_of, readable_runs};
 use crate::codec::wire::kind;
+use crate::state::holes::UNINDEXED;
 use crate::state::payload::{BATCH, PART};
 
 /// A readable record.
@@ -116,7 +117,7 @@ impl GroupFragments {
         match header.kind {
             kind::ACCEPT | kind::LEARNED | kind::KEPT => {
                 scan.continues_from(Slot(slot.0.saturating_sub(1)));
-                if header.kind == kind::KEPT && first_index > 0 {
+                if header.kind == kind::KEPT && (1..UNINDEXED).contains(&first_index) {
                     self.indexes.insert(slot, first_index);
                 }
                 let vote = Vote { ballot, origin, fragment, remains };

@@ -20,6 +20,7 @@ use crate::api::groups::catalog_number;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::codec::persist::base_of;
 use crate::state::apply::{ApplyState, Effect};
+use crate::state::holdings::{RetentionFloor, may_give_up};
 use crate::state::requests::table::RequestTable;
 
 /// A group's merged log.
@@ -81,8 +82,8 @@ pub(super) enum AtDamage {
 #[derive(Clone, Copy)]
 pub(super) struct Circumstances {
     pub(super) at_damage: AtDamage,
-    /// Some replica begins after damage, so a late start is no sign of a trim.
-    pub(super) has_sole_copy: bool,
+    /// Some replica has a hole, so missing slots are no sign of a trim.
+    pub(super) has_holes: bool,
     /// The highest index before which a survivor was told to trim.
     pub(super) trim_index: u64,
 }
@@ -188,20 +189,22 @@ impl Sources<'_> {
 
     /// Finds all runs, and selects those of the log. Some WAL holds none of the slots up to `trimmed`.
     fn select(&self, id: GroupId, trimmed: Slot, circumstances: Circumstances) -> Result<Selection, RepairError> {
-        let Circumstances { at_damage, has_sole_copy, trim_index } = circumstances;
+        let Circumstances { at_damage, has_holes, trim_index } = circumstances;
         let first = self.run_from(ApplyState::default(), None)?;
         let mut later = Vec::<Run>::new();
         while let Some(run) = self.run_after(later.last().unwrap_or(&first).last)? {
             later.push(run);
         }
-        let released_index = trim_index.max(later.last().map_or(0, |run| run.confirmed.control().first_index()));
+        let floor = RetentionFloor(trim_index.max(later.last().map_or(0, |run| run.confirmed.control().first_index())));
         let mut selection = Selection { earlier: Vec::new(), best: first, skipped: None, from_slot: Slot::ZERO };
         for run in later {
             let Selection { earlier, best, skipped, from_slot } = &mut selection;
             // The end of a lagging replica's log is no damage.
-            let is_lagging = best.last < trimmed && !has_sole_copy && !self.ends_at_evident_damage(best);
+            let is_lagging = best.last < trimmed && !has_holes && !self.ends_at_evident_damage(best);
             // A log that begins later may have lost its start, unless it was told to delete those entries.
-            let is_released = best.last < trimmed && run.base.slot <= trimmed && run.base.next_index <= released_index;
+            let is_released = best.last < trimmed
+                && run.base.slot <= trimmed
+                && may_give_up(1..run.base.next_index, floor, &[]).is_ok();
             let has_entries = best.has_entries() || !earlier.is_empty();
             // A catalog's apply state is all its state.
             let is_whole = catalog_number(id).is_some() || self.rebuilds_state(&run);
@@ -329,6 +332,7 @@ pub(super) fn merge(
             requests.insert_page(page);
         }
     }
-    let group = FoundGroup { id, uid, stay: 0, evidence, base, prefix: joined.prefix, apply, requests };
+    let group =
+        FoundGroup { id, uid, stay: 0, evidence, base, prefix: joined.prefix, has_holes: false, apply, requests };
     Ok(MergedLog { group, from, skipped, lost: [joined.lost, lost].concat() })
 }

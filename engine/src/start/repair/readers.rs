@@ -5,7 +5,6 @@ use crate::api::outcome::GroupId;
 use crate::data_dir::cursors::{self, CursorsByGroup};
 use crate::data_dir::pins::{self, StoredPin};
 use crate::state::cursors::SharedCursors;
-use crate::state::sole_copies::SoleCopies;
 
 /// Each survivor's own and shared cursors.
 pub(super) struct FoundReaders(Vec<SurvivorCursors>);
@@ -28,13 +27,10 @@ impl FoundReaders {
         Self(found)
     }
 
-    /// What the survivors know of a group's sole copies.
-    pub(super) fn sole_copies(&self, id: GroupId, uid: u128) -> SoleCopies {
-        let mut copies = SoleCopies::default();
-        for shared in self.0.iter().filter_map(|survivor| survivor.shared.get(&(id, uid))) {
-            copies.merge(&shared.sole_copies);
-        }
-        copies
+    /// Whether a survivor knows that release 0.1.3 has begun logs of a group after a peer's damage.
+    pub(super) fn has_late_starts(&self, id: GroupId, uid: u128) -> bool {
+        let mut known = self.0.iter().filter_map(|survivor| survivor.shared.get(&(id, uid)));
+        known.any(|shared| shared.late_starts.explain(2))
     }
 
     /// A group's readers, each at its highest cursor. A reader beyond `next_index` has read entries that are lost, and

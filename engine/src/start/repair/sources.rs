@@ -55,8 +55,8 @@ pub(super) struct Sources {
     wish: EndingWish,
     /// By uid, the highest index before which a survivor was told to trim.
     trims: BTreeMap<u128, u64>,
-    /// The uids of the groups with a sole copy: their intact logs may begin after damage.
-    pub(super) with_sole_copy: BTreeSet<u128>,
+    /// The uids of the groups whose intact logs may [begin after damage](crate::state::cursors::LateStarts).
+    pub(super) with_late_starts: BTreeSet<u128>,
 }
 
 impl Sources {
@@ -145,14 +145,14 @@ impl Sources {
         // A checkpoint shows that the group has a state machine, which cannot apply a log with holes.
         let has_machine = !checkpoints.is_empty() || has_lost_checkpoint;
         let has_entries = catalog_number(subject.id).is_none() && !subject.ending;
-        let has_sole_copy = self.with_sole_copy.contains(&uid);
+        let has_holes = self.with_late_starts.contains(&uid) || logs.iter().any(|log| log.has_holes);
         let trim_index = self.trims.get(&uid).copied().unwrap_or(0);
         let merge_with = |at_damage| {
-            let circumstances = Circumstances { at_damage, has_sole_copy, trim_index };
+            let circumstances = Circumstances { at_damage, has_holes, trim_index };
             merge(&self.fragments, subject.id, uid, &logs, &checkpoints, circumstances)
         };
         let name = name_of(subject.id);
-        let Ending { at_damage, mut merged, warning } = if has_entries && (!self.damaged.is_empty() || has_sole_copy) {
+        let Ending { at_damage, mut merged, warning } = if has_entries && (!self.damaged.is_empty() || has_holes) {
             self.wish.choose(&name, has_machine, trim_index, merge_with)?
         } else {
             Ending { at_damage: AtDamage::Choose, merged: merge_with(AtDamage::Choose)?, warning: None }
@@ -168,11 +168,15 @@ impl Sources {
         }
         logs.push(&merged.group);
         let mut evidence = Vec::from_iter(logs.iter().map(|log| log.evidence.clone()));
-        if at_damage == AtDamage::End {
-            // The plan would prefer a replica that begins after the damage.
-            for short in evidence.iter_mut().filter(|state| state.gone > merged.group.evidence.chosen) {
-                short.chosen = Slot::ZERO;
-                short.accepted.clear();
+        for (log, state) in logs.iter().zip(&mut evidence) {
+            // The plan would prefer a replica that begins after the damage, or has passed it.
+            let is_past_damage = at_damage == AtDamage::End && state.gone > merged.group.evidence.chosen;
+            if is_past_damage || log.has_holes && state.chosen > merged.group.evidence.chosen {
+                state.chosen = Slot::ZERO;
+                state.accepted.clear();
+            } else if log.has_holes {
+                // Only the merged log can be copied across a hole.
+                state.gone = Slot(u64::MAX);
             }
         }
         let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
@@ -191,7 +195,7 @@ impl Sources {
         }
 
         let first = base.first_index();
-        if has_entries && !self.damaged.is_empty() && first > trim_index.max(1) {
+        if has_entries && (has_holes || !self.damaged.is_empty()) && first > trim_index.max(1) {
             self.warnings.push(match merged.skipped {
                 Some(slot) => {
                     format!("no WAL has an intact copy of slot {slot} of {name}: its log begins at index {first}")
@@ -257,9 +261,8 @@ fn lost_entries(name: &str, lost: &[Range<u64>], from: NodeId, remedy: &str) -> 
     let end = lost[lost.len() - 1].end;
     format!(
         "{count} entries of {name} are lost, with the indexes {listed}: their records are damaged, or follow a gap that \
-         hides their indexes. Reads of them fail, and `synod status` reports damage until the log is trimmed before \
-         index {end}. New replicas begin there too, so save the earlier entries before this node leaves; with \
-         checkpoints, the node may trim them by itself. A state machine needs storage of its own that has applied \
+         hides their indexes. Reads of them fail, and `synod status` reports them until the log is trimmed before \
+         index {end}. A state machine needs storage of its own that has applied \
          index {}: try that of node {from}. If no survivor's has, {remedy}",
         end - 1
     )

@@ -117,6 +117,8 @@ pub(crate) struct FoundGroup {
     pub(crate) base: ApplyState,
     /// The slots up to `base` that are still readable.
     pub(crate) prefix: Prefix,
+    /// Whether the replica lacks slots after the start of its log.
+    pub(crate) has_holes: bool,
     /// The apply state after the chosen slots.
     pub(crate) apply: ApplyState,
     pub(crate) requests: RequestTable,
@@ -384,6 +386,7 @@ impl Replay {
             evidence,
             base,
             prefix: Prefix { readable, ..Prefix::default() },
+            has_holes: !found.holes.is_empty(),
             apply: found.apply,
             requests: found.requests,
         }
@@ -427,7 +430,7 @@ impl FoundGroup {
         let base = ApplyState::default();
         let apply = ApplyState::default();
         let requests = RequestTable::default();
-        Self { id, uid, stay: 0, evidence, base, prefix: Prefix::default(), apply, requests }
+        Self { id, uid, stay: 0, evidence, base, prefix: Prefix::default(), has_holes: false, apply, requests }
     }
 
     /// The first index in the log.

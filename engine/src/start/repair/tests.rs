@@ -95,7 +95,8 @@ fn push_all(writer: &mut ShardWriter, config: &Config, records: &[(u64, Record<P
 
 /// Writes a summary of the state `apply`, with round 4 promised.
 fn push_summary(writer: &mut ShardWriter, uid: u128, apply: ApplyState) {
-    let summary = Summary { promised: ballot(4), chosen: apply.slot, apply, arrival: 0, stay: 0, accepted: vec![] };
+    let summary =
+        Summary { promised: ballot(4), chosen: apply.slot, apply, arrival: 0, stay: 0, accepted: vec![], holes: None };
     let (header, body) = summary.encode(uid);
     writer.push(&header, &body).unwrap();
 }

@@ -124,8 +124,15 @@ impl Room {
                 let mut apply = ApplyState::default();
                 apply.apply(Slot(1), &epoch_start(1));
                 apply.apply(Slot(2), &batch(1, b"gone", KindFields::PLAIN));
-                let summary =
-                    Summary { promised: ballot(9), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted: vec![] };
+                let summary = Summary {
+                    promised: ballot(9),
+                    chosen: Slot(2),
+                    apply,
+                    arrival: 0,
+                    stay: 0,
+                    accepted: vec![],
+                    holes: None,
+                };
                 let (header, body) = summary.encode(uid);
                 log.push(&header, &body).unwrap();
                 push(log, uid, 2, &accept(3, 9, batch(1, b"here", KindFields::PLAIN)));

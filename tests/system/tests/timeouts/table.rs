@@ -180,6 +180,8 @@ pub(super) const CLIENT: &[Case<Client>] = cases! { client:
     client.create_group_for_restore(9, 0, &Replicas::Copies(1), BEGINNING).is_err(),
     client.drop_group(9).is_err(),
     client.survey_group(9).is_err(),
+    client.holes(1, 1, TIMEOUT).is_err(),
+    client.accept_loss(1, 1, 2, TIMEOUT).is_err(),
     client.abandon_group(&GroupSurvey::default()).is_err(),
     client.migrate_group(2, 0).is_err(),
     client.place_replicas(&create()).is_err(),

@@ -17,6 +17,7 @@ use crate::bucket::Bucket;
 use crate::error::{Error, ErrorKind, Result};
 use crate::format::{Change, Record};
 use crate::state::{Group, State};
+use crate::survey::Lost;
 
 const COPIES_IN_FLIGHT: usize = 16;
 /// A task starts no read after this time, so that its records reach a manifest.
@@ -125,7 +126,7 @@ impl Backlog {
     }
 
     /// Call after [`Self::ready`]'s records were offered. Those that were not taken are copied again.
-    pub(super) fn start_due(&mut self, state: &State, bucket: &Bucket) {
+    pub(super) fn start_due(&mut self, state: &State, lost: &Lost, bucket: &Bucket) {
         self.waiting.retain(|((id, uid), start), record| {
             let is_pruned =
                 matches!(record.change, Change::Entries { piece, .. } if piece.object.sequence < state.position.floor);
@@ -136,6 +137,7 @@ impl Backlog {
         if !self.task.is_empty() {
             return;
         }
+        self.add_gaps(state, lost);
         let mut due =
             Vec::from_iter(state.groups.iter().filter(|(_, group)| !group.is_caught_up()).map(|(id, group)| {
                 let key = (*id, group.uid);
@@ -157,6 +159,21 @@ impl Backlog {
             self.task.spawn(fill(due, Copier::new(bucket, &self.client, state.position.sequence)));
         }
     }
+
+    /// Lets the archive continue after the entries that no replica has, unless they are copied already.
+    fn add_gaps(&mut self, state: &State, lost: &Lost) {
+        for (&key @ (id, uid), ranges) in lost {
+            let Some(group) = state.group(id, uid) else { continue };
+            for range in ranges {
+                let gap = range.start.max(group.entries.end)..range.end.min(group.state.bounds.next_index);
+                let before = self.waiting.range((key, 0)..(key, gap.end)).next_back();
+                let gap = before.map_or(gap.start, |(_, record)| indexes(record).end.max(gap.start))..gap.end;
+                if !gap.is_empty() {
+                    self.waiting.insert((key, gap.start), Record { group: id, uid, change: Change::Gap(gap) });
+                }
+            }
+        }
+    }
 }
 
 async fn fill(due: Vec<Holes>, copier: Copier) -> Outcome {
@@ -169,8 +186,7 @@ async fn fill(due: Vec<Holes>, copier: Copier) -> Outcome {
         let deadline = Instant::now() + if has_large_entries { LARGE_READ_TIMEOUT } else { READ_TIMEOUT };
         for mut range in ranges {
             if shared.copy(key, &mut range, until, deadline).await.map_err(|error| error.in_group(key.0))? {
-                let text = "no replica has sent the entries in time. If `synod status` reports damaged WAL records, add a \
-                            replica: the archive then continues after a gap";
+                let text = "no replica has sent the entries in time: see `synod status`";
                 return Err(Error::new(ErrorKind::Cluster, text).in_group(key.0));
             } else if Instant::now() > until {
                 break;
@@ -206,7 +222,7 @@ mod tests {
         writer.archive(1..=1).await;
         backlog.add(writer.copy(2).await[1..].into());
         assert!(backlog.ready(&writer.0, &BTreeMap::new()).is_empty());
-        backlog.start_due(&writer.0, &archive.bucket);
+        backlog.start_due(&writer.0, &Lost::new(), &archive.bucket);
         assert_eq!(backlog.ready(&writer.0, &[((1, 7), 3)].into()).len(), 1);
     }
 }

@@ -211,7 +211,7 @@ impl Archiver {
             self.history.append(&mut self.state, draft).await?;
             self.report(sequence, &records, round);
         }
-        self.backlog.start_due(&self.state, &self.history.bucket);
+        self.backlog.start_due(&self.state, self.survey.lost(), &self.history.bucket);
         self.checkpoints.start_due(&self.state, now.time, &self.client, &self.history.bucket);
         self.settled.extend(visited.into_keys().filter_map(|key| Some((key, self.logs.get(&key)?.first_index))));
         self.advance_claims(round).await;
@@ -386,7 +386,7 @@ impl Archiver {
                     group,
                     first,
                     last,
-                    "the archive has a gap: entries were deleted before they were archived"
+                    "the archive has a gap: entries were deleted or lost before they were archived"
                 );
             }
         }

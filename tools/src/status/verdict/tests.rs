@@ -124,7 +124,8 @@ fn the_configuration_must_survive_unless_few_copies_were_asked_for() {
 
 #[test]
 fn a_restore_and_a_missing_copy_of_unarchived_entries_are_obstacles() {
-    assert_eq!(after(|look| held(look, 2, 1).backup.is_restoring = true), Err(Obstacle::Restoring(1)));
+    assert_eq!(after(|look| held(look, 1, 1).backup.is_restoring = true), Err(Obstacle::Restoring(1)));
+    assert_eq!(after(|look| held(look, 2, 1).backup.is_restoring = true), Ok(vec![]), "only the leader knows");
     assert_eq!(after(|look| held(look, 2, 1).backup.lacks_before = Some(9)), Err(Obstacle::LacksUnarchived(2, 1)));
     assert!(after(|look| (1..=3).for_each(|node| held(look, node, 1).backup.lacks_before = Some(9))).is_ok());
 }

@@ -11,6 +11,7 @@ use synod::{
 
 use crate::async_client::block_on;
 use crate::cluster::{TestCluster, input};
+use crate::damage::find_in_segments;
 use crate::process::{PATIENCE, arg, wait_for};
 
 /// The static group 1 and group 9 are on nodes 3 to 5.
@@ -109,6 +110,33 @@ fn a_rebuild_keeps_entries_and_cursors_and_continues_after_a_failure() {
     cluster.check_tails_at(&[1, 2, 3], 20, b"static\n");
     let cursors = cluster.client().cursors(2, Some(9), PATIENCE).unwrap();
     assert_eq!(Vec::from_iter(cursors.iter().map(|cursor| (&*cursor.name, cursor.index))), [("audit", 7)]);
+}
+
+#[test]
+fn a_rebuild_of_a_damaged_survivor_keeps_all_intact_entries() {
+    let mut cluster = start();
+    let lines: [&[u8]; 3] = [b"the first\n", b"the one that rots\n", b"the last\n"];
+    for line in lines {
+        cluster.append_all(9, line).success();
+    }
+    cluster.check_tails_at(&[3], 9, &lines.concat());
+    cluster.client().set_cursor(3, 9, "audit", 1, PATIENCE).unwrap();
+    cluster.wait_whole();
+    cluster.kill(4);
+    cluster.kill(5);
+    cluster.stop(3);
+    let (segment, mut bytes, at) = find_in_segments(&cluster.node_dir(3).join("shard-1"), lines[1]);
+    bytes[at] ^= 1;
+    std::fs::write(segment, bytes).unwrap();
+    cluster.serve(3);
+
+    let dir = cluster.cluster_file().with_file_name("saved");
+    cluster.run(&format!("group rebuild --dir {} --group 9 --accept-loss", arg(&dir))).success();
+    assert_eq!(cluster.tail(1, 9, &["--from", "3"]), lines[2]);
+    cluster.run("tail --group 9 --until-end --reader audit --advance never").check_failure(&["is at index 1"]);
+    cluster.run("group create --group 10 --nodes 1").success();
+    cluster.run(&format!("import --group 10 {}", arg(&dir.join("entries-1")))).success();
+    assert_eq!(cluster.tail(1, 10, &[]), lines[0]);
 }
 
 /// Concatenates its entries.

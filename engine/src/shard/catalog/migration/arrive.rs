@@ -96,8 +96,8 @@ impl Catalog {
     ) {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
         arriving.frame = storage.wal.append_migrated(&mut groups[arriving.idx], header, body);
-        // Pages are only for a restart: the table of requests arrives in memory.
-        if header.kind != kind::REQUESTS {
+        // Pages are only for a restart: the table of requests arrives in memory. A value in a hole changes no state.
+        if !matches!(header.kind, kind::REQUESTS | kind::KEPT) {
             arriving.recoverer.replay_unindexed(NO_LOCATION, header, body);
         }
     }

@@ -6,7 +6,7 @@ use synod_wal::record::RecordHeader;
 
 use super::{MigrationBody, RECORDS_BYTES_MAX, migration_message};
 use crate::api::outcome::GroupId;
-use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, page_record, readable_record};
+use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, kept_header, page_record, readable_record};
 use crate::codec::wire::record_slot;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
@@ -15,6 +15,7 @@ use crate::shard::storage::Storage;
 use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::shard::storage::wal::records::{split_record, split_value_record};
 use crate::state::group_idx::GroupIdx;
+use crate::state::holes::UNINDEXED;
 
 /// An outgoing migration.
 #[derive(Clone, Copy, Debug)]
@@ -95,8 +96,8 @@ impl Catalog {
     ) {
         let departing = self.migrations.departing.get(&id).filter(|departing| departing.number == number).copied();
         let Some(Departing { idx, stage: DepartureStage::Waiting(unsent), .. }) = departing else { return };
-        let next = unsent.slot;
         let group = &groups[idx];
+        let next = storage.wal.next_stored(group, unsent.slot);
         let reclaimed_to = groups[idx].retention.reclaimed_to;
         if next <= group.replica.log().last() {
             let locations = storage.wal.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
@@ -105,7 +106,7 @@ impl Catalog {
                 return self.request_abort(id, format!("slot {next} is not in the WAL index"), cx);
             }
             // Include the apply state before the first record, for lagging replicas.
-            if next == reclaimed_to.next()
+            if unsent.slot == reclaimed_to.next()
                 && let Some(base) = group.anchor_at(reclaimed_to)
             {
                 locations.insert(0, base.location);
@@ -170,7 +171,8 @@ impl Catalog {
             let Some((header, body)) = found else {
                 return self.request_abort(id, format!("the record of slot {next} does not match the WAL index"), cx);
             };
-            records.push((header, body.to_vec()));
+            let is_in_hole = groups[idx].retention.holes.contains(next);
+            records.push((if is_in_hole { kept_header(&header, UNINDEXED) } else { header }, body.to_vec()));
             next = next.next();
         }
         self.set_stage(id, DepartureStage::Waiting(Unsent::from_slot(next)), cx);

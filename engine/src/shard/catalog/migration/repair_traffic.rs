@@ -1,8 +1,8 @@
 //! Lets a damaged replica reach the replicas that have migrated without it.
 //!
-//! A replica migrates only once its records and its checkpoint are repaired, but its shard's connections end at the
-//! shard that the other replicas have left. So a shard passes the requests and responses of a repair on to the shard of
-//! its node that hosts the group. Among nodes with different shard counts, they may also reach that shard on a connection
+//! A damaged replica first tries to repair its records and its checkpoint, but its shard's connections end at the shard
+//! that the other replicas have left. So a shard passes the requests and responses of a repair on to the shard of its
+//! node that hosts the group. Among nodes with different shard counts, they may also reach that shard on a connection
 //! that the group does not use.
 //!
 //! Invariant: no vote is passed on. Chosen values and checkpoints are true whichever replica sends them.
@@ -24,6 +24,9 @@ pub(crate) fn serves_repair(incoming: &Incoming) -> bool {
             | Incoming::Checkpoint(_)
             | Incoming::Damaged(_)
             | Incoming::Doubtful
+            | Incoming::Wanted(_)
+            | Incoming::Holdings(..)
+            | Incoming::Copy
     )
 }
 

@@ -22,7 +22,7 @@ use crate::checkpoint::export::Exported;
 use crate::checkpoint::format::FormatError;
 use crate::codec::persist::{Summary, arrival_header};
 use crate::codec::wire;
-use crate::codec::wire::placement::{PlacementMessage, StrandedReplica};
+use crate::codec::wire::placement::PlacementMessage;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::catalog::dynamic_groups::CreationKey;
@@ -30,7 +30,6 @@ use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::context::due::Part;
 use crate::shard::context::events::Event;
 use crate::shard::group::checkpoints::Restored;
-use crate::shard::group::stored::LogExtent;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::peers::identity::Identity;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
@@ -261,8 +260,9 @@ impl Shard {
             unreachable!("the source sends its memory only after the commit")
         };
         mark(Mark::GroupArrived);
-        let VerifiedCopy { replica: state, group: RecoveredGroup { apply, indexes, reclaimed_to, incarnation, .. } } =
-            *found;
+        let VerifiedCopy { replica: state, group: mut recovered } = *found;
+        let log = recovered.take_extent();
+        let RecoveredGroup { apply, incarnation, .. } = recovered;
         let HandoffMemory { machine, machine_next, responses, pins, requests, dropping, promises_from_ns } = memory;
         if let Some(members) = &initial_members {
             self.catalog.dynamic.set_initial_members(self.cx.shard_map.catalog(id) as usize, members);
@@ -277,7 +277,6 @@ impl Shard {
         let restored = Restored { newest: checkpoint, index: machine_next - 1 };
         let replica_id = replica.0;
         let replica = factory.replica(replica_in(replica, incarnation), genesis, state);
-        let log = LogExtent { indexes, reclaimed_to };
         let kind = creation.as_ref().map_or(GroupKind::Static, |(slot, _)| GroupKind::Dynamic(*slot));
         let mut group = Group::new(ids, kind, replica, apply, log, machine, restored);
         group.migration = number;
@@ -289,6 +288,7 @@ impl Shard {
         self.groups.replace_tombstone(idx, group);
         let group = &mut self.groups[idx];
         self.storage.pages.save_requests(group, group.apply.next_index);
+        self.storage.repairs.watch(group);
         self.writes.forwarding.upkeep.schedule(group);
         self.leadership.add_group(&self.groups[idx], &self.cx.config);
         // A lease that the voter granted on the source shard binds it here too.
@@ -334,11 +334,7 @@ impl Shard {
             return;
         }
         // A frozen group is not repaired.
-        let is_damaged = self.storage.repairs.has_damaged_records(idx);
-        if is_damaged && self.storage.repairs.is_repair_stalled(idx) {
-            return self.report_stranded_replica(id, created_slot);
-        }
-        if is_damaged || self.catch_up.awaits_checkpoint_repair(group) {
+        if self.storage.repairs.holds_up_migration(idx) || self.catch_up.awaits_checkpoint_repair(group) {
             return;
         }
         if let Err(reason) = room::check(group, to, &self.cx, &self.storage) {
@@ -350,29 +346,6 @@ impl Shard {
         let departing = Departing { idx, to, number, stage: DepartureStage::Draining, progress_ns: self.cx.now_ns };
         let earlier = self.catalog.migrations.departing.insert(id, departing);
         assert!(earlier.is_none(), "a departing group is frozen, and starts no second migration");
-    }
-
-    /// Asks the catalog to return a group to this shard, where its replica is [stranded](super::stranded).
-    fn report_stranded_replica(&mut self, id: GroupId, created_slot: Slot) {
-        let shard = self.cx.shard as u16;
-        let shards = self.cx.shards as u16;
-        let reason = format!(
-            "group {id} has damaged records, and no good copy has arrived: asking its other replicas to return to shard \
-             {shard}"
-        );
-        self.catalog.migrations.postpone(id, reason, &self.cx);
-        let replica = StrandedReplica { id, created_slot: created_slot.0, shard, shards };
-        self.send_to_catalog(id, PlacementMessage::Stranded(replica));
-    }
-
-    /// Proposes a group's return to its stranded replica, if this node leads the catalog.
-    pub(crate) fn on_stranded_replica(&mut self, replica: StrandedReplica) {
-        if let Some((idx, _)) = self.groups.catalog_of(replica.id)
-            && let Some(command) = self.catalog.migrations.returns.command_for(replica, &self.groups[idx])
-        {
-            // The replica repeats its request.
-            let _ = self.propose_catalog_command(idx, command, drop);
-        }
     }
 
     /// Whether this node has acted on a placement of the group.

@@ -79,7 +79,7 @@ impl Catalog {
                     .placing
                     .evicting
                     .entry(idx)
-                    .or_insert_with(|| storage.wal.persist_catalog_slot(&groups[catalog_idx]));
+                    .or_insert_with(|| storage.wal.persist_applied_slot(&groups[catalog_idx]));
                 storage.wal.is_durable(*frame)
             }
             // The catalog is on another shard, so the roster has recorded the removal.

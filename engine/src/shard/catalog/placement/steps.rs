@@ -1,6 +1,7 @@
 //! The steps of placement: handling peers' messages and admin commands, creating and evicting replicas, changing voters,
 //! and closing unneeded connections.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use synod_core::{Configuration, Slot, Voter};
@@ -10,7 +11,7 @@ use super::commands::{GREETING_NS, INTERNAL_TIMEOUT_NS, PendingPlacement, check_
 use super::connections::{CHECK_NS, LINGER_NS, mark_needed};
 use super::layout::{NODE_IDS_MAX, group_layout, node_layouts};
 use super::replicas::Clearance;
-use super::voters::{RETRY_NS, TRANSFER_TIMEOUT_NS, await_peer, on_reached};
+use super::voters::{RETRY_NS, TRANSFER_TIMEOUT_NS, await_peer, has_released, on_reached};
 use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_TOLD_MAX};
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, Rejection, TransferError};
@@ -20,6 +21,7 @@ use crate::api::placement::{
 };
 use crate::api::reads::ReadError;
 use crate::codec::wire::Malformed;
+use crate::codec::wire::holes::wanted_record;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::protocol::log_requests::check_reader_name;
 use crate::protocol::texts::ALREADY_MOVING;
@@ -33,8 +35,9 @@ use crate::shard::context::events::Event;
 use crate::shard::group::move_pacer::MovePacer;
 use crate::shard::group::{GroupKind, ReplicaPlacement};
 use crate::shard::peers::peer::Peer;
+use crate::shard::storage::copies::leaving_nodes;
+use crate::shard::storage::cursor_sharing;
 use crate::shard::storage::pins::PINS_MAX;
-use crate::shard::storage::{cursor_sharing, sole_copies};
 use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
@@ -97,16 +100,16 @@ impl Shard {
                     cursor_sharing::on_updates(&mut self.groups[idx], peer, updates, &mut self.cx, &mut self.peers);
                 }
             }
-            PlacementMessage::SoleCopies { uid, copies } => {
+            PlacementMessage::LateStarts { uid, starts } => {
                 if let Some(idx) = self.groups.find_uid(uid) {
-                    sole_copies::on_update(&mut self.groups[idx], &copies, &mut self.cx);
+                    self.on_late_starts(idx, starts);
                 }
             }
+            PlacementMessage::Stranded(..) => {}
             PlacementMessage::Reached { uid, chosen } => {
-                on_reached(peer, uid, Slot(chosen), &mut self.groups, &self.peers)
+                on_reached(peer, uid, Slot(chosen), &self.cx, &mut self.groups, &self.peers)
             }
-            message
-            @ (PlacementMessage::Settled { .. } | PlacementMessage::Wish(_) | PlacementMessage::Stranded(_)) => {
+            message @ (PlacementMessage::Settled { .. } | PlacementMessage::Wish(_)) => {
                 self.on_catalog_message(message)
             }
         }
@@ -257,7 +260,6 @@ impl Shard {
     /// Handles a replica's message to the catalog's leader. The sender retries until it sees the effect.
     fn on_catalog_message(&mut self, message: PlacementMessage) {
         let validated = match message {
-            PlacementMessage::Stranded(replica) => return self.on_stranded_replica(replica),
             PlacementMessage::Wish(wish) => self.command_for(&PlacementCommand::Move(wish), Some(Policy::Pinned)).ok(),
             PlacementMessage::Settled { id, version } => {
                 let Ok(idx) = self.led_catalog_idx(id) else { return };
@@ -458,7 +460,7 @@ impl Shard {
         let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) else { return };
         // The catalog's slot enters the WAL before the replica's first record, so recovery knows the replica.
         if let Some((catalog_idx, _)) = self.groups.catalog_of(id) {
-            self.storage.wal.persist_catalog_slot(&self.groups[catalog_idx]);
+            self.storage.wal.persist_applied_slot(&self.groups[catalog_idx]);
         }
         if incarnation > 0 {
             let uid = self.cx.config.uid_of_group(id, slot);
@@ -494,7 +496,7 @@ impl Shard {
                 goal: None,
                 caught_up: Vec::new(),
                 transfer_attempted: false,
-                awaited_by: None,
+                released_ns: BTreeMap::new(),
                 pacer: MovePacer::default(),
             }));
         }
@@ -619,18 +621,30 @@ impl Shard {
 
     /// Reports a move as done once the old replicas may be deleted. The voters already match the assignment.
     fn report_move_if_done(&mut self, idx: GroupIdx, assignment: &Assignment, ready: &[NodeId]) {
+        let mut is_done = self.releases_leaving_copies(idx);
+        for node in assignment.wanted.iter().map(|holder| holder.node).filter(|node| *node != self.cx.node) {
+            let peer = if ready.contains(&node) { self.peers.peer_on(&self.groups[idx], node) } else { None };
+            is_done &= peer.is_some_and(|peer| has_released(&mut self.groups[idx], peer, &self.cx, &mut self.peers));
+        }
         let group = &self.groups[idx];
-        let wanted = &assignment.wanted;
-        let is_durable = group.replica.low() > group.replica.configured_at();
-        // The old replicas are deleted next, and may have the only copies of the data that this replica lacks.
-        let keeps_sole_copies = group.sole_copies().all(|(node, _)| assignment.wants(node));
-        let is_complete = !group.lacks_state()
-            && !group.lacks_unarchived()
-            && !self.storage.repairs.needs_leaving_replicas(group, &self.cx)
-            && keeps_sole_copies;
-        if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node)) {
+        if is_done && !group.lacks_state() && group.replica.low() > group.replica.configured_at() {
             self.report_move_done(idx);
         }
+    }
+
+    /// Whether the rule lets the leaving replicas go, as far as this replica is concerned. If not, asks for their reports.
+    fn releases_leaving_copies(&mut self, idx: GroupIdx) -> bool {
+        let Self { cx, groups, peers, storage, .. } = self;
+        let group = &groups[idx];
+        let is_current =
+            group.placed.as_ref().is_some_and(|placed| placed.assignment.version >= group.apply.catalog.followed());
+        // A stale catalog does not show who leaves. Node 0 never reports, so it counts as having everything.
+        let leaving = if is_current { leaving_nodes(group, cx, peers) } else { vec![0] };
+        let Some(needed) = storage.repairs.needed_copy(group, &leaving, cx) else { return true };
+        if let Some(peer) = peers.peer_on(group, needed.node).filter(|peer| peers[*peer].greeting.knows_holes) {
+            peers.send_records(peer, wanted_record(group.ids.uid, std::iter::empty()));
+        }
+        false
     }
 
     /// The first change of one voter that advances a move and keeps the quorums reachable. Only `ready` nodes join.
@@ -697,9 +711,12 @@ impl Shard {
     }
 
     /// Handles a leader's request to catch up. Reports this replica's commit index once it has its state and all
-    /// readers' cursors, and needs no leaving replica for a repair.
+    /// readers' cursors. A voter's report also says that it needs no leaving replica's copy.
     fn on_awaited(&mut self, peer: PeerIdx, uid: u128, mut cursors: Vec<(String, u64)>) {
         let Some(idx) = self.groups.find_uid(uid) else { return };
+        // Holes do not keep a replica from voting. But a leader of release 0.1.3 asks only once.
+        let is_asked_again = !self.groups[idx].replica.votes() && self.peers[peer].greeting.knows_holes;
+        let may_report = is_asked_again || self.releases_leaving_copies(idx);
         let group = &self.groups[idx];
         let id = group.ids.id;
         let chosen = group.replica.log().chosen();
@@ -708,18 +725,13 @@ impl Shard {
         for (_, index) in &mut cursors {
             *index = group.apply.control().first_index().max(*index);
         }
-        let is_complete = group.has_cursors(&cursors)
-            && !group.lacks_state()
-            && group.missing_requests().is_none()
-            && !self.storage.repairs.needs_leaving_replicas(group, &self.cx);
+        let is_complete =
+            group.has_cursors(&cursors) && !group.lacks_state() && group.missing_requests().is_none() && may_report;
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
         if self.catch_up.is_current(group) {
             let leader = self.peers.member_id_of(&self.groups[idx], peer);
             self.redirect_learner(idx, leader);
-        }
-        if let Some(placed) = &mut self.groups[idx].placed {
-            placed.awaited_by = Some(peer);
         }
         if is_complete {
             self.peers.send_placement(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 });

@@ -7,8 +7,17 @@ use crate::codec::wire::placement::Profile;
 pub(crate) struct Greeting {
     /// The peer's greeting has asked for the cluster's initial members.
     pub(crate) lacks_initial_members: bool,
+    /// The peer may be sent the records that fill holes.
+    pub(crate) knows_holes: bool,
     /// The placement profile from the peer's last connection.
     pub(crate) profile: Option<Profile>,
     /// When the peer's placement profile was requested.
     pub(crate) profile_requested_ns: u64,
+}
+
+impl Greeting {
+    /// Whether the peer is known to run release 0.1.3. Its profile follows its greeting.
+    pub(crate) fn lacks_holes(&self) -> bool {
+        self.profile.is_some() && !self.knows_holes
+    }
 }

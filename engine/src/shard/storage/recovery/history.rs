@@ -4,19 +4,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use synod_core::{Body, Slot};
+use synod_core::Slot;
 use synod_wal::index::{Index, SlotLocation};
 use synod_wal::ops::RecordPlace;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::RecoveredGroup;
-use crate::codec::persist::base_of;
+use crate::codec::persist::{base_of, kept_effect};
 use crate::codec::wire::{kind, packed_ballot, record_slot, value_with};
 use crate::shard::storage::repair::damage::{GroupDamage, LostStart};
 use crate::shard::storage::wal::position::WalPosition;
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
 use crate::state::compacted::Copied;
+use crate::state::holes::{RecordedHoles, UNINDEXED};
 use crate::state::indexes::IndexRun;
 use crate::state::payload::PayloadLocation;
 use crate::state::span::{Candidate, Candidates, Span, SpanEnd, header_of};
@@ -52,8 +53,6 @@ struct RecordedState {
 #[derive(Default)]
 pub(super) struct History {
     candidates: Candidates,
-    /// The slots whose newest record is a compaction copy, with its first index.
-    copies: BTreeMap<Slot, u64>,
     /// Values that no record shows as chosen yet, and that no gap follows.
     unchosen: BTreeSet<Slot>,
     states: BTreeMap<Slot, RecordedState>,
@@ -74,7 +73,7 @@ impl History {
         body: &[u8],
         written: u64,
     ) {
-        let [slot, ballot, _, first_index, chosen, ..] = header.numbers;
+        let [slot, ballot, _, _, chosen, ..] = header.numbers;
         let slot = Slot(slot);
         let RecordPlace { generation, offset, bytes } = location;
         match header.kind {
@@ -82,13 +81,11 @@ impl History {
             kind::ACCEPT | kind::LEARNED | kind::KEPT => {
                 let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
                 let location = SlotLocation { generation, offset, bytes, ballot };
-                self.candidates.insert(slot, Candidate { value, location, is_chosen: header.kind != kind::ACCEPT });
+                let is_chosen = header.kind != kind::ACCEPT;
+                let effect = if header.kind == kind::KEPT { kept_effect(header) } else { None };
+                let effect = effect.filter(|effect| effect.first_index != UNINDEXED);
+                self.candidates.insert(slot, Candidate { value, location, is_chosen, effect });
                 self.unchosen.insert(slot);
-                if header.kind == kind::KEPT {
-                    self.copies.insert(slot, first_index);
-                } else {
-                    self.copies.remove(&slot);
-                }
             }
             _ => {}
         }
@@ -139,7 +136,7 @@ impl History {
             kind::ACCEPT | kind::LEARNED | kind::KEPT if !self.candidates.contains_key(&slot) => {
                 let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
                 let location = SlotLocation { generation, offset, bytes, ballot: packed_ballot(header) };
-                self.candidates.insert(slot, Candidate { value, location, is_chosen: false });
+                self.candidates.insert(slot, Candidate { value, location, is_chosen: false, effect: None });
             }
             _ => {}
         }
@@ -168,7 +165,7 @@ impl History {
     }
 
     /// Moves the start of the group's log back from one recorded state to the previous one, as long as the slots in
-    /// between are present, or may be hidden by damage. Slots that were trimmed or skipped end the walk.
+    /// between are present, or may be hidden by damage, or are a hole. Slots that were trimmed or skipped end the walk.
     pub(super) fn rebuild(
         mut self,
         uid: u128,
@@ -197,6 +194,9 @@ impl History {
         let anchor = recovered.bases.at(old_start).or(recovered.anchors.at(old_start));
         let mut written = anchor.map_or(recovered.written(), |anchor| anchor.written);
         let mut runs = Vec::new();
+        let recorded = recovered.recorded_holes.map(RecordedHoles::slots);
+        // The spans that no replay can pass.
+        let mut holes: Vec<Span> = Vec::new();
         while let Some((slot, start)) = self.states.pop_last() {
             let mut span = Span::new(start.state.clone(), SpanEnd::of(&end.state));
             let slots = span.slots();
@@ -207,21 +207,26 @@ impl History {
                     recovered.copied.from = slot;
                 }
             } else {
-                if start.is_partial {
-                    break;
-                }
-                span.confirm(&mut self.candidates);
-                let replayed = span.advance(&self.candidates);
+                let has_hole =
+                    recorded.as_ref().is_some_and(|holes| holes.start() <= slots.end() && slots.start() <= holes.end());
+                let replayed = if start.is_partial {
+                    span.advance(&Candidates::new())
+                } else {
+                    span.confirm(&mut self.candidates);
+                    span.advance(&self.candidates)
+                };
                 let has_copies = start.base.is_some() || slot == Slot::ZERO || self.has_migrated;
                 let is_among_copies = |gap: &Gap| has_copies && start.first < gap.end();
-                let may_be_hidden = span.missing(&self.candidates) <= hidden_max
+                let may_be_hidden = !start.is_partial
+                    && span.missing(&self.candidates) <= hidden_max
                     && gaps.iter().any(|gap| is_among_values(&gap) || is_among_copies(gap));
-                if span.is_inconsistent() || !(span.is_done() || may_be_hidden) {
+                if span.is_inconsistent() || !(span.is_done() || may_be_hidden || has_hole) {
                     break;
                 }
                 runs.push(replayed);
                 if !span.is_done() {
-                    damage.spans.push(span);
+                    let spans = if has_hole { &mut holes } else { &mut damage.spans };
+                    spans.push(span);
                 }
                 recovered.copied = Copied { from: slot, to: slot };
             }
@@ -251,16 +256,18 @@ impl History {
         if !is_witness {
             recovered.indexes.replace(Slot::ZERO..=old_start, runs.into_iter().rev().flatten());
         }
-        if end.state.next_index > 1 && !end.is_partial {
+        for span in holes {
+            recovered.holes.add(span.slots());
+            let effects =
+                Vec::from_iter(self.candidates.range(span.slots()).filter_map(|(_, candidate)| candidate.effect));
+            recovered.holes.fill(&effects, &mut recovered.indexes, recovered.apply.next_index);
+        }
+        if end.state.next_index > 1 {
             let follows_gap = gaps.iter().any(|gap| gap.position < end.first);
-            let is_evident = end.base.is_none() || self.copies.contains_key(&start);
-            let has_earlier = self.newest_position(start).is_some_and(|position| follows_gap || end.first < position);
-            damage.start = Some(LostStart {
-                end: SpanEnd::of(&end.state),
-                is_evident: is_evident && has_earlier,
-                follows_gap,
-                hidden_max,
-            });
+            let follows_copy = self.candidates.get(&start).is_some_and(|candidate| candidate.effect.is_some());
+            let has_earlier = self.newest_position(start).is_some_and(|position| end.first < position);
+            let is_likely = follows_gap || has_earlier && (end.base.is_none() || follows_copy);
+            damage.start = Some(if is_likely { LostStart::Likely } else { LostStart::Possible });
         }
         damage.spans.reverse();
         self.candidates.retain(|slot, _| *slot <= start || damage.is_in_span(*slot));
@@ -269,14 +276,10 @@ impl History {
 
     /// The indexes of the slots after `start` up to `end`, if all are compaction copies, which carry their indexes.
     fn copied_runs(&self, start: Slot, end: Slot) -> Option<Vec<IndexRun>> {
-        let copies = self.copies.range(start.next()..=end);
-        let run = |(slot, first_index): (&Slot, &u64)| match &self.candidates[slot].value.body {
-            Body::Batch(batch) if *first_index > 0 => Some((*slot, batch.slots(), *first_index)),
-            _ => None,
-        };
+        let copies = self.candidates.range(start.next()..=end).filter_map(|(_, candidate)| candidate.effect);
         if copies.clone().count() as u64 != end.0 - start.0 {
             return None;
         }
-        Some(copies.filter_map(run).collect())
+        Some(copies.filter(|copy| copy.first_index > 0).map(|copy| (copy.slot, copy.slots, copy.first_index)).collect())
     }
 }

@@ -26,6 +26,7 @@ use crate::config::Config;
 use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage, OwnedRecord};
 use crate::shard::storage::wal::position::WalPosition;
 use crate::state::catalog::CatalogState;
+use crate::state::holes::Holes;
 use crate::state::payload::{BATCH, PART};
 
 /// The limit on the bytes of damaged batches that are kept, to be spliced with other nodes' damaged copies.
@@ -325,5 +326,7 @@ impl SalvagedGroup {
         recovered.is_paused = false;
         recovered.indexes.clear();
         recovered.anchors.clear();
+        recovered.holes = Holes::default();
+        recovered.follows_gap = true;
     }
 }

@@ -1,16 +1,17 @@
-//! The parts of one group's log that await repair.
+//! The damaged records of one group's log, until they are repaired or become [holes](crate::state::holes).
 //!
 //! Invariant: a slot after the start of the log that awaits repair has no location in the WAL index.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use synod_core::{Slot, Value};
 use synod_wal::ops::RecordPlace;
 use synod_wal::record::{RecordHeader, body_crc};
 
 use crate::state::payload::BatchHeader;
-use crate::state::span::{Candidates, Span, SpanEnd};
+use crate::state::span::{Candidates, Span};
 
 /// How many cuts [`splice`] tries. Each try could match the CRC by chance, once in 2^32 times.
 const CUTS_MAX: usize = 4;
@@ -52,17 +53,12 @@ impl DamagedValue {
 }
 
 /// A gap may hide an earlier start of the log.
-#[derive(Clone, Copy)]
-pub(crate) struct LostStart {
-    /// The state at which the log begins now.
-    pub(crate) end: SpanEnd,
-    /// Values before that state are visible, or a gap precedes it and the retention policy covers earlier entries.
-    /// Otherwise a peer's longer log counts only if the gaps could hide it.
-    pub(crate) is_evident: bool,
-    /// A gap lies before the record of that state.
-    pub(crate) follows_gap: bool,
-    /// How many records the gaps can hide.
-    pub(crate) hidden_max: u64,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LostStart {
+    /// Earlier values are visible, or the gap precedes the state at which the log begins now.
+    Likely,
+    /// The gap may hide all compaction copies before that state.
+    Possible,
 }
 
 #[derive(Default)]
@@ -79,17 +75,18 @@ pub(crate) struct GroupDamage {
 
 impl GroupDamage {
     pub(crate) fn is_empty(&self) -> bool {
-        self.count() == 0 && self.start.is_none()
+        self.count() == 0
     }
 
     /// The amount of damage, for metrics.
     pub(super) fn count(&self) -> u64 {
-        let count = (self.values.len() + self.spans.len()) as u64;
-        if self.has_lost_start() { count + 1 } else { count }
+        (self.values.len() + self.spans.len()) as u64
     }
 
-    pub(super) fn has_lost_start(&self) -> bool {
-        self.start.is_some_and(|start| start.is_evident)
+    /// The slots that cannot be read, as ranges of numbers.
+    pub(super) fn slots(&self) -> impl Iterator<Item = Range<u64>> {
+        let spans = self.spans.iter().map(|span| span.slots().start().0..span.slots().end().0 + 1);
+        self.values.keys().map(|slot| slot.0..slot.0 + 1).chain(spans)
     }
 
     pub(crate) fn is_in_span(&self, slot: Slot) -> bool {

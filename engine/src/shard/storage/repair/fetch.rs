@@ -1,41 +1,33 @@
-//! Finds good copies of damaged values: in memory, on a second read, or at the group's other replicas.
-
-use std::collections::BTreeMap;
+//! The search for the values that a replica lacks: in memory, on a second read, or at the group's other replicas.
 
 use synod_core::{Message, Slot};
 use synod_wal::record::RecordHeader;
 
 use super::damage::{BorrowedValue, OwnedRecord, splice};
+use super::status::possible_holders;
 use super::{AppendedReplacement, GroupRepair, RepairState, Replacement};
-use crate::api::keep::Retention;
 use crate::api::outcome::NodeId;
-use crate::codec::persist::{base_record, kept_header, relearned_header};
+use crate::codec::persist::{kept_header, relearned_header};
+use crate::codec::wire::holes::{RANGES_MAX, wanted_record};
 use crate::codec::wire::{self, REPAIR_REQUEST_BYTES, record_slot, value_with};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
-use crate::shard::storage::Storage;
 use crate::shard::storage::repair::Repairs;
-use crate::shard::storage::retention::advance_log_start;
-use crate::shard::storage::retention::blocking_consumer;
-use crate::shard::storage::retention::is_retained;
-use crate::shard::storage::retention::{TrimBlocker, retention_policy};
-use crate::shard::storage::space::RetentionWindow;
 use crate::shard::storage::space::Space;
 use crate::shard::storage::wal::Wal;
 use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::shard::storage::wal::frames::TrackedRecord;
 use crate::shard::storage::wal::records::split_record;
-use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BATCH, BATCH_STUB, PART, PART_STUB, PayloadLocation};
-use crate::state::span::{Span, header_of};
+use crate::state::span::header_of;
 
 /// The interval between two rounds of requests.
 const ROUND_NS: u64 = 250_000_000;
 /// A repair is overdue after this many rounds without progress.
 const OVERDUE_ROUNDS: u32 = 12;
-/// A repair has failed after this many such rounds in which all other voters were reachable.
+/// A repair has failed after this many such rounds in which all other voters and leaving replicas were reachable.
 const FAILED_ROUNDS: u32 = 20;
 /// After this many rounds, the interval grows to [`SLOW_ROUND_NS`].
 const FAST_ROUNDS: u32 = 40;
@@ -51,10 +43,8 @@ pub(super) struct Search {
     next: Slot,
     rounds: u32,
     rounds_with_all_voters: u32,
-    /// The latest rounds that also reached the replicas that a move is about to delete.
-    rounds_with_leaving: u32,
-    /// The states at which other nodes' logs begin, as far as reported.
-    starts: BTreeMap<NodeId, ApplyState>,
+    /// All that is lacking are holes, and all replicas have reported that they lack those entries too.
+    is_hopeless: bool,
 }
 
 impl From<Slot> for Search {
@@ -65,18 +55,13 @@ impl From<Slot> for Search {
 
 impl Search {
     pub(super) fn state(&self) -> RepairState {
-        if self.rounds_with_all_voters >= FAILED_ROUNDS {
+        if self.is_hopeless || self.rounds_with_all_voters >= FAILED_ROUNDS {
             RepairState::Failed
         } else if self.rounds >= OVERDUE_ROUNDS {
             RepairState::Overdue
         } else {
             RepairState::Pending
         }
-    }
-
-    /// Whether no replica has a good copy, not even one that is leaving the group.
-    pub(super) fn is_exhausted(&self) -> bool {
-        self.rounds_with_all_voters.min(self.rounds_with_leaving) >= FAILED_ROUNDS
     }
 
     pub(super) fn is_slow(&self) -> bool {
@@ -86,36 +71,17 @@ impl Search {
     pub(super) fn due_ns(&self) -> u64 {
         self.due_ns
     }
-}
 
-/// The other nodes that vote in a group and store its entries.
-pub(super) fn other_voters(group: &Group, cx: &Context) -> Vec<NodeId> {
-    let voters = group.replica.configuration().voters.iter();
-    voters.filter(|voter| voter.node != cx.node && !voter.replica.is_witness()).map(|voter| voter.node).collect()
-}
-
-/// The other nodes that store a group's entries until its move is complete.
-fn leaving_nodes(group: &Group, cx: &Context) -> Vec<NodeId> {
-    let leaving = group.placed.iter().flat_map(|placed| &placed.assignment.leaving);
-    leaving.map(|holder| holder.node).filter(|node| *node != cx.node && !cx.config.is_witness(*node)).collect()
+    /// Takes into account that a replica has reported its holdings.
+    pub(super) fn set_hopeless(&mut self, is_hopeless: bool) {
+        self.is_hopeless = is_hopeless;
+    }
 }
 
 impl Repairs {
-    /// Whether a replica that a move would delete may have the only good copy of this replica's damaged entries.
-    pub(crate) fn needs_leaving_replicas(&self, group: &Group, cx: &Context) -> bool {
-        let Some(repair) = self.groups.get(&group.idx) else { return false };
-        if retention_policy(group, cx).is_none() {
-            return false;
-        }
-        let version = group.placed.as_ref().map_or(0, |placed| placed.assignment.version);
-        let is_catalog_stale = version < group.apply.catalog.followed();
-        is_catalog_stale || !leaving_nodes(group, cx).is_empty() && !repair.search.is_exhausted()
-    }
-
     /// Runs one round of a group's search for good copies.
     pub(super) fn search_copies(
         &mut self,
-        idx: GroupIdx,
         repair: &mut GroupRepair,
         group: &Group,
         cx: &Context,
@@ -124,7 +90,7 @@ impl Repairs {
         space: &Space,
     ) {
         for OwnedRecord { header, body } in repair.damage.take_confirmed() {
-            self.append_replacement(idx, repair, &header, &body, group, wal, space);
+            self.append_replacement(repair, &header, &body, group, wal, space);
         }
         let GroupRepair { damage, search, .. } = &mut *repair;
         let uid = group.ids.uid;
@@ -134,11 +100,9 @@ impl Repairs {
         let configuration = group.replica.configuration();
         let knows_voters = !configuration.voters.is_empty() || configuration.is_end();
         let is_source = |node: NodeId| sources.iter().any(|peer| peers[*peer].node == node);
-        let reaches_all = knows_voters && other_voters(group, cx).into_iter().all(is_source);
-        let reaches_leaving = leaving_nodes(group, cx).into_iter().all(is_source);
+        let reaches_all = knows_voters && possible_holders(group, cx, peers).into_iter().all(is_source);
         search.rounds = search.rounds.saturating_add(1);
         search.rounds_with_all_voters = if reaches_all { search.rounds_with_all_voters.saturating_add(1) } else { 0 };
-        search.rounds_with_leaving = if reaches_leaving { search.rounds_with_leaving.saturating_add(1) } else { 0 };
         search.due_ns = cx.now_ns + if search.is_slow() { SLOW_ROUND_NS } else { ROUND_NS };
         // Doubtful values come last: they are usually confirmed once the missing ones have arrived.
         let missing = damage.next_missing(search.next).or_else(|| damage.next_missing(Slot::ZERO));
@@ -154,16 +118,21 @@ impl Repairs {
         }
         let mut requested = None;
         if let Some(slot) = slot {
-            let is_copied = self.copy_locally(idx, repair, slot, group, wal, space);
+            let is_copied = self.copy_locally(group.idx, repair, slot, group, wal, space);
             if !is_copied {
                 requested = Some(slot);
             }
         }
+        // While values arrive, one replica is enough. More holes than a request names are asked for in turns.
+        let supplier = if repair.search.rounds == 1 { repair.supplier.take() } else { None };
+        let holes = group.retention.holes.iter();
+        let passed = (repair.search.rounds as usize - 1) % holes.len().div_ceil(RANGES_MAX).max(1) * RANGES_MAX;
         for peer in sources {
-            // A peer that has trimmed slot 1 responds with the state at the start of its log.
-            let asks_start = repair.damage.start.is_some() && !repair.search.starts.contains_key(&peers[peer].node);
-            let start = if asks_start { Some(Slot(1)) } else { None };
-            for from in [requested, first, start].into_iter().flatten() {
+            if peers[peer].greeting.knows_holes && group.role.has_entries() {
+                let count = if supplier.is_none_or(|node| node == peers[peer].node) { RANGES_MAX } else { 0 };
+                peers.send_records(peer, wanted_record(uid, holes.clone().skip(passed).take(count)));
+            }
+            for from in [requested, first].into_iter().flatten() {
                 let request = Message::LearnRequest { from, bytes: REPAIR_REQUEST_BYTES };
                 peers[peer].push_control(|out| wire::append_message(out, uid, &request));
             }
@@ -195,14 +164,13 @@ impl Repairs {
             return false;
         }
         let (header, body) = split_record(&record).expect("the record was just encoded");
-        self.append_replacement(idx, repair, &header, body, group, wal, space);
+        self.append_replacement(repair, &header, body, group, wal, space);
         true
     }
 
     /// Appends a verified record of a chosen value, if its slot awaits repair.
     fn append_replacement(
         &mut self,
-        idx: GroupIdx,
         repair: &mut GroupRepair,
         header: &RecordHeader,
         body: &[u8],
@@ -225,8 +193,8 @@ impl Repairs {
         // The damaged record may be a compaction copy, which only another copy can stand in for. A copy needs the
         // value's index, which is unknown in a span; compaction copies a span's slots anew.
         let header = if repair.damage.is_in_span(slot) { learned } else { kept_header(&learned, group.index_at(slot)) };
-        wal.append_tracked(idx, TrackedRecord::Replacement { slot }, &header, body);
-        repair.appended.insert(slot, AppendedReplacement { replacement: Replacement::Value(value), submitted: None });
+        wal.append_tracked(group.idx, TrackedRecord::Replacement { slot }, &header, body);
+        repair.appended.insert(slot, AppendedReplacement { replacement: Replacement::Damaged(value), submitted: None });
     }
 
     /// Offers a verified record of a chosen value to the group's repair, if there is one.
@@ -240,7 +208,7 @@ impl Repairs {
         space: &Space,
     ) {
         if let Some(mut repair) = self.groups.remove(&idx) {
-            self.append_replacement(idx, &mut repair, header, body, group, wal, space);
+            self.append_replacement(&mut repair, header, body, group, wal, space);
             self.groups.insert(idx, repair);
         }
     }
@@ -298,85 +266,5 @@ impl Repairs {
     /// The header and the damaged body of a slot's record, if recovery has kept them.
     pub(super) fn remains(&self, idx: GroupIdx, slot: Slot) -> Option<&OwnedRecord> {
         self.groups.get(&idx)?.damage.values.get(&slot)?.remains.as_ref()
-    }
-
-    /// Records the state at which another node's log begins.
-    pub(super) fn offer_start(&mut self, idx: GroupIdx, node: NodeId, state: &ApplyState) {
-        if let Some(repair) = self.groups.get_mut(&idx) {
-            repair.search.starts.insert(node, state.clone());
-        }
-    }
-
-    /// Replaces a lost start of the log with the earliest one that a peer has, or concludes that there is none.
-    pub(super) fn replace_start(
-        &mut self,
-        idx: GroupIdx,
-        repair: &mut GroupRepair,
-        group: &Group,
-        cx: &Context,
-        wal: &mut Wal,
-    ) {
-        let GroupRepair { damage, search, appended } = repair;
-        let Some(lost) = damage.start else { return };
-        if !appended.is_empty() {
-            return;
-        }
-        let may_be_hidden = |state: &&ApplyState| {
-            state.slot < lost.end.slot
-                && state.next_index < lost.end.next_index
-                && (lost.is_evident
-                    || Span::new((*state).clone(), lost.end).missing(&damage.candidates) <= lost.hidden_max)
-        };
-        let voters = other_voters(group, cx);
-        let is_complete = voters.iter().all(|node| search.starts.contains_key(node));
-        match search.starts.values().filter(may_be_hidden).min_by_key(|state| state.slot) {
-            Some(state) if is_complete || search.state() >= RepairState::Overdue => {
-                let (header, body) = base_record(group.ids.uid, state, true);
-                wal.append_tracked(idx, TrackedRecord::Replacement { slot: state.slot }, &header, &body);
-                let replacement = Replacement::Start(Box::new(state.clone()));
-                appended.insert(state.slot, AppendedReplacement { replacement, submitted: None });
-            }
-            // The visible values may be the last copies: they stay, unless all other voters have trimmed them.
-            None if lost.is_evident => {
-                let is_trimmed_elsewhere = is_complete && !voters.is_empty();
-                if is_trimmed_elsewhere || group.released_index() >= lost.end.next_index {
-                    damage.start = None;
-                }
-            }
-            // Without another voter, nothing shows that the damaged segments may go.
-            None if !voters.is_empty() && (is_complete || search.state() == RepairState::Failed) => damage.start = None,
-            _ => {}
-        }
-    }
-}
-
-impl Storage {
-    /// Trims the log past its first slot without a good copy, if retention allows that, or if the slot has left
-    /// the window of all other voters. Returns the obstacle otherwise.
-    pub(super) fn trim_damage(&mut self, repair: &GroupRepair, group: &mut Group, cx: &Context) -> Option<TrimBlocker> {
-        let slot = repair.damage.next_lacking(Slot::ZERO)?;
-        let retention = &group.retention;
-        let durable = self.wal.writer().durable_through();
-        let anchors = [&retention.anchors, &retention.bases].map(|anchors| anchors.first_durable_from(slot, durable));
-        let anchor = *anchors.into_iter().flatten().min_by_key(|anchor| anchor.slot)?;
-        let voters = other_voters(group, cx);
-        let has_trimmed = |node| repair.search.starts.get(node).is_some_and(|start| start.slot >= slot);
-        let has_window = retention_policy(group, cx) != Some(Retention::UntilTrimmed);
-        // The other logs may begin later only because they were copied from this one.
-        let has_sole_copy = group.sole_copies().any(|(node, _)| node == cx.node);
-        let is_trimmed_elsewhere = has_window && !has_sole_copy && !voters.is_empty() && voters.iter().all(has_trimmed);
-        let is_retained =
-            !is_trimmed_elsewhere && is_retained(group, anchor.position(), RetentionWindow::UNLIMITED, cx);
-        // `hold_entries` only saves peers a checkpoint transfer. In a quiet group it would block compaction for ever.
-        if let Some(blocker) = blocking_consumer(group, anchor.position(), 0, cx, &self.wal) {
-            return Some(blocker);
-        }
-        if is_retained {
-            return Some(TrimBlocker::Retention);
-        }
-        let first_index = anchor.next_index;
-        tracing::warn!(group = group.ids.id, first_index, "trimmed a log past a damaged record that nothing needs");
-        advance_log_start(group, anchor.slot, cx, &mut self.wal);
-        None
     }
 }

@@ -3,20 +3,24 @@
 use synod_core::{Message, Slot};
 use synod_wal::record::RecordHeader;
 
-use super::damage::GroupDamage;
-use super::fetch::other_voters;
+use super::damage::{GroupDamage, LostStart};
 use super::{GroupRepair, RepairState};
 use crate::api::outcome::GroupId;
 use crate::codec::wire::{self, Incoming, REPAIR_REQUEST_BYTES, ValueFields, kind};
 use crate::protocol::texts::NO_GOOD_COPY;
 use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
-use crate::shard::storage::retention::{TrimBlocker, retention_policy};
-use crate::shard::storage::sole_copies;
+use crate::shard::catch_up::serve::send_state_from;
+use crate::shard::storage::copies::{other_voters, send_holdings};
+use crate::shard::storage::cursor_sharing;
+use crate::shard::storage::retention::{TrimBlocker, policy_covers};
 use crate::shard::storage::wal::disk_reads::ReadPurpose;
-use crate::state::apply::ApplyState;
+use crate::state::cursors::LateStarts;
 use crate::state::group_idx::GroupIdx;
+use crate::state::holdings::Holdings;
 use crate::state::peer_idx::PeerIdx;
+use crate::state::ranges::IndexRanges;
+use crate::state::span::Candidates;
 
 /// How many groups send requests in one tick. Each response can take a MiB of a peer's outbox.
 const SEARCHES_PER_TICK: usize = 4;
@@ -25,19 +29,21 @@ impl Shard {
     /// Takes over the damage that recovery found, by group uid. `generation` is the newest damaged segment.
     pub(crate) fn begin_repairs(&mut self, generation: u64, found: Vec<(u128, GroupDamage)>) {
         let Self { cx, groups, storage, .. } = self;
+        let window = storage.space.retention_window(groups, &storage.wal);
         for (uid, mut damage) in found {
             let idx = groups.find_uid(uid).expect("the group was recovered");
-            if retention_policy(&groups[idx], cx).is_none() {
-                damage.start = None;
+            let group = &mut groups[idx];
+            // Only another replica's log can show whether a start that looks intact is.
+            let may_be_lost = |start| start == LostStart::Likely || !other_voters(group, cx).is_empty();
+            let has_lost_start =
+                damage.start.take().is_some_and(may_be_lost) && policy_covers(group, group.log_start(), window, cx);
+            if has_lost_start {
+                group.reopen_start(&damage.candidates, cx, &mut storage.wal);
             }
-            if let Some(start) = &mut damage.start
-                && start.follows_gap
-                && storage.misses_retained_entries(idx, cx, groups)
-            {
-                start.is_evident = true;
-            }
-            if !damage.is_empty() {
-                storage.repairs.groups.insert(idx, GroupRepair { damage, ..GroupRepair::default() });
+            if !damage.is_empty() || !group.retention.holes.is_empty() {
+                let mut repair = GroupRepair { damage, remains_through: generation, ..GroupRepair::default() };
+                repair.count_needed_holes(group);
+                storage.repairs.groups.insert(idx, repair);
             }
         }
         storage.repairs.damaged_through = generation;
@@ -45,9 +51,38 @@ impl Shard {
         cx.counters.damage.wal.found += storage.repairs.count().max(1);
     }
 
+    /// Starts to fill the holes that recovery found.
+    pub(crate) fn watch_holes(&mut self) {
+        for group in self.groups.iter() {
+            self.storage.repairs.watch(group);
+        }
+    }
+
+    /// Takes the word of a node of release 0.1.3 that logs begin after its damage.
+    pub(crate) fn on_late_starts(&mut self, idx: GroupIdx, starts: LateStarts) {
+        let group = &mut self.groups[idx];
+        if group.retention.pins.shared.late_starts != starts {
+            group.retention.pins.shared.late_starts.0.extend(starts.0);
+            cursor_sharing::persist(group, &mut self.cx);
+            self.reopen_late_start(idx);
+        }
+    }
+
+    /// Gives a log a hole at its start, if release 0.1.3 has begun it after a peer's damage.
+    pub(crate) fn reopen_late_start(&mut self, idx: GroupIdx) {
+        let group = &mut self.groups[idx];
+        let first_index = group.first_index();
+        let is_late =
+            group.retention.pins.shared.late_starts.explain(first_index) && group.released_index() < first_index;
+        if is_late && group.role.retains_entries() && group.retention.holes.is_empty() && !group.frozen {
+            group.reopen_start(&Candidates::new(), &mut self.cx, &mut self.storage.wal);
+            self.storage.repairs.watch(group);
+        }
+    }
+
     /// Advances the repairs. Called on every tick.
     pub(crate) fn step_repairs(&mut self) {
-        if self.cx.counters.damage.wal.found == 0 {
+        if self.cx.counters.damage.wal.found == 0 && self.storage.repairs.groups.is_empty() {
             return;
         }
         if std::mem::take(&mut self.storage.repairs.needs_summaries) {
@@ -78,32 +113,78 @@ impl Shard {
     }
 
     fn step_repair(&mut self, idx: GroupIdx, may_search: bool) {
-        let Self { cx, groups, peers, storage, catch_up, .. } = self;
-        // An empty entry keeps the damaged segments from counting as repaired meanwhile.
+        let Self { cx, groups, peers, storage, .. } = self;
         let mut repair = std::mem::take(storage.repairs.groups.get_mut(&idx).expect("the group is being repaired"));
-        let had_damage = repair.damage.count() > 0;
-        // A trim gives up the entries before the start of the log.
-        repair.damage.start.take_if(|lost| lost.end.next_index <= groups[idx].released_index());
-        storage.use_replacements(&mut repair, &mut groups[idx], cx);
+        repair.use_replacements(&mut groups[idx], cx, &mut storage.wal);
         if may_search && repair.search.due_ns() <= cx.now_ns && repair.appended.is_empty() {
-            storage.repairs.replace_start(idx, &mut repair, &groups[idx], cx, &mut storage.wal);
-            storage.repairs.search_copies(idx, &mut repair, &groups[idx], cx, peers, &mut storage.wal, &storage.space);
-            if repair.search.state() == RepairState::Failed
-                && storage.trim_damage(&repair, &mut groups[idx], cx) == Some(TrimBlocker::StateMachine)
-            {
-                // The state machine may hold the last good copy.
-                catch_up.schedule_checkpoint(&mut groups[idx], cx);
+            storage.repairs.search_copies(&mut repair, &groups[idx], cx, peers, &mut storage.wal, &storage.space);
+            repair.judge_holes(&groups[idx], cx, peers);
+            if repair.search.state() > RepairState::Pending && repair.appended.is_empty() {
+                self.give_up_on(idx, &mut repair);
             }
+            repair.count_needed_holes(&self.groups[idx]);
         }
-        if had_damage && repair.damage.count() == 0 {
-            tracing::info!(group = groups[idx].ids.id, "the group's damaged WAL records are repaired");
-        }
-        if repair.damage.is_empty() && repair.appended.is_empty() {
+        let Self { groups, storage, .. } = self;
+        let is_overdue = repair.search.state() > RepairState::Pending;
+        groups[idx].retention.unrepaired =
+            if is_overdue { repair.damage.slots().collect() } else { IndexRanges::default() };
+        if repair.damage.is_empty() && groups[idx].retention.holes.is_empty() && repair.appended.is_empty() {
+            tracing::info!(
+                group = groups[idx].ids.id,
+                "the group's damaged WAL records are repaired, and its log has no holes"
+            );
             storage.repairs.groups.remove(&idx);
             storage.compaction.end_pause();
             storage.scan.schedule();
         } else {
             storage.repairs.groups.insert(idx, repair);
+        }
+    }
+
+    /// Keeps the values that no replica has sent in time from holding up anything else.
+    fn give_up_on(&mut self, idx: GroupIdx, repair: &mut GroupRepair) {
+        let Self { cx, groups, storage, catch_up, .. } = self;
+        let is_space_needed = storage.space.is_over_disk_budget(&storage.wal) || storage.has_trim_request(idx);
+        let group = &mut groups[idx];
+        if group.trim_first_hole(cx, &mut storage.wal) {
+            // The next step forgets the damage that the log no longer includes.
+            return;
+        }
+        let mut is_final = false;
+        if repair.search.state() == RepairState::Failed {
+            match repair.trim_past_lacking(group, cx, &mut storage.wal) {
+                None => return,
+                // The state machine may hold the last good copy.
+                Some(TrimBlocker::StateMachine) if group.role.has_checkpoints() => {
+                    catch_up.schedule_checkpoint(group, cx)
+                }
+                Some(_) => is_final = true,
+            }
+        }
+        // A replica that returns may make use of the remains, so they stay unless they are in the way.
+        let is_in_the_way = repair.search.is_slow() && is_space_needed || repair.holds_up_migration;
+        if (is_final || is_in_the_way) && group.role.has_entries() && !repair.damage.is_empty() {
+            repair.write_off(storage.repairs.damaged_through, group, cx, &mut storage.wal);
+            storage.compaction.end_pause();
+            storage.scan.schedule();
+        }
+    }
+
+    /// Responds to a replica that lacks entries, or needs to know whether this one has any that it lacks.
+    pub(crate) fn serve_wanted(&mut self, idx: GroupIdx, peer: PeerIdx, slots: &IndexRanges) {
+        let group = &self.groups[idx];
+        if group.role.has_entries() {
+            send_holdings(group, peer, &mut self.peers);
+            self.storage.repairs.serve_copies(group, peer, slots, &mut self.peers, &mut self.storage.wal);
+        }
+    }
+
+    pub(crate) fn on_holdings(&mut self, idx: GroupIdx, peer: PeerIdx, floor: u64, holdings: Holdings) {
+        let group = &mut self.groups[idx];
+        group.retention.peers.raise_floor(floor);
+        group.retention.peers.on_report(self.peers[peer].node, holdings, self.cx.now_ns);
+        if let Some(repair) = self.storage.repairs.groups.get_mut(&idx) {
+            repair.judge_holes(group, &self.cx, &self.peers);
         }
     }
 
@@ -157,13 +238,21 @@ impl Shard {
         let group = &self.groups[idx];
         let node = self.peers[peer].node;
         match incoming {
-            Incoming::Message(Message::Learned { slot, .. }) => {
-                if *slot == Slot(1) {
-                    self.storage.repairs.offer_start(idx, node, &ApplyState::default());
-                }
+            Incoming::Message(Message::Learned { .. }) => {
                 self.storage.repairs.offer_copy(idx, header, body, group, &mut self.storage.wal, &self.storage.space);
             }
-            Incoming::State(state) => self.storage.repairs.offer_start(idx, node, state),
+            // Compaction may be copying the same value without its index.
+            Incoming::Copy
+                if self.storage.compaction.is_active()
+                    && self.storage.wal.index().get(header.uid, wire::record_slot(header).0).is_some() => {}
+            Incoming::Copy => self.storage.repairs.offer_for_hole(
+                node,
+                header,
+                body,
+                group,
+                &mut self.storage.wal,
+                &self.storage.space,
+            ),
             Incoming::Damaged(slot) => self.storage.repairs.offer_damaged_copy(
                 idx,
                 *slot,
@@ -207,9 +296,10 @@ impl Shard {
         }
     }
 
-    /// Responds to a repair's request for a slot that this replica has trimmed, or must repair too.
+    /// Responds to a repair's request for a slot that this replica must repair too, or has trimmed: release 0.1.3 then
+    /// needs the state at the start of the log.
     pub(crate) fn decline_repair(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) {
-        let Self { cx, groups, peers, storage, .. } = self;
+        let Self { groups, peers, storage, .. } = self;
         let group = &groups[idx];
         let start = group.retention.reclaimed_to;
         let damage = storage.repairs.groups.get(&idx).map(|repair| &repair.damage);
@@ -224,8 +314,8 @@ impl Shard {
         {
             storage.wal.read_disk(vec![doubtful.location.record()], ReadPurpose::Doubtful { group: idx, peer });
         } else if slot <= start
-            && !damage.is_some_and(GroupDamage::has_lost_start)
-            && retention_policy(group, cx).is_some()
+            && !peers[peer].greeting.knows_holes
+            && group.role.retains_entries()
             && let Some(anchor) = group.anchor_at(start)
             && anchor.sequence <= storage.wal.writer().durable_through()
         {
@@ -233,28 +323,20 @@ impl Shard {
         }
     }
 
-    /// Handles a lagging replica's request for a slot that awaits repair. Returns whether the request is handled,
+    /// Handles a lagging replica's request for a slot that this replica lacks. Returns whether the request is handled,
     /// which may mean no response: the peer then asks another replica. Otherwise the slot counts as trimmed.
     pub(crate) fn serve_damaged_slot(&mut self, idx: GroupIdx, peer: PeerIdx, slot: Slot) -> bool {
-        let Self { cx, groups, peers, storage, .. } = self;
+        let Self { groups, peers, storage, .. } = self;
         let group = &groups[idx];
         let Some(state) = storage.repairs.repair_of_slots(idx, slot.0..slot.0 + 1, group) else { return false };
-        // A checkpoint can replace the entries of such a group, so the peer waits only for a quick repair.
-        if retention_policy(group, cx).is_none() {
+        // A checkpoint or an apply state can replace the entries, so the peer waits only for a quick repair.
+        if state == RepairState::Pending || !group.role.retains_entries() || peers.replica_of(group, peer).is_witness()
+        {
             return state == RepairState::Pending;
         }
-        // Entries that only the log has are skipped only once no replica can have them. A state machine without
-        // checkpoints cannot skip any.
-        if state == RepairState::Failed
-            && !group.role.has_machine()
-            && let Some(anchor) =
-                group.retention.anchors.first_durable_from(slot, storage.wal.writer().durable_through())
-        {
-            let location = anchor.location;
-            let first_index = anchor.next_index;
-            // The peer's log will begin after the damage, so this node may be the last with the earlier entries.
-            sole_copies::record(&mut groups[idx], first_index, cx, peers);
-            storage.wal.read_disk(vec![location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
+        // Release 0.1.3 would discard the entries before the hole.
+        if peers[peer].greeting.knows_holes {
+            send_state_from(group, slot, peer, peers, &mut storage.wal);
         }
         true
     }

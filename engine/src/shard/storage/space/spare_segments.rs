@@ -150,6 +150,11 @@ impl Space {
                 <= wal.writer().room_bytes() + (wal.writer().spares_ready() * wal.writer().frame_bytes_max()) as u64
     }
 
+    /// Whether values for holes may be appended. Like other users' values, they leave the reserve free.
+    pub(crate) fn has_room_to_fill(&self, wal: &Wal) -> bool {
+        !self.spares.is_low_on_space || self.has_reserve_and(0, wal)
+    }
+
     /// Handles a report of free disk space, measured before and after a preallocation, and once a second. A follower can
     /// fill its spare segments before the next preallocation fails, so it must start enforcing the reserve earlier.
     pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context, groups: &Groups, wal: &mut Wal) {

@@ -39,6 +39,8 @@ pub(crate) enum ReadPurpose {
     BaseState { group: GroupIdx, peer: PeerIdx, or_newest: bool },
     /// A value that may not be chosen, for a peer's repair.
     Doubtful { group: GroupIdx, peer: PeerIdx },
+    /// Values for a peer's holes.
+    Copies { group: GroupIdx, peer: PeerIdx },
     /// Records that are only verified.
     Scrub,
     /// A damaged record, in case the fault was transient.
@@ -58,6 +60,7 @@ impl ReadPurpose {
             | Self::Migration { group }
             | Self::Reread { group }
             | Self::Doubtful { group, .. }
+            | Self::Copies { group, .. }
             | Self::BaseState { group, .. } => Some(*group),
             Self::Compaction | Self::Scrub | Self::Ahead { .. } => None,
         }

@@ -12,6 +12,18 @@ impl Wal {
         self.index.get(group.ids.uid, slot.0).is_some_and(|location| location.generation > generation)
     }
 
+    /// The first slot from `slot` on that should have a record: it has one, or is in no hole.
+    pub(crate) fn next_stored(&self, group: &Group, slot: Slot) -> Slot {
+        let Some(end) = group.retention.holes.end_of(slot) else { return slot };
+        self.index.next_slot(group.ids.uid, slot.0).map_or(end, |located| Slot(located).min(end))
+    }
+
+    /// The slots after `after` up to `to` that should have a record. A hole may be far longer than the log.
+    pub(crate) fn stored_slots(&self, group: &Group, after: Slot, to: Slot) -> impl Iterator<Item = Slot> {
+        let next = move |slot: &Slot| Some(self.next_stored(group, slot.next()));
+        std::iter::successors(next(&after), next).take_while(move |slot| *slot <= to)
+    }
+
     /// Whether a slot has a compaction copy in a segment newer than `generation`.
     pub(crate) fn has_copy_after(&self, group: &Group, slot: Slot, generation: u64) -> bool {
         group.retention.copied.contains(slot) && self.is_stored_after(group, slot, generation)
@@ -67,8 +79,9 @@ impl Wal {
         {
             return cached.last;
         }
-        let is_old = |slot: &u64| !self.has_copy_after(group, Slot(*slot), generation);
-        let last = (reclaimed_to.0 + 1..=to.0).rev().find(is_old).map_or(reclaimed_to, Slot);
+        let after = reclaimed_to.max(copied.from);
+        let old = self.stored_slots(group, after, to).filter(|slot| !self.is_stored_after(group, *slot, generation));
+        let last = old.last().unwrap_or(after);
         old_copy.set(Some(OldCopy { generation, to, last }));
         last
     }

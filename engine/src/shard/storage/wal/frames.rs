@@ -47,7 +47,9 @@ pub(crate) enum TrackedRecord {
     Base { slot: Slot, next_index: u64, written: u64 },
     /// A compaction copy of a chosen value.
     Copy { slot: Slot, ballot: Ballot },
-    /// A good copy of a damaged value, or of a lost state after this slot.
+    /// A base that begins the log after a hole that nobody needs.
+    Start { slot: Slot, next_index: u64, written: u64 },
+    /// A good copy of a damaged value, or of one in a hole.
     Replacement { slot: Slot },
     /// A page of remembered requests.
     Page { first_index: u64 },

@@ -152,7 +152,7 @@ mod tests {
         for request in requests {
             assert!(matches!(shard.storage.wal.finish_read(request), Some(ReadPurpose::Compaction)));
         }
-        assert!(shard.storage.disk_reads.ahead.is_empty());
+        assert!(shard.storage.wal.disk_reads.ahead.is_empty());
     }
 
     #[test]
@@ -161,7 +161,7 @@ mod tests {
         for failure in [Err(DiskError::invalid("read", "1.seg", "damaged")), Ok(vec![0; 112])] {
             shard.storage.wal.read_ahead(at(4096));
             assert_eq!(complete(&mut shard, &failure), 1);
-            assert!(shard.storage.disk_reads.ahead.is_empty());
+            assert!(shard.storage.wal.disk_reads.ahead.is_empty());
         }
     }
 
@@ -173,10 +173,10 @@ mod tests {
             (1..100).for_each(|page| shard.storage.wal.read_ahead(at(page * 4096)));
             assert_eq!(complete(&mut shard, &record()), READS_AHEAD_MAX);
             shard.tick();
-            assert_eq!(shard.storage.disk_reads.ahead.len(), READS_AHEAD_MAX);
+            assert_eq!(shard.storage.wal.disk_reads.ahead.len(), READS_AHEAD_MAX);
             shard.cx.now_ns += EXPIRY_NS;
             shard.tick();
-            assert!(shard.storage.disk_reads.ahead.is_empty());
+            assert!(shard.storage.wal.disk_reads.ahead.is_empty());
         }
     }
 }

@@ -338,7 +338,7 @@ impl Wal {
         if let Some((ApplyState { slot, next_index, .. }, _)) = base {
             open.track(group.idx, TrackedRecord::State { slot, next_index }, span);
         }
-        if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
+        if matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT) {
             open.values.push(group.records.on_value(group.idx, header, span));
         }
         open.id
@@ -349,9 +349,9 @@ impl Wal {
         self.frames.push_marker();
     }
 
-    /// Records a catalog's applied slot as chosen, and returns the WAL frame. The commands precede it in the WAL.
-    pub(crate) fn persist_catalog_slot(&mut self, catalog: &Group) -> u64 {
-        let (open, _) = self.frames.push(&record_header(catalog.ids.uid, catalog.apply.slot, &Record::Chosen), &[]);
+    /// Records a group's applied slot as chosen, and returns the WAL frame. The values precede it in the WAL.
+    pub(crate) fn persist_applied_slot(&mut self, group: &Group) -> u64 {
+        let (open, _) = self.frames.push(&record_header(group.ids.uid, group.apply.slot, &Record::Chosen), &[]);
         open.id
     }
 
