@@ -47,17 +47,17 @@ impl Plan {
             (None, _) => history.newest().await?,
         };
         let point = state.position;
+        // The possible losses. A script takes a restore that succeeds for one without any.
+        let mut missing = Vec::new();
         if request.time.is_none() && request.index.is_none() {
             history.check_end().await?;
             if !covers(state.timeline.complete(), point.time) {
-                warnings.push(doubt(point.time, state.timeline.complete()));
+                missing.push(doubt(point.time, state.timeline.complete()));
             }
         }
         let lacks = |what: String| {
             Error::refused(format_args!("the archive has no {what} at {}: see `synod archive list`", point.time))
         };
-        // The known losses. A script takes a restore that succeeds for one without any.
-        let mut missing = Vec::new();
         // Restored as empty, such a group could not begin again.
         state.groups.retain(|id, _| !state.absences.half_restored.contains(id));
         for id in
@@ -106,10 +106,10 @@ impl Plan {
             }
         }
         if !request.allows_incomplete
-            && let Some(first) = missing.first()
+            && let Some(reason) = missing.last()
         {
             return Err(Error::refused(format_args!(
-                "the point {} is incomplete: {first}. Choose another point or other groups (`synod archive list`), or \
+                "the point {} is incomplete: {reason}. Choose another point (`synod archive list`), or \
                  accept the loss with --allow-incomplete",
                 point.time
             )));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use object_store::memory::InMemory;
 use synod::backup::{CheckpointFile, GroupState};
 
-use crate::format::{self, Change, Checkpoint, MANIFESTS, Name, Record, Time};
+use crate::format::{self, Change, Checkpoint, Coverage, MANIFESTS, Name, Record, Time};
 use crate::history::{Draft, History};
 use crate::packer::Packer;
 use crate::state::State;
@@ -42,7 +42,8 @@ impl Writer {
     }
 
     async fn append(&mut self, records: &[Record]) -> Time {
-        self.1.append(&mut self.0, Draft { records, ..Draft::default() }).await.unwrap();
+        let coverage = Coverage { archived: None, surveyed: Some(self.0.position.time) };
+        self.1.append(&mut self.0, Draft { records, coverage, ..Draft::default() }).await.unwrap();
         self.0.position.time
     }
 

@@ -4,6 +4,7 @@
 //! else a guess, only says where an entry begins, and a comparison with the log decides. The comparison leaves out
 //! only the entries that this group's reader has both marked in the file and passed with its cursor.
 
+use std::collections::VecDeque;
 use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::ops::{ControlFlow, Range};
 
@@ -41,6 +42,7 @@ pub(super) fn find_end_of(
             }
         }
         mark => {
+            let is_marked = mark.is_some();
             let guesses = match mark {
                 Some(mark) => vec![mark.next],
                 None => vec![Position { index: begin, offset: file.bytes }, Position { index: log.start, offset: 0 }],
@@ -51,14 +53,19 @@ pub(super) fn find_end_of(
                     && let Found::End(end) = comparison.run(guess, log.start)?
                     && (reader.cursor().is_some() || begin <= end.index)
                 {
-                    return Ok(end);
+                    // An older copy of the file may end with the same bytes as the newest.
+                    if is_marked || guess.offset == 0 || !comparison.occurs_before(end.index)? {
+                        return Ok(end);
+                    }
+                    break;
                 }
             }
-            "is not known to hold only consecutive entries of this log".into()
+            "is not known to hold consecutive entries from one place in this log".into()
         }
     };
     Err(ToolError::Failed(format!(
-        "stdout's file cannot be continued: it {problem}. A new file would begin at index {begin}: see `synod help tail`"
+        "stdout's file cannot be continued: it {problem}. A new file would begin at index {begin}, even if \
+         this one ends earlier. For another index, run `synod reader drop`, and give --from"
     )))
 }
 
@@ -134,5 +141,30 @@ impl Comparison<'_, '_> {
         let is_aligned = index == from || offset == 0;
         let skips = self.owed.is_some_and(|owed| owed < index);
         Ok((is_aligned && !skips).then_some(Position { index, offset }))
+    }
+
+    /// Whether the entries before index `end`, as many bytes as the file has, are also at an earlier place in the log.
+    fn occurs_before(&mut self, end: u64) -> Result<bool, ToolError> {
+        // A polynomial hash gives that of any stretch from those of two prefixes. A collision only causes a refusal.
+        const BASE: u64 = 0x0100_0000_01b3;
+        let bytes = self.file.bytes;
+        let shift = (0..bytes).fold(1, |power: u64, _| power.wrapping_mul(BASE));
+        let (mut offset, mut hash) = (0, 0_u64);
+        let mut starts = VecDeque::from([(offset, hash)]);
+        let mut stretches = Vec::new();
+        let mut last = None;
+        self.copier.visit(self.log.start..end, |entry| {
+            if !entry.is_empty() {
+                offset += entry.len() as u64;
+                hash = entry.iter().fold(hash, |hash, byte| hash.wrapping_mul(BASE).wrapping_add(u64::from(*byte)));
+                starts.push_back((offset, hash));
+                while starts.pop_front_if(|(start, _)| *start + bytes < offset).is_some() {}
+                stretches.extend(last);
+                let (start, before) = starts[0];
+                last = (start + bytes == offset).then(|| hash.wrapping_sub(before.wrapping_mul(shift)));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(last.is_some_and(|last| stretches.contains(&last)))
     }
 }

@@ -125,6 +125,18 @@ fn a_file_without_a_valid_attribute_is_compared_with_the_log() {
 }
 
 #[test]
+fn an_older_copy_that_ends_like_the_newest_is_refused() {
+    let cluster = TestCluster::start(1, 1, 1);
+    let file = path(&cluster, "out");
+    grow(&cluster, 1..=1, &file);
+    let older = fs::read(&file).unwrap();
+    grow(&cluster, 2..=9, &file);
+    grow(&cluster, 1..=1, &file);
+    fs::write(&file, older).unwrap();
+    check_refused(&cluster, "--group 1 --reader audit", &file, &["from one place in this log"]);
+}
+
+#[test]
 fn a_file_continues_in_a_restored_log_that_has_its_entries() {
     let old = TestCluster::start(1, 1, 1);
     let [file, rotated, archive] = ["out", "rotated", "archive"].map(|name| path(&old, name));
@@ -135,8 +147,15 @@ fn a_file_continues_in_a_restored_log_that_has_its_entries() {
     grow(&old, 21..=25, &longer);
 
     let new = TestCluster::start(1, 1, 1);
-    new.run(&format!("archive restore --from {}", arg(&archive))).success();
+    let restore = format!("archive restore --from {}", arg(&archive));
+    tail(&new, &path(&new, "early")).success();
+    new.run(&restore).check_failure(&["has the reader \"audit\""]);
+    new.run("reader drop --group 1 audit").success();
+    new.run(&restore).success();
     check_refused(&new, "--group 1 --reader audit", &longer, &["not known to hold"]);
+    let empty = path(&new, "empty");
+    File::create(&empty).unwrap();
+    check_refused(&new, "--group 1 --reader audit", &empty, &["was restored up to index 20", "--from 21"]);
     check_continued(&new, &rotated, 11..=20);
     // Only the entry at index 21 differs.
     new.append_all(1, &[b"this is LINE 21\n", &lines(22..=30)[..]].concat()).success();

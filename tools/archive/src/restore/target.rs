@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use synod::GroupId;
+use synod::admin::Cursor;
 use synod::backup::{Beginning, GroupState, Restore, Source};
 use synod::client::{AsyncClient, Connector};
 use synod::config::Retention;
@@ -95,7 +96,7 @@ impl<'a> Target<'a> {
         crate::plan::restored_policy(&self.plan.groups[&id], self.options)
     }
 
-    /// Creates the missing groups, and sets the retention policies.
+    /// Creates the missing groups, and sets the retention policies. Fails first if a group has a reader.
     async fn prepare(&self, ids: &[GroupId], states: &BTreeMap<GroupId, Option<GroupState>>) -> Result<()> {
         let mut settings = Vec::from_iter(
             ids.iter()
@@ -105,6 +106,15 @@ impl<'a> Target<'a> {
         let mut admin = self.cluster.client();
         let copies = self.options.copies;
         let prepare_all = move || {
+            for (id, ..) in settings.iter().filter(|(_, found, _)| found.is_some()) {
+                let (leader, _) = admin.leader(*id)?;
+                if let Some(Cursor { name, .. }) = admin.cursors(leader, Some(*id), TIMEOUT)?.first() {
+                    return Err(Error::refused(format_args!(
+                        "group {id} has the reader {name:?}, which would get all restored entries again: stop it, run \
+                         `synod reader drop`, and start it after the restore"
+                    )));
+                }
+            }
             for (id, found, keep) in settings {
                 let created = match (found, copies) {
                     (Some(_), _) => Ok(()),
