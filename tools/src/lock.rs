@@ -5,14 +5,16 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpgrp, getpid, getppid, kill_process, kill_process_group, wait, waitpgid,
+};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use synod_kv::{HeldLock, LockClient};
 
 use crate::error::ToolError;
 use crate::kv::access::{self, Access};
-use crate::platform::signal_on_parent_exit;
+use crate::platform::{adopt_orphans, signal_on_parent_exit};
 use crate::terminal::complain;
 use crate::{child, signals};
 
@@ -32,7 +34,8 @@ rejects tokens below the highest it has seen is safe even from a holder that was
 not get SYNOD_KV_PASSWORD.
 
 If the store is unreachable for so long that the lease may expire, the command's process group gets SIGTERM and then \
-SIGKILL. On a terminal, only the command itself is signalled.
+SIGKILL. The lock is held until that whole group has ended. On a terminal, only the command itself is signalled, and \
+waited for.
 
 The exit status is the command's, or 1 if the lock could not be acquired or was lost.";
 
@@ -74,8 +77,10 @@ fn only_run(command: &[String]) -> std::io::Result<i32> {
     if std::env::var(HOLDER_PID_VARIABLE).ok() != getppid().map(|holder| holder.to_string()) {
         return Err(std::io::Error::other("nobody holds the lock any more"));
     }
+    adopt_orphans()?;
     let mut child = child::command(&command[0]).args(&command[1..]).env_remove(HOLDER_PID_VARIABLE).spawn()?;
     let leads = getpgrp() == getpid();
+    let mut exit = None;
     for signal in signals.forever() {
         match signal {
             SIGUSR1 if leads => kill_process_group(getpid(), Signal::KILL)?,
@@ -84,8 +89,16 @@ fn only_run(command: &[String]) -> std::io::Result<i32> {
             SIGTERM if !leads => kill_process(Pid::from_child(&child), Signal::TERM)?,
             _ => {}
         }
-        if let Some(status) = child.try_wait()? {
-            return Ok(code(status));
+        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+            if pid == Pid::from_child(&child) {
+                exit.get_or_insert(code(ExitStatus::from_raw(status.as_raw())));
+            }
+        }
+        // The command's children may still be using what the lock protects.
+        if let Some(code) = exit
+            && (!leads || waitpgid(getpid(), WaitOptions::NOHANG).is_err())
+        {
+            return Ok(code);
         }
     }
     Ok(1)

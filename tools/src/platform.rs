@@ -22,3 +22,10 @@ pub(crate) fn signal_on_parent_exit(signal: Signal) -> io::Result<()> {
     };
     std::thread::Builder::new().name("synod-parent".into()).spawn(watch).map(drop)
 }
+
+/// Makes this process the parent of its orphaned descendants, where the system allows that.
+pub(crate) fn adopt_orphans() -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+    Ok(())
+}

@@ -72,6 +72,10 @@ fn one_command_at_a_time_runs_under_a_lock() {
     assert!(second >= first + 9, "{first} {second}");
     assert_eq!(store.lock(&[], &["sh", "-c", "exit 7"]).status().unwrap().code(), Some(7));
 
+    let leaves_child = ["sh", "-c", "(sleep 0.3; : > late) & exit 7"];
+    assert_eq!(store.lock(&[], &leaves_child).stdin(Stdio::null()).status().unwrap().code(), Some(7));
+    assert!(store.dir.path().join("late").exists(), "the lock is held until the child has ended");
+
     let passwords = ["SYNOD_KV_PASSWORD", "SYNOD_KV_FROM_PASSWORD"].map(|name| (name, "a secret"));
     let seen = String::from_utf8(store.lock(&[], &["env"]).envs(passwords).output().unwrap().stdout).unwrap();
     assert!(seen.contains("SYNOD_LOCK_TOKEN=") && !seen.contains("a secret"));
