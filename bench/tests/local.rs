@@ -420,7 +420,7 @@ fn a_replica_that_dies_ends_the_run_with_its_log() {
 
 #[test]
 fn groups_on_some_of_the_nodes_are_verified_there() {
-    let (report, output) = run("--nodes 3 --copies 2 --groups 3 --leaders spread --seconds 0.3");
+    let (report, output) = run("--nodes 3 --copies 2 --groups 3 --leaders spread --seconds 2");
     assert_eq!(report["copies"].as_u64(), Some(2));
     assert!(text(&output.stdout).contains("2 replicas on 3 nodes"));
 }
