@@ -10,9 +10,8 @@
 //!
 //! Invariant: `group.json` exists only while the other files are complete and durable.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use synod::backup::{CheckpointFile, GroupState, Restore, Survivor};
 use synod::client::Client;
 use synod::{GroupId, NodeId};
+use synod_wal::disk::private;
 
 use crate::backup::format::{Origin, Reader, Writer};
 use crate::error::{ToolError, at};
@@ -93,7 +93,7 @@ impl SavedDir {
 
     /// Creates the directory, or voids the copy in it.
     pub(super) fn reset(&self) -> Result<(), ToolError> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map_err(at(&self.0))?;
+        private::directory().recursive(true).create(&self.0).map_err(at(&self.0))?;
         remove(&self.description())?;
         sync(&self.0)?;
         sync(&self.0.join(".."))
@@ -103,7 +103,7 @@ impl SavedDir {
         let path = self.checkpoint();
         let unavailable = |error| ToolError::Failed(format!("the survivor's checkpoint cannot be fetched: {error}"));
         let mut download = survivor.fetch_checkpoint().await.map_err(unavailable)?;
-        let mut file = File::create(&path).map_err(at(&path))?;
+        let mut file = private::create(&path).map_err(at(&path))?;
         let mut crc = 0;
         while let Some(bytes) = download.next().await.map_err(unavailable)? {
             crc = crc32c::crc32c_append(crc, bytes);
@@ -143,7 +143,7 @@ impl SavedDir {
     pub(super) fn commit(&self, saved: &Saved) -> Result<(), ToolError> {
         let draft = self.0.join("group.json.new");
         let text = serde_json::to_vec(&(FORMAT, saved)).expect("it has no maps");
-        fs::write(&draft, text).map_err(at(&draft))?;
+        private::create(&draft).and_then(|mut file| file.write_all(&text)).map_err(at(&draft))?;
         sync(&draft)?;
         sync(&self.0)?;
         fs::rename(&draft, self.description()).map_err(at(&draft))?;
@@ -214,7 +214,7 @@ fn export<'a>(
     end: u64,
     later: impl Iterator<Item = &'a [u8]>,
 ) -> Result<(), ToolError> {
-    let file = File::create(path).map_err(at(path))?;
+    let file = private::create(path).map_err(at(path))?;
     let mut writer = Writer::new(BufWriter::new(&file), origin).map_err(at(path))?;
     let mut index = origin.first_index;
     while index < end {
