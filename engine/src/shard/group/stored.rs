@@ -100,7 +100,7 @@ pub(crate) struct LostEntries {
     pub(crate) end: u64,
 }
 
-/// A result of `Storage::last_old_copy`, with the arguments for which it holds.
+/// A result of `last_old_copy`, with the arguments for which it holds.
 #[derive(Clone, Copy)]
 pub(crate) struct OldCopy {
     pub(crate) generation: u64,
@@ -130,7 +130,7 @@ pub(crate) struct GroupRetention {
     pub(crate) anchors: Anchors,
     pub(crate) bases: Anchors,
     pub(crate) copied: Copied,
-    /// Caches `Storage::last_old_copy`.
+    /// Caches `last_old_copy`.
     pub(crate) old_copy: Cell<Option<OldCopy>>,
     /// Segments before this generation hold no records of the group.
     pub(crate) first_generation: u64,
