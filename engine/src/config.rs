@@ -217,7 +217,7 @@ pub struct Config {
     /// NAT, often `"0.0.0.0:7000"`.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "as_text::optional")]
     pub listen: Option<SocketAddr>,
-    /// Allow non-loopback addresses without TLS.
+    /// Without TLS, allow non-loopback addresses, and connections from other users of this host.
     #[serde(default)]
     pub allow_plaintext: bool,
     /// Send heartbeats and their responses over UDP, so that they do not queue behind data on TCP. Used between nodes

@@ -22,7 +22,7 @@ On separate hosts, each node has a config file, as for `synod serve`:
 
 A write is acknowledged once it is durable on a majority of the nodes. Reads see all previously acknowledged writes.
 
-A store without --users listens only on loopback, unless you pass --allow-anonymous.";
+A store without --users serves only your own user and root on this host, unless you pass --allow-anonymous.";
 
 /// Run a replicated, Redis-compatible key-value store
 #[derive(clap::Args)]

@@ -8,6 +8,7 @@ pub mod listen;
 pub mod messages;
 mod opening;
 mod own;
+pub mod own_user;
 mod platform;
 mod polled;
 mod poller;

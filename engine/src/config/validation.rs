@@ -158,9 +158,11 @@ impl Config {
 
     /// Whether a node may use this address: non-loopback addresses require TLS or `allow_plaintext`.
     pub(crate) fn allows(&self, address: SocketAddr) -> bool {
-        self.allow_plaintext
-            || hosts::is_loopback(address)
-            || self.tls.as_ref().is_some_and(|tls| !tls.accept_plaintext)
+        self.allow_plaintext || hosts::is_loopback(address) || !self.takes_plaintext()
+    }
+
+    pub(crate) fn takes_plaintext(&self) -> bool {
+        self.tls.as_ref().is_none_or(|tls| tls.accept_plaintext)
     }
 }
 

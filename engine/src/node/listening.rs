@@ -17,7 +17,13 @@ use crate::platform::threads;
 
 impl Node {
     /// Starts the RPC service, and then serves the handshakes of peers and clients.
-    pub(super) fn accept_connections(&mut self, shared: Arc<Shared>, listener: Listener) -> io::Result<()> {
+    pub(super) fn accept_connections(&mut self, shared: Arc<Shared>, mut listener: Listener) -> io::Result<()> {
+        if !shared.config.allow_plaintext
+            && shared.config.takes_plaintext()
+            && let Err(error) = listener.keep_out_other_users()
+        {
+            tracing::warn!(%error, "this system does not tell who connects, so all its users can use the node: set up TLS");
+        }
         let senders = self.senders.clone();
         let dialers = Arc::clone(&self.dialers);
         let guard = Arc::clone(&shared);

@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 
 use rustls::ServerConnection;
 use synod::{Handle, NodeId};
+use synod_transport::net::own_user::OwnUser;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
@@ -88,16 +89,20 @@ pub struct Options {
     pub users: Option<PathBuf>,
     /// If set, clients must use TLS.
     pub tls: Option<TlsFiles>,
-    /// Allows listening beyond loopback without `users` or [client certificates](TlsFiles::client_ca). Anyone who can
-    /// reach the port can then read and change all data.
+    /// Serves other hosts, and this host's other users, without `users` or [client certificates](TlsFiles::client_ca).
+    /// Anyone who can reach the port can then read and change all data.
     pub allow_anonymous: bool,
 }
 
 impl Options {
+    /// Whether the store asks for no credentials, although nobody has opened it to all.
+    fn is_private(&self) -> bool {
+        self.users.is_none() && self.tls.as_ref().is_none_or(|tls| tls.client_ca.is_none()) && !self.allow_anonymous
+    }
+
     /// Fails if other hosts could use the store without credentials, and nobody has asked for that.
     fn check_access(&self, listen: SocketAddr) -> io::Result<()> {
-        let authenticates = self.users.is_some() || self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
-        if authenticates || self.allow_anonymous || listen.ip().to_canonical().is_loopback() {
+        if !self.is_private() || listen.ip().to_canonical().is_loopback() {
             return Ok(());
         }
         Err(invalid(format!(
@@ -109,14 +114,33 @@ impl Options {
 
 struct Listening {
     listener: TcpListener,
+    own_user: Option<OwnUser>,
     /// Dropped after `listener`, which signals that the address is free.
     _open: mpsc::Sender<()>,
 }
 
+impl Listening {
+    /// The next connection. One of another user is told why it is closed.
+    async fn accept(&self) -> io::Result<TcpStream> {
+        loop {
+            let (stream, _) = self.listener.accept().await?;
+            let Some(own_user) = &self.own_user else { return Ok(stream) };
+            let mut stream = stream.into_std()?;
+            match own_user.admit(&stream) {
+                Ok(()) => return TcpStream::from_std(stream),
+                Err(why) => {
+                    let refusal = format!("-DENIED {why}. Start the store with --users, or with --allow-anonymous\r\n");
+                    let _ = stream.write_all(refusal.as_bytes());
+                }
+            }
+        }
+    }
+}
+
 async fn accept(service: Arc<Service>, listening: Listening, is_on_shards: bool) {
     loop {
-        match listening.listener.accept().await {
-            Ok((stream, _)) => {
+        match listening.accept().await {
+            Ok(stream) => {
                 let service = Arc::clone(&service);
                 let counted = service.stats.clients.count();
                 let has_room = service.stats.clients.get() <= service.settings.clients_max;
@@ -229,6 +253,7 @@ impl Server {
             return Err(invalid(format!("the address for clients, {text:?}, does not have the form HOST:PORT")));
         }
         options.check_access(settings.listen)?;
+        let is_private = options.is_private();
         let users = options.users.map(Users::load).transpose()?;
         let tls = options.tls.map(TlsFiles::load).transpose()?;
         let listen = |error: io::Error| {
@@ -241,6 +266,10 @@ impl Server {
         let runtime = builder.enable_all().build()?;
         let listener = runtime.block_on(TcpListener::bind(settings.listen)).map_err(listen)?;
         let address = listener.local_addr()?;
+        let warn = |error: &io::Error| {
+            tracing::warn!(%error, "this system does not tell who connects, so all its users can use the store: pass --users");
+        };
+        let own_user = if is_private { OwnUser::at(address).inspect_err(warn).ok() } else { None };
         let announce = options.announce.map(|text| text.replace(['[', ']'], ""));
         let announce =
             announce.unwrap_or_else(|| address_text(*settings.nodes.get(&handle.node()).unwrap_or(&address)));
@@ -255,7 +284,7 @@ impl Server {
             // Dropping the server joins this thread. Wait for the listener to close, so that the address can be reused.
             let _ = closed.recv();
         })?;
-        runtime.spawn(accept(Arc::clone(&service), Listening { listener, _open: open }, workers == 0));
+        runtime.spawn(accept(Arc::clone(&service), Listening { listener, own_user, _open: open }, workers == 0));
         Ok(Self { service, address, threads: Some(threads), runtime: Some(runtime) })
     }
 

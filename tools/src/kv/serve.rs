@@ -141,7 +141,7 @@ struct StoreArgs {
     groups: Option<u64>,
     #[command(flatten)]
     serving: Serving,
-    /// Listen beyond loopback without --users or --tls-client-ca: anyone who can reach the port can read and change all
+    /// Serve other hosts and other users without --users or --tls-client-ca: anyone who can reach the port can read and change all
     /// data
     #[arg(long)]
     allow_anonymous: bool,

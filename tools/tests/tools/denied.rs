@@ -241,6 +241,42 @@ fn other_users_can_read_nothing_whatever_the_umask() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn other_users_are_served_only_if_the_node_or_the_store_allows_it() {
+    let denying = Denying::new();
+    let config = node(denying.dir.path());
+    let mut settings = Config::read(&config).unwrap();
+    let cluster = denying.path("cluster.toml");
+    fs::write(&cluster, toml::to_string(&settings.cluster()).unwrap()).unwrap();
+    denying.set_mode("cluster.toml", 0o644);
+    let address = members(1)[0].address;
+    let client = format!("1={address}");
+    let status = ["status", "--cluster", arg(&cluster), "--wait", "5"];
+    let ping = || {
+        let mut shell = Command::new("bash");
+        let socket = format!("/dev/tcp/{}/{}", address.ip(), address.port());
+        shell.args(["-c", &format!("exec 3<>{socket}; echo PING >&3; read line <&3; echo $line")]);
+        String::from_utf8(Running::spawn(shell, |command| denying.change(command)).finish().success()).unwrap()
+    };
+
+    let mut store = Running::start(&["kv", "serve", "--config", arg(&config), "--client", &client]);
+    store.wait_stdout("is ready");
+    run(&status).success();
+    let refusal = denying.start(&["group", "create", "--group", "9", "--cluster", arg(&cluster)]).finish();
+    refusal.check_failure(&["the dialer is the user 65534", "allow_plaintext"]);
+    assert!(ping().starts_with("-DENIED this port serves only the user 0"));
+    drop(store);
+
+    settings.allow_plaintext = true;
+    fs::write(&config, toml::to_string(&settings).unwrap()).unwrap();
+    let mut store =
+        Running::start(&["kv", "serve", "--config", arg(&config), "--client", &client, "--allow-anonymous"]);
+    store.wait_stdout("is ready");
+    denying.start(&status).finish().success();
+    assert!(ping().starts_with("+PONG"));
+}
+
+#[test]
 fn nothing_is_said_of_a_directory_that_is_not_there() {
     let dir = temporary();
     let config = node(dir.path());

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, SockRef, Type};
 
 use super::opening;
+use super::own_user::OwnUser;
 use super::socket::{Socket, time_left};
 use super::transport::{Acceptor, Transport};
 use crate::frame::{
@@ -65,12 +66,34 @@ type OnRefusal = dyn Fn(&str, &str) + Send + Sync;
 /// How dialers are authenticated, and where rejections are reported.
 struct Admission {
     tls: Option<Arc<Tls>>,
+    /// The check of dialers without TLS.
+    own_user: Option<OwnUser>,
     on_refusal: Box<OnRefusal>,
 }
 
 impl Default for Admission {
     fn default() -> Self {
-        Self { tls: None, on_refusal: Box::new(|from, why| tracing::debug!(from, why, "a connection is refused")) }
+        Self {
+            tls: None,
+            own_user: None,
+            on_refusal: Box::new(|from, why| tracing::debug!(from, why, "a connection is refused")),
+        }
+    }
+}
+
+impl Admission {
+    /// Why a dialer is refused, if it is.
+    fn admit(&self, plain: &Socket, encrypted: Option<&mut Socket>, hello: &Hello) -> Result<(), String> {
+        let is_encrypted = encrypted.is_some();
+        if let Some(tls) = &self.tls {
+            opening::admit(encrypted, tls, hello)?;
+        }
+        match (&self.own_user, plain) {
+            (Some(own_user), Socket::Tcp(stream)) if !is_encrypted => own_user
+                .admit(stream)
+                .map_err(|why| format!("{why}. Other users need TLS, or `allow_plaintext = true` on the node")),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -150,7 +173,18 @@ impl Listener {
     /// is rejected or uses another protocol.
     #[must_use]
     pub fn guarded(self, tls: Option<Arc<Tls>>, on_refusal: impl Fn(&str, &str) + Send + Sync + 'static) -> Self {
-        Self { admission: Admission { tls, on_refusal: Box::new(on_refusal) }, ..self }
+        Self { admission: Admission { tls, on_refusal: Box::new(on_refusal), ..self.admission }, ..self }
+    }
+
+    /// Admits plaintext only from [this process's user](OwnUser). A custom transport checks its own dialers.
+    ///
+    /// # Errors
+    /// If the system cannot tell who dials.
+    pub fn keep_out_other_users(&mut self) -> io::Result<()> {
+        if matches!(self.endpoint, Endpoint::Tcp(_)) {
+            self.admission.own_user = Some(OwnUser::at(self.addr)?);
+        }
+        Ok(())
     }
 
     /// The address that others dial.
@@ -366,7 +400,7 @@ impl Handshake {
         }
     }
 
-    /// Reads the hello and, with TLS, checks it against the dialer's certificate.
+    /// Reads the hello, and authenticates its sender.
     fn read_hello(&self, plain: &Socket) -> Result<ReceivedHello, HandshakeError> {
         let deadline = Instant::now() + self.handshakes.limits.timeout;
         let tls = self.handshakes.admission.tls.as_deref();
@@ -374,9 +408,7 @@ impl Handshake {
         let mut encrypted = opening::accept(plain, tls, deadline)?;
         let body = read_frame(encrypted.as_ref().unwrap_or(plain), KIND_HELLO, deadline)?;
         let hello = Hello::decode(&body)?;
-        if let Some(tls) = tls
-            && let Err(why) = opening::admit(encrypted.as_mut(), tls, &hello)
-        {
+        if let Err(why) = self.handshakes.admission.admit(plain, encrypted.as_mut(), &hello) {
             // Reject with `UnknownNode`, a status that all releases know.
             refuse(encrypted.as_ref().unwrap_or(plain), hello.target_node, HelloStatus::UnknownNode, &why);
             return Err(opening::denied(why).into());

@@ -17,6 +17,28 @@ pub(super) mod ring {
     }
 }
 
+#[cfg(target_os = "linux")]
+pub(super) mod socket_owners;
+
+#[cfg(not(target_os = "linux"))]
+pub(super) mod socket_owners {
+    use std::io;
+    use std::net::SocketAddr;
+
+    #[derive(Debug)]
+    pub(in crate::net) enum SocketOwners {}
+
+    impl SocketOwners {
+        pub(in crate::net) fn open() -> io::Result<Self> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+
+        pub(in crate::net) fn owner(&self, _local: SocketAddr, _remote: SocketAddr) -> io::Result<u32> {
+            match *self {}
+        }
+    }
+}
+
 /// For a send that neither blocks nor raises SIGPIPE.
 #[cfg(not(target_vendor = "apple"))]
 pub(super) const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
