@@ -278,9 +278,13 @@ fn describe(group: &ArchivedGroup) {
 }
 
 pub(crate) fn warn_if_behind(contents: &Contents) {
-    if let Some(time) = contents.behind_since.map(time_of) {
-        complain(format_args!("the archive is known to be complete only up to {time}: see the archiver's log"));
+    if let Some(lag) = lag(contents) {
+        complain(format_args!("{lag}: see the archiver's log"));
     }
+}
+
+fn lag(contents: &Contents) -> Option<String> {
+    Some(format!("the archive is known to be complete only up to {}", time_of(contents.behind_since?)))
 }
 
 fn list(contents: &Contents) {
@@ -316,9 +320,9 @@ async fn verify(archive: &Archive, cluster: Option<Connector>) -> Result<(), Too
         archive.verify_against(cluster).await?;
     }
     let contents = archive.list().await?;
-    warn_if_behind(&contents);
     let unrestorable = contents.groups.iter().filter(|group| !group.is_restorable);
-    let mut faults = gaps(&contents).chain(unrestorable.map(|of| format!("group {} lacks a checkpoint", of.group)));
+    let unrestorable = unrestorable.map(|of| format!("group {} lacks a checkpoint", of.group));
+    let mut faults = gaps(&contents).chain(unrestorable).chain(lag(&contents));
     faults.next().map_or(Ok(()), |fault| Err(ToolError::Failed(format!("{fault}: see `synod archive list`"))))
 }
 
