@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cluster::TestCluster;
-use crate::process::{SYNOD, arg, run_as};
+use crate::process::{PATIENCE, SYNOD, arg, run_as, wait_for};
+use crate::rot;
 
 fn program_of(commit: &str) -> PathBuf {
     let dir = std::env::var_os("SYNOD_RELEASED").expect("set SYNOD_RELEASED=$(.ci/released)");
@@ -137,4 +138,31 @@ fn a_node_of_either_release_replaces_a_lost_one_among_those_of_the_other() {
 #[ignore = "needs the earlier releases"]
 fn a_leader_that_gets_sigterm_hands_over_to_the_last_release() {
     crate::kills::check_clean_stop(&last_release());
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn a_replica_that_the_last_release_began_after_damage_gets_the_earlier_entries() {
+    let last = last_release();
+    let mut cluster = TestCluster::unpack_as(&last, "log-bb8ef8d.tar.xz");
+    let mut log = cluster.tail(1, 4, &[]);
+    let slots = rot::append(&cluster, 4, 5, &mut log);
+    cluster.wait_whole();
+    stop_all(&mut cluster);
+    for node in cluster.nodes() {
+        rot::flip(rot::locate(&cluster, node, (4, slots[2])), 8 * 200);
+    }
+    [1, 2].into_iter().for_each(|node| cluster.serve_as(&last, node));
+    crate::start::empty_volume(&cluster, 3);
+    cluster.serve_with(&last, &["start", "--allow-root-disk"], 3);
+    let first_index =
+        |cluster: &TestCluster| cluster.client().log(3, 4, PATIENCE).ok().flatten().map(|log| log.first_index);
+    wait_for("a late start", || first_index(&cluster).filter(|first| *first > 1));
+
+    stop_all(&mut cluster);
+    cluster.nodes().into_iter().for_each(|node| cluster.serve(node));
+    let before_damage = &log[..log.len() - 3 * rot::LINE_BYTES as usize];
+    wait_for("the earlier entries", || {
+        (cluster.run("tail --node 3 --group 4 --until-end").stdout == before_damage).then_some(())
+    });
 }

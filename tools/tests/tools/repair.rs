@@ -366,3 +366,13 @@ fn a_repair_uses_the_wal_dirs_and_survives_a_lost_shard() {
     assert_eq!(tail_of_node_2(&file, &[]).success(), b"one\n");
     assert_eq!(fs::read_dir(disk).unwrap().count(), 2);
 }
+
+#[test]
+fn an_operator_can_forget_a_node_that_may_have_the_last_copy() {
+    let (cluster, _) = with_good_copy_on_stopped_node();
+    cluster.run("member remove --group 1 --node 3").success();
+    cluster.run("member remove --directory 0 --node 3").success();
+    cluster.run("member forget --node 3").check_failure(&["--accept-loss"]);
+    cluster.run("member forget --node 3 --accept-loss").success();
+    assert_eq!(cluster.tail(1, 1, &["--from", "9"]), b"line number 9\n");
+}

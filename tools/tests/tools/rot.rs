@@ -16,7 +16,7 @@ use crate::process::{PATIENCE, arg, output, run, wait_for};
 const NODES: [NodeId; 3] = [1, 2, 3];
 /// A static group and a dynamic one.
 const GROUPS: [GroupId; 2] = [1, 9];
-const LINE_BYTES: u64 = 700;
+pub(crate) const LINE_BYTES: u64 = 700;
 /// A batch of one line: the record's header, the count and the end offset, and the line.
 const RECORD_BYTES: u64 = 96 + 8 + LINE_BYTES;
 
@@ -25,7 +25,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 /// Appends lines, each in a slot of its own, to a group and to `log`. Returns their slots.
-fn append(cluster: &TestCluster, group: GroupId, lines: u64, log: &mut Vec<u8>) -> Vec<u64> {
+pub(crate) fn append(cluster: &TestCluster, group: GroupId, lines: u64, log: &mut Vec<u8>) -> Vec<u64> {
     let mut client = cluster.client();
     let session = client.open_session(group).unwrap();
     let append_one = |sequence| {
@@ -37,7 +37,7 @@ fn append(cluster: &TestCluster, group: GroupId, lines: u64, log: &mut Vec<u8>) 
 }
 
 /// The file and the offset of a slot's newest record.
-fn locate(cluster: &TestCluster, node: NodeId, (group, slot): (GroupId, u64)) -> (PathBuf, u64) {
+pub(crate) fn locate(cluster: &TestCluster, node: NodeId, (group, slot): (GroupId, u64)) -> (PathBuf, u64) {
     let (dir, group, slot) = (cluster.node_dir(node), group.to_string(), slot.to_string());
     let dump = output(&["wal", "dump", arg(&dir), "--group", &group, "--from-slot", &slot, "--to-slot", &slot]);
     let line = dump.lines().rfind(|line| line.contains(" value=")).expect(&dump);
@@ -45,7 +45,7 @@ fn locate(cluster: &TestCluster, node: NodeId, (group, slot): (GroupId, u64)) ->
     (dir.join(format!("shard-{}/{:016x}.seg", line.split(' ').nth(1).unwrap(), number("segment="))), number("offset="))
 }
 
-fn flip((path, offset): (PathBuf, u64), bit: u64) {
+pub(crate) fn flip((path, offset): (PathBuf, u64), bit: u64) {
     let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
     file.read_exact_at(&mut byte, offset + bit / 8).unwrap();
     file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], offset + bit / 8).unwrap();

@@ -1,5 +1,7 @@
 //! Groups that have lost their quorum, while their catalog has its own.
 
+use std::os::unix::fs::MetadataExt;
+
 use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,7 +133,9 @@ fn a_rebuild_of_a_damaged_survivor_keeps_all_intact_entries() {
     cluster.serve(3);
 
     let dir = cluster.cluster_file().with_file_name("saved");
+    std::fs::create_dir(&dir).unwrap();
     cluster.run(&format!("group rebuild --dir {} --group 9 --accept-loss", arg(&dir))).success();
+    assert!(std::fs::read_dir(&dir).unwrap().all(|file| file.unwrap().metadata().unwrap().mode() & 0o077 == 0));
     assert_eq!(cluster.tail(1, 9, &["--from", "3"]), lines[2]);
     cluster.run("tail --group 9 --until-end --reader audit --advance never").check_failure(&["is at index 1"]);
     cluster.run("group create --group 10 --nodes 1").success();
