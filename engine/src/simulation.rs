@@ -25,6 +25,7 @@ pub use self::reshard::SimVolume;
 pub use self::writers::{SimCall, SimOutcome, SimWriter};
 pub use crate::codec::voted::{Voted, vote_of};
 pub use crate::shard::requests::census::Bound;
+pub use crate::start::repair::simulated::merged_indexes;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -100,5 +100,6 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             writers::SCHEDULES,
         ])
         .chain([crate::leases::SCHEDULES, crate::lone::SCHEDULES, crate::moved::SCHEDULES, crate::placed::SCHEDULES])
+        .chain([crate::placed::copies::SCHEDULES])
         .flatten()
 }

@@ -26,6 +26,8 @@ mod prefix;
 mod readers;
 pub(crate) mod record;
 mod set_aside;
+#[cfg(feature = "simulation")]
+pub(crate) mod simulated;
 mod sources;
 mod survey;
 

@@ -13,6 +13,7 @@ use std::time::Instant;
 use clap::Parser;
 use synod_sim::bugs::{self, plant};
 use synod_sim::database;
+use synod_sim::placed::copies;
 use synod_sim::schedules::{self, Schedule};
 use synod_sim::sim::plan::Plan;
 use synod_sim::sim::run;
@@ -62,6 +63,8 @@ fn remembered() -> BTreeMap<String, u64> {
 fn run_seed(bug: Option<&str>, seed: u64) -> Result<(), String> {
     if bug.is_some_and(|bug| database::BUGS.contains(&bug)) {
         schedules::failure_of(|| drop(database::run(seed)))
+    } else if bug.is_some_and(|bug| copies::BUGS.contains(&bug)) {
+        schedules::failure_of(|| drop(copies::run(seed)))
     } else {
         run(&Plan::draw_rough(seed), false).map(drop)
     }
@@ -86,7 +89,7 @@ fn catch(args: &Args, bug: &str, remembered: Option<u64>) -> Caught {
         }
         shown_by.push(schedule.name);
     }
-    if !shown_by.is_empty() {
+    if !shown_by.is_empty() && !copies::BUGS.contains(&bug) && !database::BUGS.contains(&bug) {
         return Caught::BySchedules(shown_by);
     }
     if let Some(seed) = remembered {

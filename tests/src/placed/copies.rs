@@ -2,6 +2,7 @@
 //! and trims. An audit fails a run as soon as Synod gives up a copy that it must keep.
 
 mod audit;
+mod callers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +16,10 @@ use crate::disk::Dice;
 use crate::disk::harm::Harm;
 use crate::shards::{MS, Setup, answer};
 use audit::Audit;
+pub(crate) use callers::SCHEDULES;
+
+/// The planted bugs that seeds must catch, besides any schedules for them.
+pub const BUGS: [&str; 3] = ["InstallsDiscardTheLog", "MovesIgnoreTheRule", "UntrimmedEntriesAreReclaimed"];
 
 /// Its large entries are soon trimmed, so that compaction passes over the other groups' logs.
 const BUSY: GroupId = 1;
@@ -47,14 +52,7 @@ pub fn run(seed: u64) -> Counts {
         }
     };
     let harms = if seed.is_multiple_of(3) { &Harm::ALL[..] } else { &[Harm::BodyBit] };
-    let mut run = Run { world, audit: Audit::default(), dice, counts: Counts::new(), harms };
-    for group in GROUPS {
-        run.world.checker.watch(group);
-        if group != BUSY {
-            let replicas = Replicas::Nodes((1..=1 + run.dice.below(3) as u64).collect());
-            run.world.order(PlacementCommand::Create { group, replicas, phase_2: 0 }).expect("all nodes are up");
-        }
-    }
+    let mut run = Run::new(world, dice, harms);
     run.world.place(BUSY, &[1, 2, 3]);
     run.world.settle();
     run.load(100);
@@ -75,6 +73,18 @@ pub fn run(seed: u64) -> Counts {
 }
 
 impl Run {
+    /// Creates the groups besides [`BUSY`].
+    fn new(mut world: World, mut dice: Dice, harms: &'static [Harm]) -> Self {
+        for group in GROUPS {
+            world.checker.watch(group);
+            if group != BUSY {
+                let replicas = Replicas::Nodes((1..=1 + dice.below(3) as u64).collect());
+                world.order(PlacementCommand::Create { group, replicas, phase_2: 0 }).expect("all nodes are up");
+            }
+        }
+        Self { world, audit: Audit::default(), dice, counts: Counts::new(), harms }
+    }
+
     fn count(&mut self, what: &'static str) {
         tracing::info!(what, "action");
         *self.counts.entry(what).or_default() += 1;
@@ -147,6 +157,7 @@ impl Run {
                 self.world.cut_power(self.world.shards_of(node)[0], &mut self.dice);
             }
             14 if self.dice.below(2) == 0 => self.trim(group, &[node]),
+            17 => self.move_off_last_good_copy(group),
             14..17 if self.world.shards_of(node).len() > 1 => self.change_shards(group, node),
             _ => self.world.start_all(),
         }
@@ -170,6 +181,21 @@ impl Run {
         }
         self.load(10);
         self.order("drains ended", PlacementCommand::Drain { directory: 0, node, drained: false });
+    }
+
+    /// Stops one of a group's nodes, damages an entry on the others, and moves the group to those.
+    fn move_off_last_good_copy(&mut self, group: GroupId) {
+        let mut nodes = self.world.holders(group);
+        if nodes.len() < 3 {
+            return;
+        }
+        let leaving = nodes.swap_remove(self.dice.below(nodes.len()));
+        self.world.cut_power(self.world.shards_of(leaving)[0], &mut self.dice);
+        self.rot(group, &nodes);
+        (0..600).for_each(|_| self.step());
+        let replicas = Replicas::Nodes(nodes);
+        self.order("moves off the last good copy", PlacementCommand::Place { group, replicas, force: true });
+        (0..200).for_each(|_| self.step());
     }
 
     fn change_shards(&mut self, group: GroupId, node: NodeId) {
@@ -201,9 +227,13 @@ impl Run {
     fn rot(&mut self, group: GroupId, nodes: &[NodeId]) {
         let Some(entry) = self.audit.old_entry(group, &mut self.dice) else { return };
         let harm = self.harms[self.dice.below(self.harms.len())];
+        let restarts = harm != Harm::BodyBit || self.dice.below(4) > 0;
+        self.rot_entry(group, entry, nodes, harm, restarts);
+    }
+
+    fn rot_entry(&mut self, group: GroupId, entry: u64, nodes: &[NodeId], harm: Harm, restarts: bool) {
         // The same bit everywhere, so that the copies cannot be spliced.
         let seed = self.dice.roll();
-        let restarts = harm != Harm::BodyBit || self.dice.below(4) > 0;
         self.count(if restarts { "rot found by a start" } else { "rot under running nodes" });
         tracing::info!(group, entry, ?nodes, ?harm);
         self.audit.look_at_all(&self.world);

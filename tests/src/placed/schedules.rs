@@ -179,7 +179,8 @@ fn a_log_is_given_up_only_for_what_a_restart_finds() {
         world.run(20);
     }
     world.shards.nodes[6].paused = false;
-    world.settle();
+    // Later, a checkpoint of its own would hide the gap.
+    world.wait("a trim", |world| world.shards.shard(6).info(1).unwrap().first_index > 1);
     let info = world.shards.shard(6).info(1).unwrap();
     assert_eq!((info.first_index, info.checkpoint_index), (2, 1));
 }

@@ -284,10 +284,6 @@ fn a_reader_gets_its_entries_on_a_replica_that_begins_at_a_checkpoint() {
     assert_eq!(holes_of(world.shard(2), 1), []);
 }
 
-fn random_rot_loses_no_intact_entry() {
-    (1..=4).for_each(|seed| drop(crate::placed::copies::run(seed)));
-}
-
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_new_replica_gets_the_entries_on_both_sides_of_a_lost_record shows InstallsDiscardTheLog,
     a_lost_record_stops_no_other_group shows DamageIsNeverWrittenOff,
@@ -301,5 +297,4 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_trim_reclaims_the_segment_of_a_lost_record,
     a_node_whose_copy_is_needed_is_not_forgotten shows ForgettingIgnoresTheRule,
     a_reader_gets_its_entries_on_a_replica_that_begins_at_a_checkpoint shows TheFloorPassesReaders,
-    random_rot_loses_no_intact_entry shows InstallsDiscardTheLog,
 ];

@@ -3,15 +3,19 @@
 //!
 //! Above a group's floor, which only the run's trims move:
 //! - A replica loses a copy only by a fault.
-//! - When the catalog lets a replica go, each staying replica has all of its entries.
+//! - When the catalog lets a replica go, or a node is forgotten, each staying replica has all of its entries.
+//! - A dropped group has no entries, and an offline repair keeps all that are intact.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::{fs, io};
 
 use synod::batch::Batch;
 use synod::propose::Outcome;
+use synod::simulation::merged_indexes;
 use synod::{GroupId, NodeId};
-use synod_wal::Expect;
-use synod_wal::recover::{Salvaged, find_strays, salvage};
+use synod_wal::recover::{Salvaged, SegmentSource, find_strays, salvage};
+use synod_wal::{Expect, segment_name};
 
 use super::{GROUPS, World};
 use crate::disk::harm::Stored;
@@ -109,6 +113,15 @@ fn values_on(mut disk: SimDisk, expect: Expect) -> BTreeMap<(u128, u64), Values>
     values.into_iter().map(|(uid, values)| ((uid, incarnations.get(&uid).copied().unwrap_or(0)), values)).collect()
 }
 
+fn write_segments(mut disk: SimDisk, dir: &Path) -> io::Result<()> {
+    fs::create_dir(dir)?;
+    for generation in disk.segments() {
+        let bytes = disk.len(generation)? as usize;
+        fs::write(dir.join(segment_name(generation)), disk.peek(generation, 0, bytes))?;
+    }
+    Ok(())
+}
+
 /// The slots of a group with a vote that no commit index confirms before a gap or a summary follows it.
 fn unconfirmed_on(shards: &Shards, at: usize, uid: u128) -> BTreeSet<u64> {
     let (mut pending, mut unconfirmed) = (BTreeSet::new(), BTreeSet::new());
@@ -163,6 +176,24 @@ impl Log {
             BTreeSet::from_iter(stored.flat_map(|(record, ids)| ids.iter().map(|id| (record.header.numbers[0], *id))));
         let entries = self.entries.range(self.floor..);
         entries.filter(|(_, entry)| stored.contains(&(entry.slot, entry.id))).map(|(index, _)| *index).collect()
+    }
+
+    /// Checks that each of the `staying` nodes has the entries of a node whose copy may now go.
+    fn check_release(&self, world: &World, group: GroupId, node: NodeId, staying: &[NodeId]) {
+        let Some(leaving) = self.replicas.get(&node).filter(|_| !self.lacks_indexes) else { return };
+        for &other in staying.iter().filter(|other| world.host(**other, group).is_some()) {
+            let Some(staying) = self.replicas.get(&other) else { continue };
+            // A staying replica may still be learning the newest entries, which a quorum of its voters has.
+            let end = staying.copies.last().copied().unwrap_or(u64::MAX);
+            let is_kept = |index: &u64| {
+                self.is_held(staying, *index) || *index > end || self.unnoticed.contains(&(other, *index))
+            };
+            let lacking = Vec::from_iter(leaving.copies.range(self.floor..).filter(|index| !is_kept(index)));
+            assert!(
+                lacking.is_empty(),
+                "group {group} leaves node {node}, although node {other} lacks its entries {lacking:?}"
+            );
+        }
     }
 
     /// The entries above the floor of which an assigned replica has a copy.
@@ -229,6 +260,35 @@ impl Audit {
 
     pub(super) fn on_replaced(&mut self, world: &World, at: usize) {
         self.read_disk(world, at);
+    }
+
+    /// Called once all other nodes have agreed to forget a node.
+    pub(super) fn on_forgotten(&self, world: &World, node: NodeId) {
+        for (group, log) in &self.logs {
+            log.check_release(
+                world,
+                *group,
+                node,
+                &Vec::from_iter(log.holders.iter().copied().filter(|of| *of != node)),
+            );
+        }
+    }
+
+    /// Checks that an offline repair from these stopped shards would keep all entries that they have.
+    pub(super) fn check_repair(&self, world: &World, group: GroupId, shards: &[usize]) {
+        let log = &self.logs[&group];
+        let replicas = Vec::from_iter(shards.iter().map(|at| &log.replicas[&world.node_at(*at)]));
+        let dir = tempfile::tempdir().expect("there is a directory for temporary files");
+        let export = |&at: &usize| {
+            let path = dir.path().join(at.to_string());
+            write_segments(world.shards.nodes[at].disk.clone(), &path).expect("the files can be written");
+            (world.node_at(at), path, world.shards.expect(at))
+        };
+        let logs = Vec::from_iter(shards.iter().map(export));
+        let kept = merged_indexes(&logs, (group, replicas[0].uid), log.floor).expect("the WALs can be merged");
+        let intact = replicas.iter().flat_map(|replica| replica.copies.range(log.floor..));
+        let lost = BTreeSet::from_iter(intact.filter(|index| !kept.contains(index)));
+        assert!(lost.is_empty(), "a repair gives up the entries {lost:?} of group {group}");
     }
 
     /// A start finds all damage.
@@ -342,7 +402,13 @@ impl Audit {
             return;
         }
         self.catalog_slot = slot;
-        for layout in leader.layout().groups {
+        let layouts = leader.layout().groups;
+        for (group, log) in &self.logs {
+            let is_dropped = layouts.iter().all(|layout| layout.group != *group);
+            let needed = || Vec::from_iter(log.entries.range(log.floor..).map(|(index, _)| index));
+            assert!(!is_dropped || needed().is_empty(), "group {group} is dropped with its entries {:?}", needed());
+        }
+        for layout in layouts {
             let holders = BTreeSet::from_iter(layout.nodes.iter().chain(&layout.leaving).copied());
             let released =
                 Vec::from_iter(self.logs.entry(layout.group).or_default().holders.difference(&holders).copied());
@@ -354,24 +420,8 @@ impl Audit {
             let log = self.logs.get_mut(&layout.group).expect("it was just added");
             // A further move may have begun since, whose new nodes have nothing yet.
             let staying = Vec::from_iter(log.holders.intersection(&holders).copied());
-            for (node, other) in released.iter().flat_map(|node| staying.iter().map(move |other| (*node, *other))) {
-                let (Some(leaving), Some(staying)) = (log.replicas.get(&node), log.replicas.get(&other)) else {
-                    continue;
-                };
-                if log.lacks_indexes || world.host(other, layout.group).is_none() {
-                    continue;
-                }
-                // A staying replica may still be learning the newest entries, which a quorum of its voters has.
-                let end = staying.copies.last().copied().unwrap_or(u64::MAX);
-                let is_kept = |index: &u64| {
-                    log.is_held(staying, *index) || *index > end || log.unnoticed.contains(&(other, *index))
-                };
-                let lacking = Vec::from_iter(leaving.copies.range(log.floor..).filter(|index| !is_kept(index)));
-                assert!(
-                    lacking.is_empty(),
-                    "group {} leaves node {node}, although node {other} lacks its entries {lacking:?}",
-                    layout.group
-                );
+            for node in &released {
+                log.check_release(world, layout.group, *node, &staying);
             }
             for node in released {
                 log.replicas.remove(&node);
