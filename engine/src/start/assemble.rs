@@ -443,10 +443,11 @@ pub(crate) fn assemble(
     });
     shard.restore_superblock(&spec.superblock, spec.log, spec.boot);
     shard.set_checkpoint_damage(store.take_startup_damage());
+    // Repairs need the voters, and a log has no record of its first ones.
+    spec.pass_initial_members(&mut shard);
     if let Some(generation) = salvager.as_ref().and_then(|salvager| salvager.segments().last()) {
         shard.begin_repairs(*generation, damage);
     }
     shard.watch_holes();
-    spec.pass_initial_members(&mut shard);
     Ok((shard, recovery))
 }

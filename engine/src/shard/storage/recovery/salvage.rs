@@ -54,7 +54,9 @@ struct SalvagedGroup {
     last_slot: Slot,
     /// The catalog in that summary.
     catalog: CatalogState,
+    /// Each slot's last damaged record, and the positions of all.
     damaged: BTreeMap<Slot, DamagedValue>,
+    damaged_at: BTreeSet<WalPosition>,
     history: History,
 }
 
@@ -122,6 +124,7 @@ impl Salvager {
                 } else {
                     None
                 };
+                group.damaged_at.insert(WalPosition::start_of(location));
                 group.damaged.insert(slot, DamagedValue { location, ballot: packed_ballot(header), remains });
             }
         } else if group.needs_summary
@@ -252,12 +255,13 @@ impl Salvager {
         oldest_generation: u64,
         is_witness: bool,
     ) -> GroupDamage {
-        let SalvagedGroup { mut damaged, history, .. } = self.groups.remove(&uid).unwrap_or_default();
+        let SalvagedGroup { mut damaged, damaged_at, history, .. } = self.groups.remove(&uid).unwrap_or_default();
         let replacements: Vec<_> = damaged.keys().filter_map(|slot| Some((*slot, history.newest(*slot)?))).collect();
         let mut damage = history.rebuild(uid, &self.gaps, recovered, index, oldest_generation, is_witness);
         for (slot, newest) in replacements {
             let value = damaged.remove(&slot).expect("the slot was listed");
-            let is_indexed = index.get(uid, slot.0).is_some_and(|location| location.record() == value.location);
+            let is_indexed =
+                index.get(uid, slot.0).is_some_and(|at| damaged_at.contains(&WalPosition::start_of(at.record())));
             if slot > recovered.apply.slot || !is_indexed {
                 continue;
             }

@@ -21,6 +21,7 @@ use crate::shard::storage::wal::frames::TrackedRecord;
 use crate::shard::storage::wal::records::split_record;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BATCH, BATCH_STUB, PART, PART_STUB, PayloadLocation};
+use crate::state::peer_idx::PeerIdx;
 use crate::state::span::header_of;
 
 /// The interval between two rounds of requests.
@@ -78,6 +79,12 @@ impl Search {
     }
 }
 
+/// Asks a peer for its value in a slot, whether or not it knows that to be chosen.
+pub(super) fn request_copy(group: &Group, peer: PeerIdx, slot: Slot, peers: &mut Peers) {
+    let request = Message::LearnRequest { from: slot, bytes: REPAIR_REQUEST_BYTES };
+    peers[peer].push_control(|out| wire::append_message(out, group.ids.uid, &request));
+}
+
 impl Repairs {
     /// Runs one round of a group's search for good copies.
     pub(super) fn search_copies(
@@ -133,8 +140,7 @@ impl Repairs {
                 peers.send_records(peer, wanted_record(uid, holes.clone().skip(passed).take(count)));
             }
             for from in [requested, first].into_iter().flatten() {
-                let request = Message::LearnRequest { from, bytes: REPAIR_REQUEST_BYTES };
-                peers[peer].push_control(|out| wire::append_message(out, uid, &request));
+                request_copy(group, peer, from, peers);
             }
         }
     }

@@ -4,7 +4,9 @@ use synod_core::{Message, Slot};
 use synod_wal::record::RecordHeader;
 
 use super::damage::{GroupDamage, LostStart};
+use super::fetch::request_copy;
 use super::{GroupRepair, RepairState};
+use crate::api::limits::WINDOW_SLOTS;
 use crate::api::outcome::GroupId;
 use crate::codec::wire::{self, Incoming, REPAIR_REQUEST_BYTES, ValueFields, kind};
 use crate::protocol::texts::NO_GOOD_COPY;
@@ -336,6 +338,12 @@ impl Shard {
         }
         // Release 0.1.3 would discard the entries before the hole.
         if peers[peer].greeting.knows_holes {
+            // The peer's votes may be the last good copies, and the state ends them. So they are requested first.
+            let damage = storage.repairs.groups.get(&idx).map(|repair| &repair.damage);
+            for from in (slot.0..slot.0 + WINDOW_SLOTS).map(Slot).filter(|at| damage.is_some_and(|all| all.lacks(*at)))
+            {
+                request_copy(group, peer, from, peers);
+            }
             send_state_from(group, slot, peer, peers, &mut storage.wal);
         }
         true
