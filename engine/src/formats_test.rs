@@ -16,6 +16,7 @@ use crate::api::holes::{Hole, HoleState};
 use crate::api::keep::Retention;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::{Overload, Rejection};
+use crate::api::placement::room::{Bytes, Footprint, ReplicaSize, RoomMap};
 use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, PlacementCommand, Policy, Replicas};
 use crate::api::reads::Consistency;
 use crate::checkpoint::{format, packs};
@@ -24,7 +25,7 @@ use crate::codec::wire;
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::codec::wire::holes::{holdings_record, wanted_record};
 use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation, Stamp};
-use crate::codec::wire::placement::{PlacementMessage, Profile};
+use crate::codec::wire::placement::{PlacementMessage, Profile, RoomReport, WalRoom};
 use crate::codec::wire::queries::QueryFailure;
 use crate::codec::wire::survivors::{AdoptedBatch, SurvivorCall};
 use crate::data_dir::meta;
@@ -151,7 +152,7 @@ fn placement_has_the_bytes_of_its_first_version() {
             PlacementCommand::Move(step),
             PlacementCommand::Drain { directory: 2, node: 3, drained: true },
         ]),
-        lines(&[Layout { directories: 2, nodes: vec![node], groups: vec![group] }]),
+        lines(&[Layout { directories: 2, nodes: vec![node], groups: vec![group], ..Layout::default() }]),
     ];
     assert_eq!(text.join("\n"), include_str!("../tests/golden/placement-1.txt"));
 }
@@ -307,6 +308,16 @@ fn holes_have_the_bytes_of_their_first_version() {
         lines(&[AdminReply::Holes([HoleState::Filling(2), HoleState::Awaits(3), HoleState::Lost].map(hole).into())]),
     ];
     assert_eq!(text.join("\n"), include_str!("../tests/golden/holes-1.txt"));
+}
+
+#[test]
+fn reports_of_room_keep_their_bytes() {
+    let bytes = Bytes { wal: 3, disk: 300 };
+    let replicas = Some(vec![ReplicaSize { group: 7, bytes, is_settled: true }]);
+    let report = RoomReport { wal: WalRoom { until_trimmed: 1, any: 2 }, shards: vec![bytes], replicas };
+    let map = RoomMap { free: [(4, vec![bytes])].into(), groups: [(7, Footprint { key: 1, bytes })].into() };
+    let text = [lines(&[PlacementMessage::Room(report)]), lines(&[varint::encode(&map)])];
+    assert_eq!(text.join("\n"), include_str!("../tests/golden/room-1.txt"));
 }
 
 #[test]

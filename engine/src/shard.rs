@@ -353,6 +353,7 @@ impl Shard {
         if !self.cx.started {
             return;
         }
+        self.storage.wal.watch_segment(&self.cx);
         self.storage.space.replenish_spares(&self.cx, &self.peers, &mut self.storage.wal);
         self.peers.adapt_to_links(!self.storage.wal.is_memory_low(), &mut self.cx);
         self.writes.scheduler.on_tick(&self.peers, self.cx.now_ns);
@@ -402,8 +403,10 @@ impl Shard {
         self.leadership.send_resignations(&self.cx, &self.groups, &mut self.peers);
         self.storage.wal.reclaim_memory(&self.cx, &mut self.groups);
         self.leadership.watch_machines(&self.cx, &self.groups, &mut self.peers);
-        self.leadership.return_to_preferred_leaders(&self.cx, &self.groups, &self.peers);
+        let room = self.catalog.reported_room();
+        self.leadership.return_to_preferred_leaders(room, &self.cx, &self.groups, &self.peers, &self.storage);
         self.scan_retention();
+        self.leadership.hand_over_without_room(&self.cx, &self.groups, &self.peers, &self.storage);
         self.catch_up.take_checkpoints_ahead(&self.cx, &mut self.groups, &self.storage);
         self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);
     }
@@ -686,7 +689,9 @@ impl Shard {
         if leadership.withholds_message(&groups[idx], peer, &message, cx, peers, storage) {
             return;
         }
-        if !storage.space.has_disk_for(&groups[idx], &message, cx, &storage.wal) {
+        if !storage.space.has_disk_for(&groups[idx], &message, cx, &storage.wal)
+            || !storage.takes_whole_entry(&groups[idx], &message, cx, groups)
+        {
             return catch_up.on_dropped_for_room(&groups[idx], member, &message);
         }
         if !storage.wal.has_memory_for(&groups[idx], &message) {
@@ -760,6 +765,7 @@ impl Shard {
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.record_sync_time(sync_ns);
+            self.storage.wal.record_write_latency(sync_ns);
             self.cx.counters.log_sync.record_weighted(sync_ns, 1);
             for (step, &LastRecord { group: idx, seq, is_awaited }) in waiters.last_records.iter().enumerate() {
                 match waiters.last_records.get(step + FAR) {

@@ -11,6 +11,7 @@ mod capacity;
 mod checker;
 pub mod copies;
 mod random;
+pub(crate) mod room;
 mod schedules;
 mod sharded;
 mod sources;

@@ -26,6 +26,7 @@ mod long_links;
 mod machine_starts;
 mod neighbours;
 mod on_demand;
+mod overload;
 mod readers;
 mod request_ids;
 mod slow_disks;
@@ -91,6 +92,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             links::SCHEDULES,
             long_links::SCHEDULES,
             on_demand::SCHEDULES,
+            overload::SCHEDULES,
             readers::SCHEDULES,
             request_ids::SCHEDULES,
             slow_disks::SCHEDULES,
@@ -100,6 +102,6 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             writers::SCHEDULES,
         ])
         .chain([crate::leases::SCHEDULES, crate::lone::SCHEDULES, crate::moved::SCHEDULES, crate::placed::SCHEDULES])
-        .chain([crate::placed::copies::SCHEDULES])
+        .chain([crate::placed::copies::SCHEDULES, crate::placed::room::SCHEDULES])
         .flatten()
 }

@@ -103,6 +103,10 @@ pub struct Node {
     pub holds_store: bool,
     /// How long each operation of the disk takes, in milliseconds.
     pub sync_ms: u64,
+    /// The disk's bandwidth for writes, which it serves one after the other; 0: no limit.
+    pub bytes_per_ms: u64,
+    /// When the disk has transferred the writes that it has accepted.
+    disk_free_ns: u64,
     /// The extra time to preallocate a segment.
     pub prepare_ms: u64,
     /// The groups whose state machines block their apply threads.
@@ -171,6 +175,8 @@ impl Node {
             stalled: false,
             holds_store: false,
             sync_ms: 0,
+            bytes_per_ms: 0,
+            disk_free_ns: 0,
             prepare_ms: 0,
             blocked: Vec::new(),
             jobs: Vec::new(),
@@ -621,7 +627,14 @@ impl Shards {
                 let ready = node.disk.pending().into_iter().filter(|op| op.ready);
                 let is_due = |op: &Pending| {
                     let ms = node.sync_ms + if matches!(op.kind, OpKind::Prepare { .. }) { node.prepare_ms } else { 0 };
-                    *node.disk_due_ns.entry(op.id).or_insert(now_ns + ms * MS) <= now_ns
+                    let transferred_ns = || match op.kind {
+                        OpKind::Write { bytes, .. } if node.bytes_per_ms > 0 => {
+                            node.disk_free_ns = node.disk_free_ns.max(now_ns) + bytes as u64 * MS / node.bytes_per_ms;
+                            node.disk_free_ns + ms * MS
+                        }
+                        _ => now_ns + ms * MS,
+                    };
+                    *node.disk_due_ns.entry(op.id).or_insert_with(transferred_ns) <= now_ns
                 };
                 let Some(&op) = ready.filter(is_due).map(|op| op.id).collect::<Vec<_>>().first() else { break };
                 node.disk_due_ns.remove(&op);
@@ -629,7 +642,7 @@ impl Shards {
             }
         }
         // A delayed disk completion needs a turn of its own.
-        let asked = asked || node.sync_ms + node.prepare_ms > 0 && !dones.is_empty();
+        let asked = asked || node.sync_ms + node.prepare_ms + node.bytes_per_ms > 0 && !dones.is_empty();
         if dones.iter().any(|done| matches!(done, DiskDone::Prepared { .. })) {
             shard.on_free_space(node.disk.free_bytes());
         }

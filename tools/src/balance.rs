@@ -46,7 +46,7 @@ If all nodes have the same number of shards, and more than the cluster began wit
 spread over the shards, except with --drain. Such a group is unavailable while its nodes copy it.
 
 --drain removes all replicas and votes from a node, whether it is up or down. The node gets no new replicas until \
---undrain. If some groups cannot move, it moves the others, names the rest, and fails. A command that fails reverts \
+--undrain. If some groups cannot move, it moves the others, names the rest, and fails. If the node is up, and the others have no room for all of its groups, nothing moves. A command that fails reverts \
 --drain and --undrain, but not completed moves. Of two concurrent drains that conflict, one proceeds.
 
 To balance automatically, by replica and leader counts only, set `balance_seconds` in the node configs.";
@@ -240,10 +240,12 @@ fn measure(client: &mut Client, layout: &Layout) -> BTreeMap<GroupId, Load> {
     after.into_iter().map(load).collect()
 }
 
-/// Fails if a group cannot move, unless a drain can move others first.
+/// Fails if a group cannot move, unless a drain can move others first. A drain that does not fit would only fill the other
+/// nodes, so it begins only if it restores the copies of a node that is down.
 fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Result<Plan, ToolError> {
     let plan = plan(layout, loads, args.copies.map(usize::from));
-    if args.drain.is_empty() || !advances_drain(layout, &plan) {
+    let are_up = args.drain.iter().filter_map(|node| layout.node(*node)).all(|entry| entry.up);
+    if args.drain.is_empty() || !advances_drain(layout, &plan) || plan.lacks_room && are_up {
         Stalled::default().check(&plan)?;
     }
     Ok(plan)

@@ -72,15 +72,14 @@ pub enum Overload {
     Group,
     /// The shard's memory for queued proposals or unapplied values is full.
     Memory,
-    /// The WAL has reached `wal_mib_max`, and an unreachable replica, a reader's pin or a missing checkpoint blocks
-    /// trimming. Also returned for a new session when all groups' sessions take a fifth of `wal_mib_max`.
+    /// The WAL has no room for the entry within `wal_mib_max`: its entries are not trimmed, or an unreachable replica, a
+    /// reader or a missing checkpoint holds them.
     Log,
-    /// The WAL index has reached twice `index_mib`. Or, for the [request id](crate::RequestId) of a new client, the
-    /// shard's remembered ids have reached `request_id_mib`.
+    /// The WAL index has reached twice `index_mib`.
     Index,
     /// The disk is full on this node, or on so many voters that the rest are not a quorum.
     Disk,
-    /// Nothing is full, but the proposal waited longer than `queue_ms_max`.
+    /// The disks or links cannot keep up: the proposal has waited for `queue_ms_max`, or others would.
     Wait,
     /// The session has the maximum number of batches in flight.
     Session,
@@ -90,6 +89,11 @@ pub enum Overload {
     Machine,
     /// The shard or the node has the maximum number of large entries queued.
     Large,
+    /// The shard remembers as many [request ids](crate::RequestId) as `request_id_mib` and `wal_mib_max` allow, so it takes
+    /// none of a new client.
+    RequestIds,
+    /// The sessions of the shard's groups take a fifth of `wal_mib_max`, so it opens no new one.
+    Sessions,
 }
 
 impl Committed {
@@ -101,7 +105,7 @@ impl Committed {
 
 impl Overload {
     /// All variants. The wire format encodes a variant as its position in this list.
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::Shard,
         Self::Group,
         Self::Memory,
@@ -112,6 +116,8 @@ impl Overload {
         Self::Session,
         Self::Machine,
         Self::Large,
+        Self::RequestIds,
+        Self::Sessions,
     ];
 
     /// The default retry delay, used when no measurement is available.
@@ -120,7 +126,7 @@ impl Overload {
             // The shard's next clock tick.
             Self::Shard | Self::Group | Self::Memory | Self::Wait | Self::Session => 5,
             Self::Large => 100,
-            Self::Log | Self::Index | Self::Machine => 500,
+            Self::Log | Self::Index | Self::Machine | Self::RequestIds | Self::Sessions => 500,
             Self::Disk => 1000,
         }
     }
@@ -133,18 +139,30 @@ impl Overload {
 impl std::fmt::Display for Overload {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Shard => "the shard's mailbox is full",
-            Self::Group => "the group's queue is full",
-            Self::Memory => "the shard's memory for proposals is full",
+            Self::Shard => "the shard's mailbox is full: send less, or use more shards",
+            Self::Group => "the group's queue is full: keep fewer entries in flight",
+            Self::Memory => "the shard's memory for proposals is full: keep fewer entries in flight, or raise buffer_mib",
             Self::Log => {
-                "the log has reached wal_mib_max: `synod status` names what holds its entries, and the command that \
-                 frees them. Trim unneeded entries (`synod trim`), close sessions, or raise the limit"
+                "the log has no room for the entry within wal_mib_max: `synod status` names what holds its entries, and \
+                 the command that frees them. Trim unneeded entries (`synod trim`), or raise the limit"
             }
             Self::Index => {
-                "the log's index has reached twice index_mib, or the remembered request ids have reached request_id_mib"
+                "the log's index has reached twice index_mib: `synod status` names what holds its entries. Trim them, \
+                 or raise the limit"
             }
-            Self::Disk => "the disk is full, here or at too many voters",
-            Self::Wait => "the proposal was queued for longer than queue_ms_max",
+            Self::Disk => "the disk is full, here or at too many voters: `synod status` names the node and the remedy",
+            Self::Wait => {
+                "the disks or links cannot keep up, so the proposal would be queued for too long: send less, or raise \
+                 queue_ms_max"
+            }
+            Self::RequestIds => {
+                "the shard remembers too many request ids: lower request_id_seconds, or raise the limit that the node's \
+                 log names (request_id_mib or wal_mib_max)"
+            }
+            Self::Sessions => {
+                "the groups' sessions take a fifth of wal_mib_max: close sessions, lower sessions_max or \
+                 session_idle_seconds, or raise the limit"
+            }
             Self::Session => "the session has too many batches in flight",
             Self::Machine => {
                 "the state machine is far behind, or is being restored, or lacks its state (see `synod status`)"

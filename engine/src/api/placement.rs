@@ -17,11 +17,13 @@
 
 mod balance;
 pub(crate) mod choice;
+pub(crate) mod room;
 
 use serde::{Deserialize, Serialize};
 
 use crate::api::outcome::{GroupId, NodeId, Rejection};
 pub use balance::{Load, Plan, plan};
+use room::RoomMap;
 
 // Wire format: add new variants at the end, and do not change fields (`formats_test.rs`).
 
@@ -162,6 +164,9 @@ pub struct Layout {
     pub nodes: Vec<NodeLayout>,
     /// The groups, sorted by id.
     pub groups: Vec<GroupLayout>,
+    /// It follows the layout on the wire, for clients that ask for it.
+    #[serde(skip)]
+    pub(crate) room: RoomMap,
 }
 
 /// A node's properties that matter for placement.
@@ -264,7 +269,8 @@ impl Layout {
         while directory < all.directories {
             let page = part(directory, from)?;
             let next = page.next_page(from);
-            let Self { directories, mut nodes, groups } = page;
+            let Self { directories, mut nodes, groups, room } = page;
+            all.room.merge(room);
             for node in &mut nodes {
                 let Some(known) = all.node(node.node) else { continue };
                 // A drain may not have reached all catalogs, and some may not know the zone of an unreachable node.

@@ -11,6 +11,7 @@ use synod_core::Slot;
 
 use crate::api::backup::Claim;
 use crate::api::outcome::GroupId;
+use crate::api::placement::room::{Bytes, ShardSpace};
 use crate::api::roster::{GroupKey, Roster, RosterEntry};
 use crate::api::shard_map::{ShardMap, Target};
 
@@ -105,6 +106,8 @@ pub(crate) struct ShardTable {
     keys: ArcSwap<ShardingKeys>,
     /// By shard: the bytes that its WAL can take from groups that keep their entries until they are trimmed.
     rooms: Vec<AtomicU64>,
+    /// By shard.
+    spaces: Vec<ArcSwap<ShardSpace>>,
     reservations: Mutex<BTreeMap<GroupId, Reservation>>,
     /// The entries that are durable.
     roster: RwLock<Roster>,
@@ -124,6 +127,9 @@ impl ShardTable {
             away: Locations::new(away),
             routes: Locations::new([]),
             keys: ArcSwap::default(),
+            spaces: (0..shard_map.shards)
+                .map(|_| ArcSwap::from_pointee(ShardSpace { free: Bytes::UNLIMITED, replicas: Vec::new() }))
+                .collect(),
             rooms: (0..shard_map.shards).map(|_| AtomicU64::new(u64::MAX)).collect(),
             reservations: Mutex::default(),
             roster: RwLock::default(),
@@ -210,6 +216,14 @@ impl ShardTable {
 
     pub(crate) fn publish_room(&self, shard: usize, bytes: u64) {
         self.rooms[shard].store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn publish_space(&self, shard: usize, space: ShardSpace) {
+        self.spaces[shard].store(Arc::new(space));
+    }
+
+    pub(crate) fn spaces(&self) -> Vec<Arc<ShardSpace>> {
+        self.spaces.iter().map(ArcSwap::load_full).collect()
     }
 
     /// The room that a shard has published last; unlimited before that, or if there is no such shard.

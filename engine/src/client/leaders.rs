@@ -44,7 +44,7 @@ impl Client {
                             }
                             // The group may be migrating between shards.
                             _ if missed < self.cluster.members.len() => missed += 1,
-                            _ if self.exists(group) => missed = 0,
+                            _ if !self.is_unlisted(group) => missed = 0,
                             _ => return Err(ClientError::Unknown(name_of(group)).into()),
                         }
                     }
@@ -214,7 +214,7 @@ impl Search {
                 if 2 * self.without.len() > cluster.members.len() {
                     let mut client = cluster.client();
                     client.set_timeout(deadline.left());
-                    if !client.exists(group) {
+                    if client.is_unlisted(group) {
                         let gone = ClientError::Unknown(name_of(group));
                         return Err(if is_in_doubt { failed(GroupError::UnknownGroup(group), true) } else { gone });
                     }

@@ -13,7 +13,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::choice::check_quorum;
 use crate::api::placement::{GroupLayout, Layout, PlacementCommand};
 use crate::config::SHARDS_MAX;
-use crate::protocol::log_requests::{LogReply, LogRequest};
+use crate::protocol::log_requests::{LogReply, LogRequest, WITH_ROOM};
 use crate::protocol::message::Response;
 use crate::protocol::texts::NO_LEADER;
 use crate::protocol::v1::{ReplyV1, Request};
@@ -86,7 +86,7 @@ impl Client {
     /// # Errors
     /// If the node does not respond.
     pub fn layout(&mut self, node: NodeId, timeout: Duration) -> Result<Layout, ClientError> {
-        let request = |group, from| LogRequest::Layout { group, from, count: u32::MAX };
+        let request = |group, from| LogRequest::Layout { group, from, count: WITH_ROOM };
         let mut starts = Vec::from_iter((0..self.shape(node, timeout)?.catalogs).map(|catalog| (catalog, 0)));
         let mut pages = HashMap::new();
         while !starts.is_empty() {
@@ -119,7 +119,7 @@ impl Client {
         Layout::gather(|group, from| {
             deadline.retry(|_| {
                 let leader = self.confirmed_leader(catalog_group(group))?;
-                match self.fetch_layout(leader, &LogRequest::Layout { group, from, count: u32::MAX }, RESPONSE_TIMEOUT)
+                match self.fetch_layout(leader, &LogRequest::Layout { group, from, count: WITH_ROOM }, RESPONSE_TIMEOUT)
                 {
                     Err(error @ ClientError::Connection { .. }) => Err(Failure::Transient(error, Duration::ZERO)),
                     outcome => Ok(outcome?),
@@ -181,7 +181,12 @@ impl Client {
         Err(failure)
     }
 
-    fn fetch_layout(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<Layout, ClientError> {
+    pub(super) fn fetch_layout(
+        &mut self,
+        node: NodeId,
+        request: &LogRequest,
+        timeout: Duration,
+    ) -> Result<Layout, ClientError> {
         match self.call_log(node, request, timeout)? {
             LogReply::Layout { layout } => Ok(layout),
             reply => Err(unexpected(node, &reply)),

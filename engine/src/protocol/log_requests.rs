@@ -21,6 +21,7 @@ use crate::api::batch::Entries;
 use crate::api::holes::NeededCopy;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId, Overload};
+use crate::api::placement::room::RoomMap;
 use crate::api::placement::{Layout, PlacementCommand};
 use crate::bytes::Reader;
 use crate::config::IoDriver;
@@ -58,6 +59,11 @@ const REPLY_HEALTH: u64 = 6;
 const REPLY_LAYOUT: u64 = 7;
 const REPLY_ADMIN: u64 = 20;
 const REPLY_STATISTICS: u64 = 21;
+const REPLY_LAYOUT_WITH_ROOM: u64 = 22;
+
+/// The `count` with which a [`LogRequest::Layout`] asks for all groups, and for the nodes' room. Release 0.1.3 takes it for
+/// a count.
+pub(crate) const WITH_ROOM: u32 = u32::MAX - 1;
 
 /// The maximum length of a reader's name.
 pub const READER_NAME_BYTES_MAX: usize = 256;
@@ -560,7 +566,8 @@ impl LogReply {
             Self::Readers { .. } => REPLY_READERS,
             Self::Peers { .. } => REPLY_PEERS,
             Self::Health { .. } => REPLY_HEALTH,
-            Self::Layout { .. } => REPLY_LAYOUT,
+            Self::Layout { layout } if layout.room.is_empty() => REPLY_LAYOUT,
+            Self::Layout { .. } => REPLY_LAYOUT_WITH_ROOM,
             Self::Admin(_) => REPLY_ADMIN,
             Self::Statistics(_) => REPLY_STATISTICS,
         };
@@ -570,7 +577,8 @@ impl LogReply {
             Self::Done => {}
             Self::Admin(reply) => out.extend(varint::encode(reply)),
             Self::Statistics(statistics) => out.extend(varint::encode(statistics)),
-            Self::Layout { layout } => out.extend(varint::encode(layout)),
+            Self::Layout { layout } if layout.room.is_empty() => out.extend(varint::encode(layout)),
+            Self::Layout { layout } => out.extend(varint::encode(&(layout, &layout.room))),
             Self::Failed { text } => out.extend_from_slice(text.as_bytes()),
             Self::Logs { logs } => {
                 put(&mut out, &[logs.len() as u64]);
@@ -626,6 +634,11 @@ impl LogReply {
             REPLY_ADMIN => Self::Admin(varint::decode(reader.rest())?),
             REPLY_STATISTICS => Self::Statistics(varint::decode(reader.rest())?),
             REPLY_LAYOUT => Self::Layout { layout: varint::decode(reader.rest())? },
+            REPLY_LAYOUT_WITH_ROOM => {
+                let (layout, room) =
+                    varint::decode::<(Layout, RoomMap)>(reader.rest()).filter(|(_, room)| !room.is_empty())?;
+                Self::Layout { layout: Layout { room, ..layout } }
+            }
             FAILED => Self::Failed { text: take_text(&mut reader)? },
             REPLY_LOGS => {
                 Self::Logs { logs: take_all(&mut reader, |reader| Some(LogInfo::of_numbers(take_list(reader)?)))? }

@@ -24,6 +24,7 @@ pub(crate) mod recovery;
 pub(crate) mod repair;
 mod request_pages;
 pub(crate) mod retention;
+mod room;
 mod scan;
 mod scrub;
 pub(crate) mod space;

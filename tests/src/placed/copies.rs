@@ -11,9 +11,9 @@ use synod::placement::{PlacementCommand, Replicas, plan};
 use synod::simulation::DIRECTORIES;
 use synod::{Config, GroupId, NodeId};
 
-use super::{Counts, SHARDS_MAX, World};
+use super::{Counts, SHARDS_MAX, STEP_MS, World};
 use crate::disk::Dice;
-use crate::disk::harm::Harm;
+use crate::disk::harm::{Harm, records};
 use crate::shards::{MS, Setup, answer};
 use audit::Audit;
 pub(crate) use callers::SCHEDULES;
@@ -25,6 +25,9 @@ pub const BUGS: [&str; 3] = ["InstallsDiscardTheLog", "MovesIgnoreTheRule", "Unt
 const BUSY: GroupId = 1;
 const GROUPS: [GroupId; 3] = [BUSY, 2, 3];
 const ROUNDS: usize = 14;
+const IDLE_STEP_MS: u64 = 20;
+/// A record inside a lost frame counts as held, and is readable only once its replica has given up on the frame.
+const REPAIR_MS: u64 = 15_000;
 const ORDER_NS: u64 = 3000 * MS;
 
 struct Run {
@@ -64,7 +67,7 @@ pub fn run(seed: u64) -> Counts {
         run.load(steps);
         // Long enough for a repair to fail.
         if run.dice.below(4) == 0 {
-            (0..1200).for_each(|_| run.step());
+            run.idle(6000);
         }
     }
     run.check_end();
@@ -93,6 +96,14 @@ impl Run {
     fn step(&mut self) {
         self.world.step();
         self.audit.look(&self.world);
+    }
+
+    /// Lets time pass in long steps, as idle shards do.
+    fn idle(&mut self, ms: u64) {
+        for _ in 0..ms / IDLE_STEP_MS {
+            (STEP_MS..IDLE_STEP_MS).for_each(|_| self.world.shards.pass_ms());
+            self.step();
+        }
     }
 
     fn wait(&mut self, what: &str, is_done: impl Fn(&World, &mut Audit) -> bool) {
@@ -192,10 +203,10 @@ impl Run {
         let leaving = nodes.swap_remove(self.dice.below(nodes.len()));
         self.world.cut_power(self.world.shards_of(leaving)[0], &mut self.dice);
         self.rot(group, &nodes);
-        (0..600).for_each(|_| self.step());
+        self.idle(3000);
         let replicas = Replicas::Nodes(nodes);
         self.order("moves off the last good copy", PlacementCommand::Place { group, replicas, force: true });
-        (0..200).for_each(|_| self.step());
+        self.idle(1000);
     }
 
     fn change_shards(&mut self, group: GroupId, node: NodeId) {
@@ -260,8 +271,12 @@ impl Run {
             for record in self.audit.records_of(&self.world, at, group, entry) {
                 harm.apply(&mut self.world.shards.nodes[at].disk, &record, &mut Dice::new(seed));
             }
-            let starts =
-                |world: &mut World| world.shards_of(node).into_iter().all(|at| world.shards.try_start(at).is_ok());
+            // Damage to the last frame passes for a torn write, until a peer tells that it held votes.
+            let end = records(&before, self.world.shards.expect(at)).last().map_or(0, |record| record.frame);
+            let starts = |world: &mut World| {
+                world.shards_of(node).into_iter().all(|at| world.shards.try_start(at).is_ok())
+                    && world.shards.shard(at).durable_through() >= end
+            };
             if restarts && !starts(&mut self.world) {
                 // The damage may hide a vote.
                 self.world.shards.nodes[at].disk = before;
@@ -309,7 +324,7 @@ impl Run {
             let votes = |node| {
                 world.host(node, DIRECTORIES).and_then(|at| world.shards.nodes[at].shard.as_ref()?.info(DIRECTORIES))
             };
-            (1..=3).all(|node| votes(node).is_some_and(|info| info.votes))
+            world.shards.nodes[0].config.members.iter().all(|member| votes(member.node).is_some_and(|info| info.votes))
         });
     }
 
@@ -348,10 +363,17 @@ impl Run {
     /// Compares the entries from an index on that one read returns. Returns the next index.
     fn read(&mut self, node: NodeId, group: GroupId, index: u64) -> u64 {
         let at = self.world.host(node, group).expect("the node has a replica");
-        let (told, tell) = answer();
-        self.world.shards.shard(at).read(group, index, tell);
-        self.world.wait("a read", |_| told.lock().unwrap().is_some());
-        let read = told.lock().unwrap().take().expect("the read has ended");
+        let deadline = self.world.steps + REPAIR_MS / STEP_MS;
+        let read = loop {
+            let (told, tell) = answer();
+            self.world.shards.shard(at).read(group, index, tell);
+            self.world.wait("a read", |_| told.lock().unwrap().is_some());
+            let read = told.lock().unwrap().take().expect("the read has ended");
+            if !read.as_ref().is_err_and(|error| error.to_string().contains("yet")) || self.world.steps > deadline {
+                break read;
+            }
+            self.idle(500);
+        };
         let read =
             read.unwrap_or_else(|error| panic!("node {node} cannot read entry {index} of group {group}: {error}"));
         assert!(!read.entries.is_empty(), "node {node} lacks entry {index} of group {group}");

@@ -173,6 +173,57 @@ fn values_after_a_lost_sector_outlive_their_segment() {
     check_logs(&mut world, 1, 1..=LAST);
 }
 
+/// No record shows who votes, since the group still has its first voters.
+fn a_start_that_was_lost_with_all_its_copies_is_no_trim() {
+    let mut world = filled(|_| ());
+    churn(&mut world);
+    let uid = world.shard(2).uid(1);
+    stop(&mut world, &[2]);
+    let mut copies = records(&world.nodes[2].disk, world.expect(2));
+    copies.retain(|of| Some(of.header.uid) == uid && !of.is_summary());
+    copies.iter().for_each(|record| Harm::ZeroSector.apply(&mut world.nodes[2].disk, record, &mut Dice::new(1)));
+    start(&mut world, &[2]);
+    world.run(5000);
+    check_logs(&mut world, 1, 1..=LAST);
+}
+
+/// Compaction has copied the entries around a hole, and their first segment is still there.
+fn a_start_finds_an_entry_whose_record_and_copy_are_both_damaged() {
+    let mut world = with_lost_record(|config| (config.retain_mib, config.wal_mib_max) = (50, 100));
+    world.run(15_000);
+    world.shard(0).trim(1, 1, 1000 * MS);
+    let copies = |world: &Shards| {
+        let all = records(&world.nodes[0].disk, world.expect(0));
+        all.iter().filter(|of| of.value().is_some() && of.header.body_len as usize == 8 + entry(LAST).len()).count()
+    };
+    world.run_until(3000, |world| copies(world) == 2);
+    ALL.into_iter().for_each(|at| world.kill(at));
+    lose_entry(&mut world, &[0], 10);
+    world.start(0);
+    let lacking = Vec::from_iter(holes_of(world.shard(0), 1).into_iter().map(|(first, ..)| first));
+    assert_eq!(lacking, [LOST, 10]);
+}
+
+/// Node 3 has stopped before it learnt that its vote was chosen. It returns between two of the others' requests.
+fn the_vote_of_a_returning_node_repairs_an_entry_that_the_others_have_lost() {
+    let mut world = filled(|_| ());
+    let told = world.propose_in(1, 0, &entry(LAST + 1));
+    world.turn(0);
+    world.deliver_one(0, 2);
+    world.turn(2);
+    world.kill(2);
+    world.run_until(1000, |_| told.lock().unwrap().is_some());
+    fill(&mut world, 1, LAST + 2..=LAST + 5);
+    stop(&mut world, &[0, 1]);
+    lose_entry(&mut world, &[0, 1], LAST + 1);
+    world.nodes.iter_mut().for_each(|node| (node.config.retain_mib, node.config.wal_mib_max) = (50, 100));
+    start(&mut world, &[0, 1]);
+    world.run(12_100);
+    world.start(2);
+    world.run(8000);
+    check_logs(&mut world, 1, 1..=LAST + 5);
+}
+
 fn a_hole_leaves_with_the_window() {
     let mut world =
         with_lost_record(|config| (config.keep, config.retain_mib, config.wal_mib_max) = (Retention::Window, 2, 100));
@@ -290,6 +341,9 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_hole_survives_a_power_cut_at_any_moment,
     a_hole_is_filled_after_its_segment_has_gone,
     values_after_a_lost_sector_outlive_their_segment shows CompactionDropsUnindexedValues,
+    a_start_that_was_lost_with_all_its_copies_is_no_trim shows RepairsBeginWithoutVoters,
+    a_start_finds_an_entry_whose_record_and_copy_are_both_damaged shows EarlierDamageIsForgotten,
+    the_vote_of_a_returning_node_repairs_an_entry_that_the_others_have_lost shows StatesEndVotesUnasked,
     a_hole_leaves_with_the_window,
     a_move_waits_for_the_good_copy_of_a_node_that_is_down shows MovesIgnoreTheRule FollowersReleaseAnyCopy,
     a_trim_or_an_operator_lets_a_silent_copy_go,

@@ -316,9 +316,10 @@ fn a_full_table_rejects_only_the_ids_of_new_clients() {
     let committed = 12_000 - errors.len() as u64;
     assert!((8000..11_000).contains(&committed), "{committed}");
     assert!(
-        errors
-            .iter()
-            .all(|error| matches!(error, SubmitError::Rejected(Rejection::Overloaded { what: Overload::Index, .. })))
+        errors.iter().all(|error| matches!(
+            error,
+            SubmitError::Rejected(Rejection::Overloaded { what: Overload::RequestIds, .. })
+        ))
     );
     assert!(errors[0].to_string().contains("request_id_mib"));
 

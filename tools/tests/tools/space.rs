@@ -37,6 +37,28 @@ fn trim_as_advised(cluster: &TestCluster) {
 }
 
 #[test]
+fn a_drain_that_does_not_fit_moves_nothing_until_a_trim_makes_room() {
+    let cluster = TestCluster::start_with(2, 2, 1, |config| {
+        small(config);
+        config.wal_mib_max = 48;
+    });
+    for group in [1, 2] {
+        cluster.run(&format!("group place --group {group} --nodes {group}")).success();
+        cluster.append_all(group, &megabytes(13)).success();
+    }
+    let refusal = ["group 2 cannot move: a replica needs 13 MiB, and node 1 has room for", "wal_mib_max"];
+    wait_for("the nodes' reports", || {
+        cluster.run("balance --drain 2 --dry-run").stderr.contains(refusal[0]).then_some(())
+    });
+    cluster.run("balance --drain 2").check_failure(&refusal);
+    cluster.run("group place --group 2 --nodes 1").check_failure(&refusal);
+
+    cluster.run("trim --node 1 --group 1 --before 131").success();
+    wait_for("the room", || cluster.run("group place --group 2 --nodes 1").status.success().then_some(()));
+    cluster.check_tails_at(&[1], 2, &megabytes(13));
+}
+
+#[test]
 fn a_full_wal_names_first_the_reader_and_then_the_trim() {
     let cluster = TestCluster::start_with(1, 2, 1, |config| {
         small(config);

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::room::{RoomMap, Shortage};
 use super::{GroupLayout, Layout, Move, NodeLayout, Policy};
 use crate::api::outcome::GroupId;
 
@@ -35,13 +36,16 @@ pub struct Plan {
     pub moves: Vec<Move>,
     /// Groups that should move but cannot, each with the reason.
     pub obstacles: Vec<(GroupId, String)>,
+    /// Whether the obstacle of some group is that no node has room for it.
+    pub lacks_room: bool,
 }
 
 /// Plans the moves that empty drained nodes, spread replicas across zones, and fill nodes in proportion to capacity.
 ///
 /// `copies` sets the replication factor, except for groups with explicitly assigned nodes or zones. A group that was
 /// never placed gets placed if that changes anything, or if `copies` is given. A group that is moving, or has a node
-/// down, is moved only by a drain. Groups missing from `loads` count as zero load.
+/// down, is moved only by a drain. Groups missing from `loads` count as zero load. No node gets more than it has
+/// reported room for.
 pub fn plan(layout: &Layout, loads: &BTreeMap<GroupId, Load>, copies: Option<usize>) -> Plan {
     let mut planner = Planner::new(layout, loads);
     let mut obstacles = Vec::new();
@@ -64,7 +68,7 @@ pub fn plan(layout: &Layout, loads: &BTreeMap<GroupId, Load>, copies: Option<usi
         let changes = was.policy.is_none() || nodes != was.nodes;
         changes.then_some(Move { group: was.group, version: was.version, nodes })
     });
-    Plan { moves: moves.collect(), obstacles }
+    Plan { moves: moves.collect(), obstacles, lacks_room: planner.lacks_room }
 }
 
 /// Bytes and commit rate, as fractions of the per-node mean.
@@ -94,6 +98,9 @@ struct Planner<'a> {
     weights: Vec<Weight>,
     /// Each node's capacity relative to the mean.
     sizes: Vec<f64>,
+    /// With the planned moves. The room that a move frees does not count, since the moves run in any order.
+    room: RoomMap,
+    lacks_room: bool,
 }
 
 impl<'a> Planner<'a> {
@@ -112,7 +119,8 @@ impl<'a> Planner<'a> {
         let sizes = nodes.iter().map(|node| capacity(node) / mean_capacity).collect();
         let hosted = vec![BTreeSet::new(); nodes.len()];
         let weights = vec![[0.0; 2]; nodes.len()];
-        let mut planner = Self { nodes, groups: Vec::new(), hosted, weights, sizes };
+        let room = layout.room.clone();
+        let mut planner = Self { nodes, groups: Vec::new(), hosted, weights, sizes, room, lacks_room: false };
         for was in layout.groups.iter().filter(|group| !group.nodes.is_empty()) {
             let on = was.nodes.iter().map(|node| nodes.binary_search_by_key(node, |listed| listed.node).ok());
             let Some(on) = on.collect() else { continue };
@@ -127,12 +135,18 @@ impl<'a> Planner<'a> {
         let group = &mut self.groups[at];
         for node in std::mem::replace(&mut group.on, on) {
             self.hosted[node].remove(&at);
+            if !group.was.is_on(self.nodes[node].node) {
+                self.room.cancel(group.was.group, self.nodes[node].node);
+            }
             for kind in 0..2 {
                 self.weights[node][kind] -= group.weight[kind];
             }
         }
         for node in &group.on {
             self.hosted[*node].insert(at);
+            if !group.was.is_on(self.nodes[*node].node) {
+                self.room.book(group.was.group, self.nodes[*node].node);
+            }
             for kind in 0..2 {
                 self.weights[*node][kind] += group.weight[kind];
             }
@@ -145,6 +159,27 @@ impl<'a> Planner<'a> {
 
     /// Whether node `to` may get a replica of a group, either replacing the one on `from` or in addition.
     fn allows(&self, at: usize, from: Option<usize>, to: usize) -> bool {
+        self.suits(at, from, to) && self.shortage(at, to).is_none()
+    }
+
+    fn shortage(&self, at: usize, to: usize) -> Option<Shortage> {
+        let (group, node) = (self.groups[at].was, self.nodes[to].node);
+        self.room.shortage(group.group, node).filter(|_| !group.is_on(node))
+    }
+
+    /// The node for a replica that a group must get. If none suits, the error is `otherwise`.
+    fn target(&mut self, at: usize, from: Option<usize>, otherwise: impl FnOnce() -> String) -> Result<usize, String> {
+        if let Some(to) = self.emptiest(|to| self.allows(at, from, to)) {
+            return Ok(to);
+        }
+        let suitable = (0..self.nodes.len()).filter(|to| self.suits(at, from, *to));
+        let least = suitable.filter_map(|to| self.shortage(at, to)).min_by_key(Shortage::size);
+        self.lacks_room |= least.is_some();
+        Err(least.map_or_else(otherwise, |shortage| shortage.to_string()))
+    }
+
+    /// Like [`Self::allows`], whatever the node's room.
+    fn suits(&self, at: usize, from: Option<usize>, to: usize) -> bool {
         let group = &self.groups[at];
         let target = &self.nodes[to];
         let stays_in_zone = from.is_some_and(|from| self.nodes[from].shares_zone(target));
@@ -215,7 +250,7 @@ impl<'a> Planner<'a> {
                 }
             }
             if nodes[from].drained {
-                let to = self.emptiest(|to| self.allows(at, Some(from), to)).ok_or_else(|| {
+                let to = self.target(at, Some(from), || {
                     let zone = nodes[from].zone.as_ref().map_or(String::new(), |zone| format!(" in zone {zone:?}"));
                     format!("no node can take its copy from node {}: add a node{zone}", nodes[from].node)
                 })?;
@@ -229,8 +264,8 @@ impl<'a> Planner<'a> {
         while self.groups[at].on.len() != copies.max(1) {
             let mut on = self.groups[at].on.clone();
             if on.len() < copies {
-                let to = self.emptiest(|to| self.allows(at, None, to));
-                on.push(to.ok_or_else(|| format!("there are nodes or zones for only {} copies", on.len()))?);
+                let to = self.target(at, None, || format!("there are nodes or zones for only {} copies", on.len()))?;
+                on.push(to);
             } else {
                 let rank =
                     |node: &usize| (self.nodes[*node].drained, self.is_crowded(at, *node), self.last_cost(*node));

@@ -1,14 +1,14 @@
 //! Creates a group exactly once. All attempts carry the same idempotency token, so the catalog's leader can tell the
 //! caller's group from one that another client created concurrently.
 
-use crate::api::groups::{CATALOG_IDS_START, GroupError};
+use crate::api::groups::{CATALOG_IDS_START, GroupError, catalog_group};
 use crate::api::keep::Retention;
 use crate::api::outcome::GroupId;
-use crate::api::placement::Replicas;
+use crate::api::placement::{GroupLayout, Replicas};
 use crate::client::error::failed;
 use crate::client::retry::{Failure, PAUSE};
 use crate::client::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
-use crate::protocol::log_requests::{AdminReply, AdminRequest};
+use crate::protocol::log_requests::{AdminReply, AdminRequest, LogRequest};
 use crate::protocol::v1::MadeGroupV1;
 use crate::random::random_u128;
 
@@ -104,13 +104,16 @@ impl Client {
         })
     }
 
-    /// Whether the catalog's leader lists a dynamic group. Other nodes may not know a new group yet.
-    pub(in crate::client) fn exists(&mut self, group: GroupId) -> bool {
+    /// Whether a group is known to be missing from the catalog. Only a confirmed leader can tell: other nodes may not know
+    /// a new group yet.
+    pub(in crate::client) fn is_unlisted(&mut self, group: GroupId) -> bool {
         if group <= self.cluster.groups || group >= CATALOG_IDS_START {
-            return false;
+            return true;
         }
         let _call = self.begin_call(self.timeout);
-        self.last_contact = self.catalog_leader(group).ok().map(|(_, leader)| leader);
-        matches!(self.locate(group), Ok(Some(placed)) if !placed.is_dropped())
+        let leader = self.catalog_count().and_then(|count| self.confirmed_leader(catalog_group(group % count)));
+        let request = LogRequest::Layout { group, from: group, count: 1 };
+        let layout = leader.and_then(|leader| self.fetch_layout(leader, &request, self.probe_timeout()));
+        layout.is_ok_and(|layout| layout.group(group).is_none_or(GroupLayout::is_dropped))
     }
 }

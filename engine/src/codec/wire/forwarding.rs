@@ -169,9 +169,9 @@ impl Obstacle {
         matches!(self, Self::Fenced | Self::Sealed)
     }
 
-    /// Whether an index is at its limit, such as that of the request ids.
+    /// Whether an index is at its limit. Release 0.1.3 reports that of the request ids as the WAL's.
     pub(crate) fn is_full_index(&self) -> bool {
-        matches!(self, Self::Overloaded(what, _) if *what == Overload::Index as u8)
+        matches!(self, Self::Overloaded(what, _) if [Overload::Index as u8, Overload::RequestIds as u8].contains(what))
     }
 
     /// The submission's error, and the retry delay in nanoseconds if the obstacle may be transient.

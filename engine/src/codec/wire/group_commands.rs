@@ -144,4 +144,6 @@ enum OverloadTwin {
     Session,
     Machine,
     Large,
+    RequestIds,
+    Sessions,
 }

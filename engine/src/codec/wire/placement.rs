@@ -7,6 +7,7 @@ use super::{Malformed, append_record, kind, plain_header};
 use crate::api::outcome::GroupId;
 use crate::api::placement::Move;
 use crate::api::placement::choice::check_zone;
+use crate::api::placement::room::{Bytes, ReplicaSize};
 use crate::state::cursors::{LateStarts, NamedVersion};
 use crate::state::varint;
 
@@ -45,6 +46,25 @@ pub(crate) struct Profile {
     pub(crate) groups_everywhere: bool,
 }
 
+/// The bytes that a shard's WAL still takes from users.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct WalRoom {
+    /// From groups with `until_trimmed`.
+    pub(crate) until_trimmed: u64,
+    /// From any group, before a segment must be reclaimed.
+    pub(crate) any: u64,
+}
+
+/// A shard's periodic report of its room, and of its node's.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RoomReport {
+    pub(crate) wal: WalRoom,
+    /// The room of each of the node's shards for a new replica.
+    pub(crate) shards: Vec<Bytes>,
+    /// For the voters of the shard's catalogs, once groups are placed: the node's replicas of those catalogs, by group.
+    pub(crate) replicas: Option<Vec<ReplicaSize>>,
+}
+
 /// New variants go last.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum PlacementMessage {
@@ -70,6 +90,8 @@ pub(crate) enum PlacementMessage {
     LateStarts { uid: u128, starts: LateStarts },
     /// Likewise. It asks for a group's return to a damaged replica's shard, and is ignored.
     Stranded(GroupId, u64, u16, u16),
+    /// Not sent to release 0.1.3.
+    Room(RoomReport),
 }
 
 impl PlacementMessage {

@@ -3,13 +3,14 @@
 //! A catalog's leader handles admin [`commands`]. Each node creates and deletes its [`replicas`] to match its
 //! copy of the catalog. A group's leader changes the [`voters`] to match, and reports completion. Nodes that share no
 //! group need no [`connections`]. A group on another shard than its catalog needs the [`publisher`] and the
-//! [`roster_writer`]. This file holds the shared state and the greeting.
+//! [`roster_writer`]. Reports of [`room`] decide which moves fit. This file holds the shared state and the greeting.
 
 pub(crate) mod commands;
 pub(crate) mod connections;
 pub(crate) mod layout;
 pub(crate) mod publisher;
 pub(crate) mod replicas;
+mod room;
 pub(crate) mod roster_writer;
 pub(crate) mod steps;
 pub(crate) mod voters;
@@ -30,6 +31,7 @@ use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::Command;
 use commands::PlacementCommands;
 use publisher::Publisher;
+use room::RoomReports;
 use roster_writer::RosterWriter;
 
 /// The limits on announced replica incarnations per wire frame, and per peer.
@@ -40,6 +42,7 @@ const INCARNATIONS_MAX: usize = 1 << 20;
 #[derive(Default)]
 pub(crate) struct PlacementState {
     commands: PlacementCommands,
+    room: RoomReports,
     pub(super) publisher: Publisher,
     pub(super) roster_writer: RosterWriter,
     /// Groups to reconcile with their catalog: in this turn, and at the next tick.
@@ -92,6 +95,8 @@ impl Catalog {
     /// Sends the initial placement messages on a new connection.
     pub(crate) fn greet(&self, peer: PeerIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         peers[peer].greeting.profile = None;
+        peers[peer].room = None;
+        peers[peer].greeting.sent_room = None;
         peers[peer].greeting.profile_requested_ns = cx.now_ns;
         peers.identity_mut(peer).incarnations.clear();
         peers[peer].greeting.lacks_initial_members = false;

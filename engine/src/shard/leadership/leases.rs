@@ -243,7 +243,7 @@ impl Leadership {
             Message::PreVote { .. }
                 if !self.may_promise(group, cx)
                     || self.active_promise(group, cx, peers).is_some()
-                    || storage.space.wal_stuck(cx, &storage.wal) =>
+                    || storage.wal.is_stuck(cx) =>
             {
                 mark(Mark::PreVoteWithheld);
                 true

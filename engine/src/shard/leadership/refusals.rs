@@ -33,7 +33,7 @@ impl Leadership {
             let is_refused = |group: &&Group| {
                 group.kind.is_user_group()
                     && group.replica.leads()
-                    && storage.space.overload_for(group, writes.queued_bytes(), cx, &storage.wal).is_some()
+                    && storage.space.overload_for(group, writes.admitted_bytes(), cx, &storage.wal).is_some()
             };
             let flags = groups.iter().filter(is_refused).fold(0, |flags, group| flags | refusal_flag(group, cx));
             cached.flags.set(flags);

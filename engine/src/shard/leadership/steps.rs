@@ -185,7 +185,7 @@ impl Shard {
         let is_election = timer == Timer::Election;
         // The preferred leader is queued even while votes are blocked, so that it goes first.
         let is_early = is_election && self.leadership.timers[idx].early_tries > 0;
-        let must_wait = self.storage.space.wal_stuck(&self.cx, &self.storage.wal)
+        let must_wait = self.storage.wal.is_stuck(&self.cx)
             || (!self.storage.may_vote(&self.cx, &self.peers) && !is_early)
             || self.catch_up.is_learn_queued(idx, timer);
         if must_wait {
@@ -212,7 +212,7 @@ impl Shard {
     fn begin_elections(&mut self) {
         if !self.leadership.elections.has_due()
             || !self.storage.may_vote(&self.cx, &self.peers)
-            || self.storage.space.wal_stuck(&self.cx, &self.storage.wal)
+            || self.storage.wal.is_stuck(&self.cx)
         {
             return;
         }
@@ -258,7 +258,7 @@ impl Shard {
 
     /// CheckQuorum: steps down in groups whose phase-2 quorum is unresponsive, or if the WAL is stalled.
     pub(crate) fn check_quorums(&mut self) {
-        let is_wal_stuck = self.storage.space.wal_stuck(&self.cx, &self.storage.wal);
+        let is_wal_stuck = self.storage.wal.is_stuck(&self.cx);
         let is_silent = |peer: &Peer| {
             peer.need.by_this_shard
                 && self.cx.now_ns >= peer.liveness.acked_ns + peer.timeouts(&self.cx).scaled(QUORUM_LOST_NS)
@@ -472,7 +472,7 @@ impl Shard {
 
     fn send_heartbeat(&mut self, peer: PeerIdx) {
         self.peers[peer].liveness.heartbeat_due_ns = self.cx.now_ns + HEARTBEAT_NS;
-        if self.storage.space.wal_stuck(&self.cx, &self.storage.wal) {
+        if self.storage.wal.is_stuck(&self.cx) {
             mark(Mark::LogStuck);
             return;
         }
@@ -495,7 +495,7 @@ impl Shard {
         if path == HeartbeatPath::Connection && heartbeat.support == ACCEPTS_DATAGRAMS {
             self.peers.offer_udp(peer);
         }
-        if !self.storage.space.wal_stuck(&self.cx, &self.storage.wal) {
+        if !self.storage.wal.is_stuck(&self.cx) {
             let mut ack = self.heartbeat_for(peer, heartbeat.sent_ns);
             ack.support = self.peers.renew_lease_grant(peer, &self.cx);
             self.peers.push_heartbeat_ack(peer, &ack.encode(), path);

@@ -1,5 +1,5 @@
 //! Leadership transfer: on request, back to a recovered preferred leader, because this shard [should not
-//! lead](evacuation), or because the group's [state machine has stalled](stalled_machines).
+//! lead](evacuation) or [has no room](room), or because the group's [state machine has stalled](stalled_machines).
 //!
 //! Once the target keeps up, the leader pauses proposals, which queue in the group's open batches. When the target has
 //! acknowledged every slot and all are chosen, the leader gives up its lease and tells the target to campaign at once
@@ -11,6 +11,7 @@
 //! Invariant: the leader gives up its lease, for the rest of its ballot, before it tells the target to campaign.
 
 pub(crate) mod evacuation;
+mod room;
 pub(crate) mod shutdown;
 pub(crate) mod slow_disk;
 pub(crate) mod stalled_machines;
@@ -22,6 +23,7 @@ use synod_core::{Ballot, Message, Slot};
 use super::Leadership;
 use crate::api::outcome::{NodeId, TransferError};
 use crate::codec::wire::condition::{Condition, DiskSpeed};
+use crate::codec::wire::placement::WalRoom;
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::clients::Clients;
@@ -36,6 +38,7 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 use crate::state::peer_idx::PeerIdx;
 use evacuation::Evacuation;
+use room::has_room_to_return;
 use shutdown::Leaving;
 use slow_disk::SlowDiskDetector;
 use stalled_machines::ApplyDelays;
@@ -113,6 +116,7 @@ impl LeaderTransfer {
 pub(crate) struct LeaderTransfers {
     pub(super) groups: BTreeMap<GroupIdx, LeaderTransfer>,
     failback_due_ns: u64,
+    room_due_ns: u64,
     /// Groups led here whose preferred leader is another node, plus stale entries.
     unpreferred: Vec<GroupIdx>,
     /// The current limit on concurrent transfers to preferred leaders.
@@ -282,7 +286,14 @@ impl Leadership {
     }
 
     /// Returns groups to their preferred leaders: a few at first, more while the transfers succeed.
-    pub(crate) fn return_to_preferred_leaders(&mut self, cx: &Context, groups: &Groups, peers: &Peers) {
+    pub(crate) fn return_to_preferred_leaders(
+        &mut self,
+        own_room: WalRoom,
+        cx: &Context,
+        groups: &Groups,
+        peers: &Peers,
+        storage: &Storage,
+    ) {
         if cx.now_ns < self.transfers.failback_due_ns
             || cx.stopping
             || self.is_leaving()
@@ -316,6 +327,9 @@ impl Leadership {
             let is_pinned = transferred_here == Some(peers.boot_of(preferred));
             if !is_pinned
                 && can_take_over(group, preferred, cx, peers)
+                && peers
+                    .peer_on(group, preferred)
+                    .is_some_and(|peer| has_room_to_return(&peers[peer], group, own_room, cx, storage))
                 && !self.transfers.apply_delays.is_slower(group, preferred, cx)
                 && self.begin_transfer(*idx, preferred, FAILBACK_TIMEOUT_NS, cx, groups, peers) == Ok(true)
             {

@@ -83,6 +83,11 @@ impl Link {
         self.heartbeats_ns.into_iter().take(self.heartbeats).fold(ROUND_TRIP_NS_MAX, u64::min)
     }
 
+    /// The last round trip, with its queueing.
+    pub(crate) fn latest_ns(&self) -> u64 {
+        self.heartbeats_ns[(self.heartbeats + HEARTBEATS - 1) % HEARTBEATS].min(ROUND_TRIP_NS_MAX)
+    }
+
     /// The bytes that a long link carries per round trip, if more are waiting; otherwise 0.
     pub(crate) fn saturated_bytes(&self, now_ns: u64) -> usize {
         if now_ns < self.backlog_ns + 2 * self.round_trip_ns {

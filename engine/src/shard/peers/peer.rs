@@ -4,7 +4,7 @@
 //! - Nothing is queued for a peer without a connection.
 //! - Bulk records are sent in order; control records and acknowledgements may overtake them.
 
-mod greeting;
+pub(crate) mod greeting;
 mod liveness;
 mod need;
 mod process;
@@ -26,6 +26,7 @@ use crate::api::limits::{PEER_OUTBOX_BYTES_MAX, SHARD_WINDOW_BYTES};
 use crate::api::outcome::Overload;
 use crate::api::shard_map::{ReplicaIds, ShardOf};
 use crate::codec::wire::Ack;
+use crate::codec::wire::placement::RoomReport;
 use crate::shard::context::Context;
 use crate::shard::context::timeouts::{QUORUM_LOST_NS, Timeouts};
 use greeting::Greeting;
@@ -119,6 +120,8 @@ pub(crate) struct Peer {
     pub(crate) need: ConnectionNeed,
     /// The peer reports a full disk.
     pub(crate) disk_full: bool,
+    /// Its last report on this connection.
+    pub(crate) room: Option<Box<RoomReport>>,
     pub(crate) connection: Option<u64>,
     /// The highest protocol version of the process at the other end of `connection`.
     pub(crate) version: u16,
@@ -183,6 +186,7 @@ impl Peer {
             greeting: Greeting::default(),
             need: ConnectionNeed::default(),
             disk_full: false,
+            room: None,
             connection: None,
             version: 0,
             outbox: PeerOutbox::with_limits(CONTROL_BYTES_MAX, PEER_OUTBOX_BYTES_MAX),

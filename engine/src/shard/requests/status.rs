@@ -127,7 +127,7 @@ impl Shard {
             refuses: self
                 .storage
                 .space
-                .overload_for(group, self.writes.queued_bytes(), &self.cx, &self.storage.wal)
+                .overload_for(group, self.writes.admitted_bytes(), &self.cx, &self.storage.wal)
                 .map(|why| (why, self.storage.space.full_for_ns(&self.cx) / 1_000_000_000)),
             has_machine: group.role.has_machine(),
             room_bytes: if group.role.has_checkpoints() { None } else { room_bytes },
@@ -264,7 +264,7 @@ impl Shard {
             log_bytes_max: self.storage.wal.writer().bytes_max(),
             log_live_bytes: self.storage.live_bytes(&self.cx, &self.groups),
             space_advice: None,
-            log_stuck: self.storage.space.wal_stuck(&self.cx, &self.storage.wal),
+            log_stuck: self.storage.wal.is_stuck(&self.cx),
             slow_disk: self.leadership.slow_disk(),
             lacks_room: None,
             groups_refusing_writes: 0,
@@ -309,7 +309,7 @@ impl Shard {
                 *metrics.leaders.entry(leader).or_default() += 1;
             }
             let lacks_room =
-                self.storage.space.overload_for(group, self.writes.queued_bytes(), &self.cx, &self.storage.wal);
+                self.storage.space.overload_for(group, self.writes.admitted_bytes(), &self.cx, &self.storage.wal);
             metrics.lacks_room = metrics.lacks_room.or(lacks_room);
             if lacks_room.is_some() || leader_refuses(group, &self.cx, &self.peers) {
                 metrics.groups_refusing_writes += 1;

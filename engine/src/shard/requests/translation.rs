@@ -4,9 +4,11 @@ use crate::api::binding::Binding;
 use crate::api::groups::GroupChange;
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::outcome::Rejection;
+use crate::api::placement::Layout;
+use crate::api::placement::room::RoomMap;
 use crate::api::reads::{ReadError, ReadPoint};
 use crate::api::shard_map::Target;
-use crate::protocol::log_requests::{LogReply, LogRequest};
+use crate::protocol::log_requests::{LogReply, LogRequest, WITH_ROOM};
 use crate::protocol::message::{ClientRequest, Response};
 use crate::protocol::submissions::{SubmitRequest, SubmitResponse};
 use crate::protocol::v1::{ReplyV1, Request, placement_reply};
@@ -249,7 +251,10 @@ fn translate_log(request: LogRequest, caller: ClientCaller, cx: &Context) -> Sha
             ShardRequest::ChangeGroups { change, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
         }
         LogRequest::Layout { from, count, .. } => {
-            let reply = caller.callback_with(|layout| Response::Log(LogReply::Layout { layout }));
+            let whole = |layout| Response::Log(LogReply::Layout { layout });
+            let without_room =
+                |layout| Response::Log(LogReply::Layout { layout: Layout { room: RoomMap::default(), ..layout } });
+            let reply = caller.callback_with(if count == WITH_ROOM { whole } else { without_room });
             ShardRequest::Layout { from, count: count as usize, reply }
         }
         _ => {

@@ -165,7 +165,7 @@ impl Space {
     }
 
     /// The bytes of values that the WAL holds at its limit, if `reserved` segments hold none.
-    fn room_beside(&self, reserved: u64, groups: &Groups, wal: &Wal) -> u64 {
+    pub(super) fn room_beside(&self, reserved: u64, groups: &Groups, wal: &Wal) -> u64 {
         let segments = wal.writer().segments_max().saturating_sub(reserved);
         segments * wal.writer().segment_capacity().saturating_sub(segment_overhead(groups, wal))
     }

@@ -170,7 +170,7 @@ impl Shard {
         let is_over_budget = self.storage.is_over_budget(&self.groups);
         self.storage.space.measure_space(
             is_over_budget,
-            self.writes.queued_bytes(),
+            self.writes.admitted_bytes(),
             &self.cx,
             &self.groups,
             &self.storage.wal,

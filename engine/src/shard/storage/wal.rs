@@ -10,6 +10,7 @@ pub(crate) mod formats;
 pub(crate) mod frames;
 pub(crate) mod position;
 pub(crate) mod pressure;
+mod progress;
 pub(crate) mod read_ahead;
 pub(crate) mod records;
 mod scattered;
@@ -32,6 +33,7 @@ use disk_reads::DiskReads;
 use formats::FormatGuard;
 use frames::WalFrames;
 use position::WalPosition;
+use progress::Progress;
 use scattered::ScatteredRecords;
 use stalled::StalledValues;
 use superblock::SuperblockUpdates;
@@ -54,6 +56,7 @@ pub(crate) struct Wal {
     superblock: SuperblockUpdates,
     formats: FormatGuard,
     disk_reads: DiskReads,
+    progress: Progress,
 }
 
 impl Wal {
@@ -73,6 +76,7 @@ impl Wal {
             scattered: ScatteredRecords::default(),
             superblock: SuperblockUpdates::default(),
             formats: FormatGuard::default(),
+            progress: Progress::default(),
         }
     }
 

@@ -7,6 +7,7 @@
 use super::Writes;
 use super::batches::OpenBatch;
 use super::proposals::GroupProposals;
+use super::scheduler::pace::BACKLOG_NS;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::{GroupId, Overload, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
@@ -19,6 +20,8 @@ use crate::state::group_idx::GroupIdx;
 
 /// Upper bound on the retry-after hint.
 const RETRY_MS_MAX: u64 = 1000;
+/// How long shedding outlasts its cause.
+const SHEDDING_NS: u64 = 1_000_000_000;
 
 /// Admission limits, and the current commit latency.
 #[derive(Clone, Copy, Debug)]
@@ -29,11 +32,17 @@ pub(crate) struct Admission {
     pub(super) batch_entries_max: usize,
     /// Moving average of the time from proposing a slot to applying it.
     slot_latency_ns: u64,
+    /// Until then the load exceeds what commits, and the queues are kept short.
+    sheds_until_ns: u64,
 }
 
 impl Admission {
     pub(crate) fn new(queue_ns_max: u64, batch_entries_max: usize) -> Self {
-        Self { queue_ns_max, batch_entries_max, slot_latency_ns: 0 }
+        Self { queue_ns_max, batch_entries_max, slot_latency_ns: 0, sheds_until_ns: 0 }
+    }
+
+    fn short_queue_ns(&self) -> u64 {
+        self.queue_ns_max / 4
     }
 
     pub(super) fn record_slot_latency(&mut self, took_ns: u64) {
@@ -131,9 +140,36 @@ impl Writes {
         } else {
             storage
                 .space
-                .overload_for(group, self.queued_bytes(), cx, &storage.wal)
+                .overload_for(group, self.admitted_bytes(), cx, &storage.wal)
                 .or_else(|| storage.space.voters_overload(group, peers))
+                .or_else(|| (bytes > 0 && self.would_wait_too_long(group, cx)).then_some(Overload::Wait))
         }
+    }
+
+    /// Whether the shard sheds load, and this group is part of a backlog that is long enough to keep the disks busy.
+    #[inline]
+    fn would_wait_too_long(&self, group: &Group, cx: &Context) -> bool {
+        let is_waiting = |oldest: &OpenBatch| cx.now_ns >= oldest.opened_ns + BACKLOG_NS;
+        cx.now_ns < self.admission.sheds_until_ns
+            && self.queues[group.idx].open.front().is_some_and(is_waiting)
+            && self.scheduler.pace.backlog_ns(self.queued_bytes()) > Some(self.admission.short_queue_ns())
+    }
+
+    /// Begins to shed load when proposals are bound to time out, so a caller whose window merely fills the queues is never
+    /// refused. Goes on while the short queue fills up.
+    fn watch_backlog(&mut self, has_timeouts: bool, cx: &Context) {
+        let Some(backlog_ns) = self.scheduler.pace.backlog_ns(self.queued_bytes()) else { return };
+        let admission = &mut self.admission;
+        let is_shedding = cx.now_ns < admission.sheds_until_ns;
+        let limit_ns = if is_shedding { admission.short_queue_ns() / 8 * 7 } else { admission.queue_ns_max };
+        if has_timeouts || backlog_ns > limit_ns {
+            admission.sheds_until_ns = cx.now_ns + SHEDDING_NS;
+        }
+    }
+
+    /// The bytes that are admitted, and not yet in the WAL.
+    pub(crate) fn admitted_bytes(&self) -> usize {
+        self.queued_bytes() + self.large.reserved_bytes()
     }
 
     /// An overload rejection. Its retry hint is the current commit latency for a full queue, and otherwise the interval
@@ -157,6 +193,7 @@ impl Writes {
                 .is_some_and(|batch| self.admission.has_timed_out(batch.opened_ns, cx.now_ns))
         };
         let expired: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(is_expired).collect();
+        self.watch_backlog(!expired.is_empty(), cx);
         for idx in expired {
             mark(Mark::QueueExpired);
             let rejection = self.overloaded(Overload::Wait);

@@ -11,6 +11,7 @@ use super::forwarding::requests::replies::{RequestReply, Sender};
 use super::forwarding::serving::ForwardedAttempt;
 use super::large::LargeEntry;
 use super::scheduler::budget::Ticket;
+use super::scheduler::pace::Place;
 use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
 use crate::api::oneshot::Completer;
@@ -171,4 +172,5 @@ pub(crate) struct InFlightBatch {
     pub(crate) bytes: usize,
     pub(crate) runs: ProposalRuns,
     pub(crate) ticket: Ticket,
+    pub(crate) place: Place,
 }

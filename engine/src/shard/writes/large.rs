@@ -8,6 +8,7 @@
 //! - If the last part of an entry is never proposed, the entry never takes effect, and its proposer gets an error.
 //! - All parts of an entry are proposed in order, at one ballot.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
@@ -31,8 +32,28 @@ pub(crate) struct LargeEntry {
     /// The ballot at which the large entry's earlier parts were proposed.
     pub(super) origin: Option<Ballot>,
     pub(super) _permit: Option<LargePermit>,
-    /// The reference count tracks the number of queued large entries in the shard.
-    pub(super) _counter: Rc<()>,
+    pub(super) reservation: Reservation,
+}
+
+/// The WAL space of a large entry's remaining parts, which no other proposal may take.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    bytes: usize,
+    /// The sum over the shard's reservations. Its reference count is their number.
+    total: Rc<Cell<usize>>,
+}
+
+impl Reservation {
+    pub(super) fn spend(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        self.total.update(|total| total - bytes);
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.spend(self.bytes);
+    }
 }
 
 impl LargeEntry {
@@ -64,8 +85,8 @@ pub(crate) struct LargeEntries {
     pub(crate) split_limits: SplitLimits,
     /// The memory budget for large entries, shared by all shards of the node.
     pub(crate) budget: LargeBudget,
-    /// Counts the queued large entries: each holds a clone.
-    pub(super) counter: Rc<()>,
+    /// Shared with each [`Reservation`].
+    reserved: Rc<Cell<usize>>,
     /// The groups whose log may end with the first parts of an entry that was given up.
     pub(super) cut_short: BTreeSet<GroupIdx>,
 }
@@ -77,7 +98,16 @@ impl LargeEntries {
 
     /// The number of large entries that are not fully proposed yet.
     pub(crate) fn waiting(&self) -> usize {
-        Rc::strong_count(&self.counter) - 1
+        Rc::strong_count(&self.reserved) - 1
+    }
+
+    pub(super) fn reserve(&self, bytes: usize) -> Reservation {
+        self.reserved.update(|total| total + bytes);
+        Reservation { bytes, total: Rc::clone(&self.reserved) }
+    }
+
+    pub(super) fn reserved_bytes(&self) -> usize {
+        self.reserved.get()
     }
 }
 

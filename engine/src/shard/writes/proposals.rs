@@ -271,8 +271,9 @@ impl Writes {
         self.proposals.slot_bytes += bytes;
         self.scheduler.on_slot_proposed(times.closed);
         let ticket = self.scheduler.sharing.on_proposed(group.idx, rank, bytes, times.closed);
+        let place = self.scheduler.pace.on_proposed(bytes, rank.is_some(), times.closed);
         let in_flight = &mut self.queues[group.idx].in_flight;
-        in_flight.push_back(InFlightBatch { slot, origin, runs, entries, bytes, acks: 0, times, ticket });
+        in_flight.push_back(InFlightBatch { slot, origin, runs, entries, bytes, acks: 0, times, ticket, place });
         debug_assert!(in_flight.len() <= self.proposals.slots);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A frame costs a write and some wake-ups on every replica, so a few bytes wait for more: for the frame in flight on
 //! the [`disk`], for the [round](rounds) in flight, and for callers that are about to [propose again](refill).
-//! [`sharing`] and the [`window`] decide which groups fill the frame.
+//! [`sharing`] and the [`window`] decide which groups fill the frame, and the [`pace`] how much is in flight.
 //!
 //! Invariant: without an active light group, no frame waits here once [`FRAME_WORTH_BYTES`] are queued.
 
@@ -10,6 +10,7 @@ pub(super) mod budget;
 mod bursts;
 mod disk;
 mod overtaking;
+pub(super) mod pace;
 mod refill;
 mod rounds;
 pub(super) mod sharing;
@@ -20,6 +21,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use disk::DiskLatency;
+use pace::Pace;
 use refill::Refill;
 use rounds::Rounds;
 use sharing::Sharing;
@@ -49,6 +51,7 @@ pub(crate) struct Scheduler {
     refill: Refill,
     pub(super) sharing: Sharing,
     pub(super) window: Window,
+    pub(super) pace: Pace,
     /// The number of unstarted frames up to the one with the newest proposal.
     filled_frames: usize,
 }
@@ -136,6 +139,8 @@ impl Scheduler {
 impl Scheduler {
     pub(crate) fn on_tick(&mut self, peers: &Peers, now_ns: u64) {
         self.sharing.adapt(self.disk.lone_ns(), self.disk.shortest_ns(), peers, now_ns);
+        let round_trips = peers.iter().filter(|peer| peer.is_up()).map(|peer| peer.link.latest_ns());
+        self.pace.set_path(round_trips.max().unwrap_or(0), self.disk.shortest_ns());
     }
 
     pub(crate) fn on_proposals(&mut self, calls: u32) {
@@ -155,6 +160,7 @@ impl Scheduler {
     pub(super) fn on_slot_applied(&mut self, batch: &InFlightBatch, now_ns: u64) {
         self.window.on_committed(batch.bytes);
         self.rounds.end(&batch.times);
+        self.pace.on_chosen(batch.place, batch.bytes, &batch.times, now_ns);
         self.sharing.budget.on_chosen(batch.ticket, batch.bytes, now_ns.saturating_sub(batch.times.closed), now_ns);
     }
 

@@ -277,10 +277,17 @@ impl Shard {
     ) -> Result<(), Rejected> {
         assert_eq!(entries.len(), 1, "a large entry has a batch to itself");
         let SplitLimits { part_bytes, .. } = self.writes.large.split_limits;
+        let has_room = || {
+            let Self { cx, groups, peers, storage, writes, .. } = &*self;
+            let bytes = entries.bytes.len() as u64;
+            bytes + writes.admitted_bytes() as u64 <= storage.room_for_entry(&groups[idx], cx, groups)
+                && storage.quorum_takes_entry(&groups[idx], bytes, cx, peers)
+        };
         let rejection = match self.admit(idx, part_bytes, run.submitted_ns) {
             Err(rejection) => Some(rejection),
             Ok(()) if entries.bytes.len().div_ceil(part_bytes) > PARTS_MAX => Some(Rejection::TooLarge),
             Ok(()) if self.writes.large.waiting() >= LARGE_ENTRIES_MAX => Some(self.writes.overloaded(Overload::Large)),
+            Ok(()) if !has_room() => Some(self.writes.overloaded(Overload::Log)),
             Ok(()) => None,
         };
         if let Some(rejection) = rejection {
@@ -289,12 +296,12 @@ impl Shard {
         mark(Mark::LargeEntry);
         self.cx.phases.queue.record_weighted(self.cx.now_ns.saturating_sub(run.submitted_ns), 1);
         let large = LargeEntry {
+            reservation: self.writes.large.reserve(entries.bytes.len()),
             bytes: Rc::new(entries.bytes),
             part_bytes,
             next: 0,
             origin: None,
             _permit: permit,
-            _counter: Rc::clone(&self.writes.large.counter),
         };
         let group = &mut self.groups[idx];
         let weight = large.weight();
@@ -422,7 +429,7 @@ impl Shard {
             && group.replica.epoch().is_some()
             && !self.storage.space.admit_to_summary(SESSION_BYTES, &self.cx, &self.groups, &self.storage.wal)
         {
-            return Err((run, Overload::Log.rejection()));
+            return Err((run, Overload::Sessions.rejection()));
         }
         let command = match request {
             SessionRequest::Open => Command::Open { sessions_max: self.writes.expiry.sessions_max },

@@ -52,7 +52,10 @@ struct Replica {
     incarnation: u64,
     /// The indexes of the entries with an intact record, as of the last look at the disk.
     copies: BTreeSet<u64>,
-    /// The slots whose values the replica may be unable to show as chosen, since a lost record header hides the proof.
+    /// Those that it has not voted for. It may have got them since its last report.
+    filled: BTreeSet<u64>,
+    /// The slots whose values the replica may be unable to show as chosen: a lost record header hides the proof, or the
+    /// replica was down when the others lost theirs.
     doubtful: BTreeSet<u64>,
     /// The slots with a record inside a lost frame. The replica may have confirmed it, and then needs no other.
     strays: BTreeSet<u64>,
@@ -122,15 +125,22 @@ fn write_segments(mut disk: SimDisk, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The slots of a group with a vote that no commit index confirms before a gap or a summary follows it.
-fn unconfirmed_on(shards: &Shards, at: usize, uid: u128) -> BTreeSet<u64> {
-    let (mut pending, mut unconfirmed) = (BTreeSet::new(), BTreeSet::new());
+/// The slots of a group's votes that no commit index confirms.
+struct Unconfirmed {
+    /// Before a gap or a summary follows them.
+    passed: BTreeSet<u64>,
+    at_end: BTreeSet<u64>,
+}
+
+fn unconfirmed_on(shards: &Shards, at: usize, uid: u128) -> Unconfirmed {
+    let (mut pending, mut unconfirmed, mut at_end) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let mut visit = |found: Salvaged<'_>| match found {
         Salvaged::Record { header, .. } if header.uid == uid => {
             let [slot, _, _, _, chosen, ..] = header.numbers;
+            at_end.retain(|slot| *slot > chosen);
             match header.kind {
                 SUMMARY => return unconfirmed.append(&mut pending),
-                ACCEPT => _ = pending.insert(slot),
+                ACCEPT => _ = (pending.insert(slot), at_end.insert(slot)),
                 _ => {}
             }
             pending.retain(|slot| *slot > chosen);
@@ -139,7 +149,7 @@ fn unconfirmed_on(shards: &Shards, at: usize, uid: u128) -> BTreeSet<u64> {
         _ => {}
     };
     salvage(&mut shards.nodes[at].disk.clone(), shards.expect(at), &mut visit).expect("the WAL is readable");
-    unconfirmed
+    Unconfirmed { passed: unconfirmed, at_end }
 }
 
 /// The slots of a group whose records have survived inside lost frames.
@@ -169,9 +179,13 @@ impl Log {
         replica.copies.contains(&index) || replica.strays.contains(&self.entries[&index].slot)
     }
 
+    /// Whether a replica knows its copy of an entry to be one.
+    fn is_certain(&self, replica: &Replica, index: u64) -> bool {
+        !replica.doubtful.contains(&self.entries[&index].slot)
+    }
+
     /// The entries above the floor whose last or only record is among these.
-    fn copies_in(&self, values: Option<&Values>) -> BTreeSet<u64> {
-        let stored = values.into_iter().flatten();
+    fn copies_in<'a>(&self, stored: impl Iterator<Item = &'a (Stored, Vec<u64>)>) -> BTreeSet<u64> {
         let stored =
             BTreeSet::from_iter(stored.flat_map(|(record, ids)| ids.iter().map(|id| (record.header.numbers[0], *id))));
         let entries = self.entries.range(self.floor..);
@@ -181,6 +195,11 @@ impl Log {
     /// Checks that each of the `staying` nodes has the entries of a node whose copy may now go.
     fn check_release(&self, world: &World, group: GroupId, node: NodeId, staying: &[NodeId]) {
         let Some(leaving) = self.replicas.get(&node).filter(|_| !self.lacks_indexes) else { return };
+        // Such an entry came from a replica that has to stay, or has been released in turn.
+        let is_redundant = |index: &u64| {
+            let mut others = staying.iter().filter_map(|other| self.replicas.get(other));
+            leaving.filled.contains(index) && others.any(|other| self.is_held(other, *index))
+        };
         for &other in staying.iter().filter(|other| world.host(**other, group).is_some()) {
             let Some(staying) = self.replicas.get(&other) else { continue };
             // A staying replica may still be learning the newest entries, which a quorum of its voters has.
@@ -188,7 +207,12 @@ impl Log {
             let is_kept = |index: &u64| {
                 self.is_held(staying, *index) || *index > end || self.unnoticed.contains(&(other, *index))
             };
-            let lacking = Vec::from_iter(leaving.copies.range(self.floor..).filter(|index| !is_kept(index)));
+            let lacking = Vec::from_iter(
+                leaving
+                    .copies
+                    .range(self.floor..)
+                    .filter(|index| !is_kept(index) && !is_redundant(index) && self.is_certain(leaving, **index)),
+            );
             assert!(
                 lacking.is_empty(),
                 "group {group} leaves node {node}, although node {other} lacks its entries {lacking:?}"
@@ -200,6 +224,14 @@ impl Log {
     fn intact(&self) -> BTreeSet<u64> {
         let replicas = self.replicas.iter().filter(|(node, _)| self.holders.contains(node));
         replicas.flat_map(|(_, replica)| replica.copies.range(self.floor..)).copied().collect()
+    }
+
+    /// Those of which a replica [knows](Self::is_certain) so.
+    fn certain(&self) -> BTreeSet<u64> {
+        let replicas = Vec::from_iter(self.replicas.iter().filter(|(node, _)| self.holders.contains(node)));
+        let mut intact = self.intact();
+        intact.retain(|index| replicas.iter().any(|(_, of)| of.copies.contains(index) && self.is_certain(of, *index)));
+        intact
     }
 }
 
@@ -248,9 +280,15 @@ impl Audit {
         }
         for log in self.logs.values_mut() {
             if let Some(replica) = log.replicas.get_mut(&node).filter(|replica| hides_headers && replica.at == at) {
-                replica.doubtful.extend(unconfirmed_on(&world.shards, at, replica.uid));
+                let Unconfirmed { passed, at_end } = unconfirmed_on(&world.shards, at, replica.uid);
+                replica.doubtful.extend(passed.into_iter().chain(at_end));
                 replica.strays.extend(strays_on(&world.shards, at, replica.uid));
                 log.has_gaps = true;
+            }
+            for (_, replica) in log.replicas.iter_mut().filter(|(other, _)| **other != node) {
+                if !world.shards.nodes[replica.at].is_up() {
+                    replica.doubtful.extend(unconfirmed_on(&world.shards, replica.at, replica.uid).at_end);
+                }
             }
             log.lacks_indexes |= log.has_gaps && log.intact().len() < log.entries.range(log.floor..).count();
             // Records without entries are not counted, and a lone replica has no second copy of them.
@@ -312,11 +350,15 @@ impl Audit {
             if world.shards.nodes[at].is_up() && world.host(node, *group).is_none() {
                 continue;
             }
-            let copies = log.copies_in(values.get(&(replica.uid, replica.incarnation)));
+            let records = values.get(&(replica.uid, replica.incarnation)).into_iter().flatten();
+            let copies = log.copies_in(records.clone());
+            let voted = log.copies_in(records.filter(|(record, _)| record.header.kind == ACCEPT));
             gone.extend(
                 replica.copies.range(log.floor..).filter(|index| !copies.contains(index)).map(|index| (*group, *index)),
             );
-            log.replicas.get_mut(&node).expect("it was just found").copies = copies;
+            let replica = log.replicas.get_mut(&node).expect("it was just found");
+            replica.filled = &copies - &voted;
+            replica.copies = copies;
         }
         gone
     }
@@ -327,7 +369,7 @@ impl Audit {
             let mut gone = self.read_disk(world, at);
             gone.retain(|(group, index)| {
                 let log = &self.logs[group];
-                !log.replicas[&world.node_at(at)].doubtful.contains(&log.entries[index].slot)
+                log.is_certain(&log.replicas[&world.node_at(at)], *index)
             });
             assert!(gone.is_empty(), "node {} has given up its copies of (group, index) {gone:?}", world.node_at(at));
         }
@@ -435,7 +477,7 @@ impl Audit {
     pub(super) fn is_complete(&mut self, world: &World) -> bool {
         self.look_at_all(world);
         for (group, log) in self.logs.iter().filter(|(_, log)| !log.lacks_indexes) {
-            let mut intact = log.intact();
+            let mut intact = log.certain();
             intact.retain(|index| log.unnoticed.iter().all(|(_, rotten)| rotten != index));
             for (node, replica) in log.replicas.iter().filter(|(node, _)| log.holders.contains(node)) {
                 if let Some(index) = intact.iter().find(|index| !log.is_held(replica, **index)) {
@@ -450,7 +492,7 @@ impl Audit {
     /// The entries that every replica must be able to read.
     pub(super) fn readable(&self, group: GroupId) -> BTreeSet<u64> {
         let log = &self.logs[&group];
-        if log.lacks_indexes { BTreeSet::new() } else { log.intact() }
+        if log.lacks_indexes { BTreeSet::new() } else { log.certain() }
     }
 
     pub(super) fn check_entry(&self, group: GroupId, index: u64, found: &[u8]) {

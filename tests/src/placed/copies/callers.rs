@@ -9,7 +9,7 @@ use synod::{GroupId, NodeId};
 use super::{BUSY, Run};
 use crate::disk::Dice;
 use crate::disk::harm::Harm;
-use crate::placed::{STEP_MS, World};
+use crate::placed::World;
 use crate::schedules::{Schedule, schedules};
 use crate::shards::{MS, answer};
 
@@ -38,12 +38,8 @@ impl Run {
             self.wait("a leader", |world, _| world.leader(group).is_some());
             let leader = self.world.leader(group).expect("it was waited for");
             self.audit.append(&mut self.world.shards, leader, group, 100);
-            self.idle(50);
+            self.idle(100);
         }
-    }
-
-    fn idle(&mut self, ms: u64) {
-        (0..ms / STEP_MS).for_each(|_| self.step());
     }
 
     /// Stops a node once it knows its votes to be chosen.

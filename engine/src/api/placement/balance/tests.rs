@@ -17,7 +17,12 @@ fn layout(nodes: u64, zones: u64, groups: u64) -> Layout {
     };
     let policy = Some(Policy::Free);
     let group = |group| GroupLayout { group, version: 1, policy, nodes: vec![1, 2, 3], leaving: vec![], moving: false };
-    Layout { directories: 1, nodes: (1..=nodes).map(node).collect(), groups: (1..=groups).map(group).collect() }
+    Layout {
+        directories: 1,
+        nodes: (1..=nodes).map(node).collect(),
+        groups: (1..=groups).map(group).collect(),
+        ..Layout::default()
+    }
 }
 
 /// Returns how many replicas were copied.

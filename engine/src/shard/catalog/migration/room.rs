@@ -3,7 +3,6 @@
 //! Only the entries that a group keeps until they are trimmed count. A WAL that needs room frees all others by itself.
 
 use super::{CHECK_NS, Migrations, RETRY_NS};
-use crate::api::keep::Retention;
 use crate::api::limits::MIB;
 use crate::api::outcome::GroupId;
 use crate::api::shard_table::Reservation;
@@ -12,23 +11,14 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::storage::Storage;
-use crate::shard::storage::retention::retention_policy;
 
 /// Covers the command's way through the catalog.
 const RESERVATION_NS: u64 = 5_000_000_000;
 
-/// The bytes that a group would occupy in the target's WAL permanently.
-pub(super) fn needed_bytes(group: &Group, cx: &Context, storage: &Storage) -> u64 {
-    match retention_policy(group, cx) {
-        Some(Retention::UntilTrimmed | Retention::Auto) => storage.space.untrimmed_bytes(group, &storage.wal),
-        Some(Retention::Window) | None => 0,
-    }
-}
-
 /// Checks a migration before it is ordered. Concurrent commands must not all count on the same room: each node would
 /// admit another of their groups, and replicas on different shards cannot reach each other.
 pub(crate) fn reserve(group: &Group, to: usize, cx: &Context, storage: &Storage) -> Result<(), String> {
-    let bytes = needed_bytes(group, cx, storage);
+    let bytes = storage.replica_bytes(group, cx).wal;
     if to == cx.shard || bytes == 0 {
         return Ok(());
     }
@@ -38,7 +28,7 @@ pub(crate) fn reserve(group: &Group, to: usize, cx: &Context, storage: &Storage)
 
 /// Checks a migration before it starts.
 pub(super) fn check(group: &Group, to: usize, cx: &Context, storage: &Storage) -> Result<(), String> {
-    let needed = needed_bytes(group, cx, storage);
+    let needed = storage.replica_bytes(group, cx).wal;
     let room = cx.shard_table.room(to);
     if needed <= room { Ok(()) } else { Err(refusal(group, needed, to, room)) }
 }
@@ -80,7 +70,7 @@ impl Migrations {
     }
 
     /// This shard's room, without that of the groups which are arriving. Also publishes it for the other shards.
-    pub(super) fn measure_room(&self, cx: &Context, groups: &Groups, storage: &Storage) -> u64 {
+    pub(in crate::shard::catalog) fn measure_room(&self, cx: &Context, groups: &Groups, storage: &Storage) -> u64 {
         let promised = self.arriving.values().map(|arriving| arriving.needed_bytes).sum();
         let room = storage.space.room_for_new_group(cx, groups, &storage.wal).saturating_sub(promised);
         cx.shard_table.publish_room(cx.shard, room);

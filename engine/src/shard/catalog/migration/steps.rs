@@ -470,7 +470,7 @@ impl Shard {
             roster_entry,
             initial_members,
             summary: group.to_summary(),
-            needed_bytes: room::needed_bytes(group, &self.cx, &self.storage),
+            needed_bytes: self.storage.replica_bytes(group, &self.cx).wal,
             checkpoint,
         };
         self.catalog.set_stage(id, DepartureStage::Waiting(Unsent::from_slot(next)), &self.cx);

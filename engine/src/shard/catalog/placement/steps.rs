@@ -50,6 +50,7 @@ impl Shard {
         self.catalog.start_reads.tick(&self.cx, &self.groups);
         self.step_voters();
         self.step_connections();
+        self.catalog.report_room(&self.cx, &self.groups, &mut self.peers, &self.storage);
     }
 
     /// Sends a message to all voters of a group's catalog, since a learner of the catalog may not know its leader.
@@ -106,6 +107,7 @@ impl Shard {
                 }
             }
             PlacementMessage::Stranded(..) => {}
+            PlacementMessage::Room(report) => self.peers[peer].room = Some(Box::new(report)),
             PlacementMessage::Reached { uid, chosen } => {
                 on_reached(peer, uid, Slot(chosen), &self.cx, &mut self.groups, &self.peers)
             }
@@ -199,9 +201,13 @@ impl Shard {
             node_ids += layout.nodes.len() + layout.leaving.len();
             node_ids <= NODE_IDS_MAX
         };
-        let page =
-            ids.map(|id| group_layout(catalog, id, &self.cx, &self.groups, &self.peers)).take_while(fits).collect();
+        let page = Vec::from_iter(
+            ids.map(|id| group_layout(catalog, id, &self.cx, &self.groups, &self.peers)).take_while(fits),
+        );
+        // A caller that locates one group plans no move.
+        let listed = page.iter().filter(|_| count > 1).map(|layout| layout.group);
         Layout {
+            room: self.catalog.placing.room_map(idx, listed, &self.cx, &self.groups, &self.peers),
             directories: map.first_shards,
             nodes: node_layouts(idx, &self.cx, &self.groups, &self.peers, &self.storage),
             groups: page,
@@ -407,7 +413,17 @@ impl Shard {
         let phase_2 = self.groups.find(id).map_or(0, |idx| self.groups[idx].replica.configuration().phase_2);
         let holders: Vec<NodeId> =
             catalog.assignment(id).map_or(current.nodes, |placed| placed.holders().map(|holder| holder.node).collect());
-        let nodes = choose(&nodes, &usage.counts, (&holders, phase_2), replicas)?;
+        let room = self.catalog.placing.room_map(idx, [id].into_iter(), &self.cx, &self.groups, &self.peers);
+        let shortage = |node| room.shortage(id, node).filter(|_| !holders.contains(&node));
+        let chosen = choose(&nodes, &usage.counts, (&holders, phase_2), replicas)?;
+        let nodes = match chosen.iter().find_map(|node| shortage(*node)) {
+            None => chosen,
+            Some(first) => {
+                nodes.retain(|layout| shortage(layout.node).is_none());
+                choose(&nodes, &usage.counts, (&holders, phase_2), replicas)
+                    .map_err(|_| format!("group {id} cannot move: {first}"))?
+            }
+        };
         Ok(Command::Set { id, version: current.version, policy, nodes })
     }
 

@@ -15,7 +15,7 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
 
 /// Enough concurrent transfers to share syncs, but few enough to finish before other voters time out.
-const TRANSFERS_MAX: usize = 256;
+pub(super) const TRANSFERS_MAX: usize = 256;
 /// The timeout of one leadership transfer.
 pub(crate) const TRANSFER_TIMEOUT_NS: u64 = 1_000_000_000;
 /// The interval between scans for leaderships to transfer: during shutdown, and with a slow disk.

@@ -7,12 +7,20 @@ use crate::codec::wire::placement::Profile;
 pub(crate) struct Greeting {
     /// The peer's greeting has asked for the cluster's initial members.
     pub(crate) lacks_initial_members: bool,
-    /// The peer may be sent the records that fill holes.
+    /// The peer may be sent the records that fill holes, and reports of room.
     pub(crate) knows_holes: bool,
     /// The placement profile from the peer's last connection.
     pub(crate) profile: Option<Profile>,
     /// When the peer's placement profile was requested.
     pub(crate) profile_requested_ns: u64,
+    pub(crate) sent_room: Option<SentRoom>,
+}
+
+/// Identifies the last report of this shard's room on a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SentRoom {
+    pub(crate) version: u64,
+    pub(crate) has_replicas: bool,
 }
 
 impl Greeting {

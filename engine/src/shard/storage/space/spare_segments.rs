@@ -1,4 +1,4 @@
-//! Preallocates spare WAL segments, and handles a full or stalled disk.
+//! Preallocates spare WAL segments, and handles a full disk.
 //!
 //! Invariants:
 //! - The spare segments hold the *reserve*: the room that compaction needs to pass over the whole WAL.
@@ -25,9 +25,6 @@ use crate::shard::storage::wal::Wal;
 use crate::state::kind::releases_entries;
 use crate::state::payload::Payload;
 
-/// If a WAL write stalls this long, the shard stops sending heartbeats so that other nodes take over leadership.
-/// `leader_timeout_ms` extends it: a host that pauses during a write cannot tell that from a stalled disk.
-const WAL_STUCK_NS: u64 = 500_000_000;
 /// How often preallocation is retried on a full disk.
 const RETRY_PREALLOCATION_NS: u64 = 1_000_000_000;
 /// How long disk space stays reserved after the disk was full, regardless of free space, which ignores quotas.
@@ -49,8 +46,6 @@ pub(super) struct SpareSegments {
     is_reported_full: bool,
     /// When to retry preallocation on a full disk.
     retry_ns: u64,
-    /// Since when the WAL has had no open segment.
-    closed_since_ns: Option<u64>,
     /// The disk counts as nearly full until this time.
     reserve_until_ns: u64,
     /// Whether the disk might not hold all the WAL frames that fit in memory.
@@ -188,26 +183,23 @@ impl Space {
         self.spares.free_bytes.is_some_and(|free| free < bytes)
     }
 
+    /// The bytes that the disk has for new replicas, beside the reserve. Rounded down to six bits, so that other programs'
+    /// files seldom change it.
+    pub(crate) fn disk_room(&self, wal: &Wal) -> u64 {
+        let free = self.spares.free_bytes.unwrap_or(u64::MAX).saturating_add(wal.writer().room_bytes());
+        let room = free.saturating_sub(self.spares.reserve_bytes + self.margin_bytes(wal));
+        room & u64::MAX << room.checked_ilog2().unwrap_or(0).saturating_sub(5)
+    }
+
     /// Whether this shard should give its dead bytes back to a full disk, even if it has room itself.
     pub(crate) fn shares_full_disk(&self) -> bool {
         self.spares.is_contended
-    }
-
-    /// Whether the WAL has stalled. Such a node must not remain leader.
-    pub(crate) fn wal_stuck(&self, cx: &Context, wal: &Wal) -> bool {
-        let is_overdue = |since_ns| cx.now_ns > since_ns + cx.timeouts.over(0).scaled(WAL_STUCK_NS);
-        wal.frames().oldest_submitted_ns().is_some_and(is_overdue)
-            || self.spares.closed_since_ns.is_some_and(is_overdue)
     }
 
     /// Adds spare segments one at a time after a restart. Writing them all at once would starve catch-up, and other
     /// shards' WALs on the same disk.
     pub(crate) fn replenish_spares(&mut self, cx: &Context, peers: &Peers, wal: &mut Wal) {
         self.spares.any_peer_full = peers.iter().any(|peer| peer.lacks_room().is_some());
-        self.spares.closed_since_ns = match wal.writer().open_generation() {
-            Some(_) => None,
-            None => self.spares.closed_since_ns.or(Some(cx.now_ns)),
-        };
         assert!(self.spares.requested <= self.spares.target, "no more spare segments are requested than configured");
         if self.spares.requested < self.spares.target && cx.now_ns >= self.spares.next_ns {
             self.spares.requested += 1;

@@ -161,7 +161,10 @@ impl Shard {
         for closed in 0..LIGHT_SLOTS_PER_FRAME_MAX {
             let has_room = match self.next_slot_bytes(idx, pass) {
                 // Other leaders may fill every frame, so light groups may open one of their own.
-                Ok(bytes) => self.has_room(bytes, pass.inherited_frame == Some(self.storage.wal.frames().newest())),
+                Ok(bytes) => {
+                    self.has_room(bytes, pass.inherited_frame == Some(self.storage.wal.frames().newest()))
+                        && self.writes.scheduler.pace.admits(false, self.cx.now_ns)
+                }
                 Err(Waits::ForFrame) => false,
                 Err(Waits::ForGroup) => return,
             };
@@ -189,7 +192,7 @@ impl Shard {
             // Light groups may fill every frame, so the first bulk slot always has room.
             let is_first = pass.slots == pass.light_slots;
             let is_frame_full = !is_first && pass.slots >= SLOTS_PER_FRAME_MAX;
-            if is_frame_full || !self.has_room(bytes, is_first) {
+            if is_frame_full || !self.has_room(bytes, is_first) || !self.writes.scheduler.pace.admits(true, now_ns) {
                 return;
             }
             let parts = pass.parts;
@@ -320,6 +323,7 @@ impl Shard {
         assert!(part.number < part.count && !range.is_empty());
         assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
         large.next += 1;
+        large.reservation.spend(range.len());
         large.origin = Some(origin);
         let KindFields { client, sequence } = batch.kind_fields.unwrap_or(KindFields::PLAIN);
         let bytes = range.len();

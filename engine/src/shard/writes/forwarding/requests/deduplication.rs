@@ -100,8 +100,7 @@ impl Deduplication {
             self.admitted += 1;
             return Ok(());
         }
-        let (what, setting) =
-            if memory_max <= wal_max { (Overload::Index, "request_id_mib") } else { (Overload::Log, "wal_mib_max") };
+        let setting = if memory_max <= wal_max { "request_id_mib" } else { "wal_mib_max" };
         if cx.now_ns >= self.report_ns {
             self.report_ns = cx.now_ns + REPORT_NS;
             tracing::error!(
@@ -110,7 +109,7 @@ impl Deduplication {
                 "rejecting the request ids of new clients: raise {setting}, or lower request_id_seconds"
             );
         }
-        Err(Obstacle::Overloaded(what as u8, FULL_RETRY_MS))
+        Err(Obstacle::Overloaded(Overload::RequestIds as u8, FULL_RETRY_MS))
     }
 }
 
@@ -131,7 +130,7 @@ pub(super) fn admit_lone(
     if apply.lone_request_count() >= clients_max {
         Err(Obstacle::Overloaded(Overload::Group as u8, FULL_RETRY_MS))
     } else if !storage.space.admit_to_summary(REQUEST_BYTES, cx, groups, &storage.wal) {
-        Err(Obstacle::Overloaded(Overload::Log as u8, FULL_RETRY_MS))
+        Err(Obstacle::Overloaded(Overload::RequestIds as u8, FULL_RETRY_MS))
     } else {
         Ok(())
     }
