@@ -1,22 +1,29 @@
 //! `synod append`: replicates stdin line by line, exactly once.
 //!
-//! Batches go through a client session, which retries unknown outcomes and deduplicates them across leader changes. A
-//! session that expired while the input was idle is replaced, unless a batch in flight may have been committed.
+//! Batches go through a shared writer, so any node that can be reached forwards them. A writer whose session expired
+//! while the input was idle is replaced.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io::Read;
-use std::time::{Duration, Instant};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Instant;
 
-use synod::client::{Appended, Appender, Client, ClientError};
+use synod::client::{AsyncClient, Connector};
 use synod::clock::time_text;
+use synod::log::{Commit, Log, LogError, Writer};
 use synod::{Entries, GroupId};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::error::ToolError;
 use crate::lines::{BATCH_BYTES, LineTooLong, Lines};
-use crate::read_ahead::{AheadReceiver, AheadSender, read_ahead};
 use crate::target::{ClusterFile, check_group};
 use crate::terminal::{Progress, complain};
 use crate::waiting::{WaitFor, Waiting};
+
+/// Batches that wait between the input's thread and the writer, which has the real buffer.
+const AHEAD_BATCHES: usize = 4;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -26,8 +33,9 @@ Examples:
 Each line becomes one entry of up to 64 MiB, including its newline. A last line without a newline is an entry too. \
 `synod tail` outputs the same bytes.
 
-Lines are sent as soon as they are read. Each is appended exactly once and in order, even if the leader fails. Up to \
-32 MiB are in flight on a long link, so network latency has little effect on throughput.
+Lines are sent as soon as they are read. Each is appended exactly once and in order, even if the leader fails. If \
+the leader is out of reach, another node forwards the lines. Up to 32 MiB are in flight on a long link, so network \
+latency has little effect on throughput.
 
 While the cluster is unavailable, the command retries. After 30 seconds without progress it fails, and reports how \
 many lines were appended. It also fails if the group is dropped, even if a new group gets its id.";
@@ -46,26 +54,47 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     check_group(&cluster, args.group)?;
-    let waiting = Waiting::new(&cluster, WaitFor::Leader(args.group), "to append");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(no_client)?.block_on(append(&cluster, args.group))
+}
+
+fn no_client(error: std::io::Error) -> ToolError {
+    ToolError::Io { what: "cannot start the client".into(), error }
+}
+
+async fn append(cluster: &Connector, group: GroupId) -> Result<(), ToolError> {
+    let waiting = Waiting::new(cluster, WaitFor::Leader(group), "to append");
     let start = Instant::now();
-    let mut client = cluster.client();
-    let id = client
-        .open_session(args.group)
-        .map_err(|error| ToolError::Failed(format!("{error} (nothing was appended)")))?;
-    let appender = client.appender(args.group, id, 1);
-    let mut session = Session { client, group: args.group, id, appender, before: 0, lines_read: 0, bytes: 0, waiting };
-    let (input, batches) = read_ahead();
+    let log = AsyncClient::on_tokio(cluster.clone()).map_err(no_client)?.open_log(group);
+    let opened = log.writer_without_indexes().await;
+    let writer =
+        opened.map_err(|error| ToolError::Failed(format!("{} (nothing was appended)", explain(group, &error))))?;
+    let mut appends = Appends { log, group, writer, sent: VecDeque::new(), entries: 0, bytes: 0, waiting };
+    let (input, mut batches) = channel(AHEAD_BATCHES);
     // If the input never ends, this thread runs until the process exits.
     std::thread::spawn(move || read_all(&mut std::io::stdin().lock(), &input));
-    session.append_all(&batches)?;
-    let (entries, Session { bytes, group, id, mut client, .. }) = (session.entries(), session);
-    if let Err(error) = client.close_session(group, id) {
-        // All entries are committed, and an unused session expires anyway.
-        complain(format_args!("the session was not closed: {error}"));
+    let end = appends.append_all(&mut batches).await?;
+    let failure = match end {
+        End::Eof => None,
+        End::Unreadable(error) => Some(ToolError::Io { what: appends.with_progress("cannot read stdin"), error }),
+        End::Line(error) => Some(ToolError::Failed(appends.with_progress(error))),
+    };
+    let Appends { writer, entries, bytes, .. } = appends;
+    writer.close().await;
+    if let Some(failure) = failure {
+        return Err(failure);
     }
     let took = time_text(start.elapsed());
     complain(format_args!("appended {entries} entries, {bytes} bytes to group {group} in {took}"));
     Ok(())
+}
+
+fn explain(group: GroupId, error: &LogError) -> String {
+    match error {
+        LogError::NotFound => format!("there is no group {group}, or it was dropped"),
+        LogError::Unavailable(why) => format!("group {group} takes no entries, and the time is up: {why}"),
+        _ => format!("group {group}: {error}"),
+    }
 }
 
 /// Why the input ended.
@@ -77,7 +106,7 @@ enum End {
 }
 
 /// Splits the input into batches, until EOF or until the receiver is dropped.
-fn read_all(input: &mut impl Read, batches: &AheadSender<Result<Entries, End>>) {
+fn read_all(input: &mut impl Read, batches: &Sender<Result<Entries, End>>) {
     let mut lines = Lines::default();
     let mut buffer = vec![0; BATCH_BYTES];
     loop {
@@ -85,7 +114,7 @@ fn read_all(input: &mut impl Read, batches: &AheadSender<Result<Entries, End>>) 
             Ok(read) => read,
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
             Err(error) => {
-                batches.send(Err(End::Unreadable(error)), 0);
+                let _ = batches.blocking_send(Err(End::Unreadable(error)));
                 return;
             }
         };
@@ -97,100 +126,104 @@ fn read_all(input: &mut impl Read, batches: &AheadSender<Result<Entries, End>>) 
                 Ok(None) => break,
                 Err(error) => Err(End::Line(error)),
             };
-            let (over, bytes) = (batch.is_err(), batch.as_ref().map_or(0, |batch| batch.concatenated().len()));
-            if !batches.send(batch, bytes) || over {
+            let is_over = batch.is_err();
+            if batches.blocking_send(batch).is_err() || is_over {
                 return;
             }
         }
     }
 }
 
-/// The command's progress and its current client session.
-struct Session {
-    client: Client,
+/// The command's progress and its current writer.
+struct Appends {
+    log: Log,
     group: GroupId,
-    id: u64,
-    appender: Appender,
-    /// Entries acknowledged in earlier client sessions.
-    before: u64,
-    /// Entries read from the input.
-    lines_read: u64,
-    /// Bytes read from the input.
+    writer: Writer,
+    /// The batches that are not known to be committed. A writer that has stopped gives no commit.
+    sent: VecDeque<(Entries, Result<Commit, LogError>)>,
+    /// What is committed.
+    entries: u64,
     bytes: u64,
     waiting: Waiting,
 }
 
-impl Session {
-    fn append_all(&mut self, input: &AheadReceiver<Result<Entries, End>>) -> Result<(), ToolError> {
+enum Event {
+    /// That of the oldest batch.
+    Outcome(Result<u64, LogError>),
+    Input(Result<Entries, End>),
+}
+
+impl Appends {
+    /// Returns once all lines before the input's end are committed.
+    async fn append_all(&mut self, input: &mut Receiver<Result<Entries, End>>) -> Result<End, ToolError> {
         let mut progress = Progress::new();
-        let end = loop {
-            match input.next(|limit| self.wait(limit, &mut progress))? {
-                Ok(batch) => {
-                    self.lines_read += batch.len() as u64;
-                    self.bytes += batch.concatenated().len() as u64;
-                    self.waiting.update(false, true);
-                    let appended = self.appender.append(&batch);
-                    self.on_appended(appended)?;
-                }
-                Err(end) => break end,
-            }
-        };
-        // Even after an input error, the lines read before it are appended.
-        while self.wait(Duration::from_secs(1), &mut progress)? {}
-        assert_eq!(self.entries(), self.lines_read, "every line was appended");
-        match end {
-            End::Eof => Ok(()),
-            End::Unreadable(error) => Err(ToolError::Io { what: self.with_progress("cannot read stdin"), error }),
-            End::Line(error) => Err(ToolError::Failed(self.with_progress(error))),
-        }
-    }
-
-    /// Handles responses for at most `limit`. Returns false if no batch is in flight.
-    fn wait(&mut self, limit: Duration, progress: &mut Progress) -> Result<bool, ToolError> {
-        if self.appender.is_settled() {
-            self.waiting.update(false, false);
-            return Ok(false);
-        }
-        let appended = self.appender.wait(limit);
-        self.on_appended(appended)?;
-        progress.update(|| format!("{} entries, {} bytes read", self.entries(), self.bytes));
-        Ok(true)
-    }
-
-    /// Handles an append result. If the session has expired, resends the unacknowledged batches in a new one.
-    fn on_appended(&mut self, mut appended: Result<Vec<Appended>, ClientError>) -> Result<(), ToolError> {
-        let mut left = VecDeque::new();
+        let mut ended = None;
         loop {
-            match appended {
-                Ok(acked) => self.waiting.update(!acked.is_empty(), true),
-                // The input was idle for too long. None of the unacknowledged batches was committed.
-                Err(ClientError::SessionExpired { perhaps_committed: false, .. }) => {
-                    let opened = self.client.reopen_session(self.group, self.id);
-                    self.id = opened.map_err(|error| ToolError::Failed(self.with_progress(error)))?;
-                    self.before = self.entries();
-                    let next = self.client.appender(self.group, self.id, 1);
-                    let ended = std::mem::replace(&mut self.appender, next).into_unsettled();
-                    ended.into_iter().rev().for_each(|batch| left.push_front(batch));
-                }
-                Err(error) => {
-                    let (first, last) = (self.entries() + 1, self.lines_read);
-                    return Err(ToolError::Failed(self.with_progress(format_args!(
-                        "{error}; lines {first} to {last} may or may not have been appended"
-                    ))));
-                }
+            if let Some(end) = ended.take_if(|_| self.sent.is_empty()) {
+                return Ok(end);
             }
-            let Some(batch) = left.pop_front() else { return Ok(()) };
-            appended = self.appender.append(&batch);
+            self.waiting.update(false, !self.sent.is_empty());
+            match poll_fn(|context| self.poll_event(input, context)).await {
+                Event::Outcome(outcome) => self.on_outcome(outcome).await?,
+                Event::Input(Ok(batch)) => self.send(batch).await,
+                Event::Input(Err(end)) => ended = Some(end),
+            }
+            progress.update(|| format!("{} entries, {} bytes", self.entries, self.bytes));
         }
     }
 
-    /// Entries acknowledged.
-    fn entries(&self) -> u64 {
-        self.before + self.appender.unsettled_sequence() - 1
+    fn poll_event(&mut self, input: &mut Receiver<Result<Entries, End>>, context: &mut Context<'_>) -> Poll<Event> {
+        let outcome = match self.sent.front_mut() {
+            Some((_, Ok(commit))) => Pin::new(commit).poll(context),
+            Some((_, Err(error))) => Poll::Ready(Err(error.clone())),
+            None => Poll::Pending,
+        };
+        if outcome.is_ready() {
+            return outcome.map(Event::Outcome);
+        }
+        match input.poll_recv(context) {
+            Poll::Ready(Some(batch)) => Poll::Ready(Event::Input(batch)),
+            Poll::Ready(None) | Poll::Pending => Poll::Pending,
+        }
+    }
+
+    async fn send(&mut self, batch: Entries) {
+        let commit = self.writer.append_batch(&batch).await;
+        self.sent.push_back((batch, commit));
+    }
+
+    async fn on_outcome(&mut self, outcome: Result<u64, LogError>) -> Result<(), ToolError> {
+        match outcome {
+            Ok(_) | Err(LogError::IndexLost) => {
+                let (batch, _) = self.sent.pop_front().expect("an outcome has its batch");
+                self.entries += batch.len() as u64;
+                self.bytes += batch.concatenated().len() as u64;
+                self.waiting.update(true, true);
+            }
+            // The input was idle for too long. None of the sent batches was committed.
+            Err(LogError::SessionExpired) => {
+                self.writer = self.log.writer_without_indexes().await.map_err(|error| self.failure(&error))?;
+                for (batch, _) in std::mem::take(&mut self.sent) {
+                    self.send(batch).await;
+                }
+            }
+            Err(error @ LogError::OutcomeUnknown(_)) => {
+                let first = self.entries + 1;
+                let last = self.entries + self.sent.iter().map(|(batch, _)| batch.len() as u64).sum::<u64>();
+                let doubt = format!("lines {first} to {last} may or may not have been appended");
+                return Err(ToolError::Failed(self.with_progress(format!("{}; {doubt}", explain(self.group, &error)))));
+            }
+            Err(error) => return Err(self.failure(&error)),
+        }
+        Ok(())
+    }
+
+    fn failure(&self, error: &LogError) -> ToolError {
+        ToolError::Failed(self.with_progress(explain(self.group, error)))
     }
 
     /// Adds the number of appended lines to an error message.
     fn with_progress(&self, failure: impl std::fmt::Display) -> String {
-        format!("{failure} ({} earlier lines were appended)", self.entries())
+        format!("{failure} ({} earlier lines were appended)", self.entries)
     }
 }

@@ -113,10 +113,20 @@ impl Log {
     /// # Errors
     /// As for [`Log::bounds`], or if the log is sealed or has an exclusive writer.
     pub async fn writer(&self) -> Result<Writer, LogError> {
+        self.shared_writer(|pipeline| pipeline).await
+    }
+
+    /// Like [`Log::writer`], with an exclusive writer's batches in flight. Retries often yield [`LogError::IndexLost`].
+    #[doc(hidden)]
+    pub async fn writer_without_indexes(&self) -> Result<Writer, LogError> {
+        self.shared_writer(Pipeline::with_full_window).await
+    }
+
+    async fn shared_writer(&self, adapt: fn(Pipeline) -> Pipeline) -> Result<Writer, LogError> {
         let deadline = self.deadline();
         let bounds = self.bounds().await?;
         let session = self.commit(Operation::OpenSession, deadline).await?;
-        Ok(Writer::start(self.clone(), bounds, Pipeline::new(bounds, session, self.timeout)))
+        Ok(Writer::start(self.clone(), bounds, adapt(Pipeline::new(bounds, session, self.timeout))))
     }
 
     /// Opens the log's *exclusive* writer, in a new epoch. From then on, and **for good**, only the newest exclusive

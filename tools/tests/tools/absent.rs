@@ -9,7 +9,7 @@ use std::path::Path;
 use synod::Config;
 use synod::config::{Member, new_cluster_id};
 
-use crate::cluster::{TestCluster, members};
+use crate::cluster::{TestCluster, input, members};
 use crate::process::{Finished, Running, arg, check, run, run_with_input, temporary};
 
 fn cluster_file(dir: &Path, members: Vec<Member>) -> String {
@@ -52,7 +52,7 @@ fn a_cluster_that_is_down_is_given_up_with_a_reason() {
     let address = members[1].address.to_string();
     check(&[&["tail", "--node", "2"][..], &group].concat(), &["node 2", &address, "refused", "--from 1"]);
 
-    let words = ["group 1 has no leader that answers after 3", " s: ", "refused", "nothing was appended"];
+    let words = ["group 1 takes no entries", "refused", "nothing was appended"];
     append.finish().check_failure(&words);
     until_end.finish().check_failure(&["group 1 has no leader", "refused"]);
 }
@@ -128,4 +128,21 @@ fn a_node_whose_directory_is_removed_gives_up_its_lead_and_ends_with_the_reason(
     assert_eq!(ended.status.code(), Some(1), "by its own will: {}", ended.status);
     cluster.append_all(1, b"two\n").success();
     assert_ne!(cluster.leader(1).0, leader);
+}
+
+#[test]
+fn append_writes_through_another_node_if_the_leader_is_out_of_reach() {
+    let cluster = TestCluster::start(3, 1, 1);
+    cluster.wait_whole();
+    let (leader, _) = cluster.leader(1);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let file = cluster.write_false_file(|cluster| {
+        let member = cluster.members.iter_mut().find(|member| member.node == leader).unwrap();
+        member.address = silent.local_addr().unwrap();
+    });
+    let bytes = input(3, 20_000);
+    let appended = run_with_input(&["append", "--cluster", arg(&file), "--group", "1"], &bytes);
+    assert!(appended.status.success(), "{appended:?}");
+    assert_eq!(cluster.leader(1).0, leader);
+    cluster.check_tails(1, &bytes);
 }

@@ -119,17 +119,21 @@ fn batches_are_on_their_way_together_and_go_in_once_whatever_breaks() {
     let start = |args: &[&str]| Running::start(&[args, &["--cluster", arg(&far)]].concat());
     let mut append = start(&["append", "--group", "1"]);
     let mut stdin = append.take_stdin();
-    // The first line shows that the session is open.
-    let (first, rest) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').unwrap() + 1);
-    stdin.write_all(first).unwrap();
-    wait_for("the first line", || (cluster.leader(1).1 == 2).then_some(()));
+    // The first lines open the window. While the next two travel, the responses to those arrive.
+    let (mut rest, mut next_index) = (&bytes[..], 1);
+    for count in [15_000, 1, 1] {
+        let first_bytes = rest.split_inclusive(|byte| *byte == b'\n').take(count).map(<[u8]>::len).sum();
+        stdin.write_all(rest.split_off(..first_bytes).unwrap()).unwrap();
+        next_index += count as u64;
+        wait_for("the first lines", || (cluster.leader(1).1 == next_index).then_some(()));
+    }
     lines.hold.store(true, Ordering::SeqCst);
     let before = lines.asked();
     let all = rest.to_vec();
     let writer = std::thread::spawn(move || stdin.write_all(&all).unwrap());
     wait_for("several batches without an answer", || (before + (256 << 10) < lines.asked()).then_some(()));
     lines.hold.store(false, Ordering::SeqCst);
-    lines.trouble(&mut cluster, 1, bytes.len() as u64);
+    lines.trouble(&mut cluster, 1, rest.len() as u64);
     writer.join().unwrap();
     append.finish().success();
     cluster.wait_whole();

@@ -155,7 +155,7 @@ fn append_waits_for_the_cluster_and_ends_with_its_group() {
     text(&cluster, "group drop --group 9");
     text(&cluster, "group create --group 9");
     stdin.write_all(b"late\n").unwrap();
-    append.finish().check_failure(&["it was dropped", "1 earlier lines were appended"]);
+    append.finish().check_failure(&["group 9", "was dropped", "1 earlier lines were appended"]);
     cluster.check_tails(9, b"");
 }
 

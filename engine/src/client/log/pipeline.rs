@@ -111,6 +111,11 @@ impl Pipeline {
         }
     }
 
+    /// For a caller that needs no indexes.
+    pub(super) fn with_full_window(self) -> Self {
+        Self { flow: Ordered::new(BATCHES_MAX), ..self }
+    }
+
     #[cfg(feature = "simulation")]
     pub(crate) fn with_batch_bytes(mut self, merged_bytes_max: usize) -> Self {
         self.flow.merged_bytes_max = merged_bytes_max;

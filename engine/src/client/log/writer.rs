@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesOrdered;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::commit::Commit;
@@ -32,6 +33,8 @@ pub struct Writer {
     log: Log,
     opened_at: Bounds,
     shared: Arc<Mutex<Shared>>,
+    /// Its sender lives as long as the driver.
+    driver: watch::Receiver<()>,
 }
 
 struct Shared {
@@ -48,8 +51,10 @@ impl Writer {
         pipeline.expires_attempts = log.link.loses_calls();
         let memory = log.link.budget().share();
         let shared = Arc::new(Mutex::new(Shared { pipeline, memory, is_dropped: false, driver: None, owner: None }));
-        log.link.spawn_writer(Box::pin(Driver(Arc::clone(&shared)).run(Arc::clone(&log.link))), &log.background);
-        Self { log, opened_at, shared }
+        let (running, driver) = watch::channel(());
+        let task = Driver(Arc::clone(&shared)).run(Arc::clone(&log.link), running);
+        log.link.spawn_writer(Box::pin(task), &log.background);
+        Self { log, opened_at, shared, driver }
     }
 
     /// The log's bounds when this writer opened. For an exclusive writer, `writer_epoch` is its own epoch, and its
@@ -155,6 +160,14 @@ impl Writer {
         async move { log.truncate_in(Some(epoch), before).await }
     }
 
+    /// Drops the writer, and waits until it has tried to free its session. For a process that is about to exit.
+    #[doc(hidden)]
+    pub async fn close(self) {
+        let mut driver = self.driver.clone();
+        drop(self);
+        let _ = driver.changed().await;
+    }
+
     async fn wait_for<T>(&self, mut check: impl FnMut(&mut Shared) -> Option<T>) -> T {
         poll_fn(|context| {
             let mut shared = lock(&self.shared);
@@ -194,7 +207,7 @@ impl std::fmt::Debug for Writer {
 struct Driver(Arc<Mutex<Shared>>);
 
 impl Driver {
-    async fn run(self, link: Arc<dyn Link>) {
+    async fn run(self, link: Arc<dyn Link>, _running: watch::Sender<()>) {
         self.send_all(&*link).await;
         let closing = lock(&self.0).pipeline.closing_call();
         if let Some(call) = closing {
