@@ -5,17 +5,16 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
-use rustix::process::{
-    Pid, Signal, WaitOptions, getpgrp, getpid, getppid, kill_process, kill_process_group, wait, waitpgid,
-};
+use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, getppid, kill_process, kill_process_group, wait};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use synod_kv::{HeldLock, LockClient};
 
 use crate::error::ToolError;
 use crate::kv::access::{self, Access};
-use crate::platform::{adopt_orphans, signal_on_parent_exit};
+use crate::platform::{adopt_orphans, children, signal_on_parent_exit};
 use crate::terminal::complain;
+use crate::waiting::report_wait;
 use crate::{child, signals};
 
 /// The environment variable that passes the lock holder's process id to the `--only-run` supervisor.
@@ -33,9 +32,9 @@ The command gets a fencing token in SYNOD_LOCK_TOKEN, which increases from one h
 rejects tokens below the highest it has seen is safe even from a holder that was paused for a long time. The command does \
 not get SYNOD_KV_PASSWORD.
 
-If the store is unreachable for so long that the lease may expire, the command's process group gets SIGTERM and then \
-SIGKILL. The lock is held until that whole group has ended. On a terminal, only the command itself is signalled, and \
-waited for.
+If the store is unreachable for so long that the lease may expire, the command gets SIGTERM and then SIGKILL. On Linux, \
+that goes for all processes that it has started, and the lock is held until they have ended: leave daemons to a \
+service manager.
 
 The exit status is the command's, or 1 if the lock could not be acquired or was lost.";
 
@@ -81,24 +80,40 @@ fn only_run(command: &[String]) -> std::io::Result<i32> {
     let mut child = child::command(&command[0]).args(&command[1..]).env_remove(HOLDER_PID_VARIABLE).spawn()?;
     let leads = getpgrp() == getpid();
     let mut exit = None;
+    let mut ending = None;
     for signal in signals.forever() {
         match signal {
-            SIGUSR1 if leads => kill_process_group(getpid(), Signal::KILL)?,
-            SIGUSR1 => child.kill()?,
-            // A process group leader need not forward signals: they go to the whole process group.
-            SIGTERM if !leads => kill_process(Pid::from_child(&child), Signal::TERM)?,
-            _ => {}
+            SIGCHLD => {}
+            SIGUSR1 => ending = Some(Signal::KILL),
+            _ => ending = ending.or(Some(Signal::TERM)),
         }
-        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
-            if pid == Pid::from_child(&child) {
-                exit.get_or_insert(code(ExitStatus::from_raw(status.as_raw())));
+        // A process group leader need not forward signals: they go to the whole process group.
+        if signal == SIGTERM && !leads && exit.is_none() {
+            kill_process(Pid::from_child(&child), Signal::TERM)?;
+        }
+        let was_running = exit.is_none();
+        loop {
+            match wait(WaitOptions::NOHANG) {
+                Ok(Some((pid, status))) if pid == Pid::from_child(&child) => {
+                    exit = Some(code(ExitStatus::from_raw(status.as_raw())));
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                // No descendant is left that could use what the lock protects.
+                Err(_) => return Ok(exit.unwrap_or(1)),
             }
         }
-        // The command's children may still be using what the lock protects.
-        if let Some(code) = exit
-            && (!leads || waitpgid(getpid(), WaitOptions::NOHANG).is_err())
-        {
-            return Ok(code);
+        // The children of each process that ends become this one's, and are signalled in the next round.
+        match (ending, children()) {
+            (Some(Signal::KILL), Err(_)) if leads => kill_process_group(getpid(), Signal::KILL)?,
+            (Some(Signal::KILL), Err(_)) => child.kill()?,
+            (Some(signal), Ok(children)) if signal == Signal::KILL || exit.is_some() => {
+                children.into_iter().for_each(|pid| _ = kill_process(pid, signal));
+            }
+            (None, _) if was_running && exit.is_some() => {
+                report_wait("for the processes that the command has left running, and holds the lock meanwhile");
+            }
+            _ => {}
         }
     }
     Ok(1)

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 
 /// Delivers `signal` to this process when its parent exits, for any reason.
 #[cfg(target_os = "linux")]
@@ -21,6 +21,12 @@ pub(crate) fn signal_on_parent_exit(signal: Signal) -> io::Result<()> {
         kill_process(getpid(), signal)
     };
     std::thread::Builder::new().name("synod-parent".into()).spawn(watch).map(drop)
+}
+
+/// The calling thread's children; the first thread also gets the orphans. Fails where the system does not list them.
+pub(crate) fn children() -> io::Result<Vec<Pid>> {
+    let list = std::fs::read_to_string("/proc/thread-self/children")?;
+    Ok(list.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect())
 }
 
 /// Makes this process the parent of its orphaned descendants, where the system allows that.

@@ -72,7 +72,7 @@ fn one_command_at_a_time_runs_under_a_lock() {
     assert!(second >= first + 9, "{first} {second}");
     assert_eq!(store.lock(&[], &["sh", "-c", "exit 7"]).status().unwrap().code(), Some(7));
 
-    let leaves_child = ["sh", "-c", "(sleep 0.3; : > late) & exit 7"];
+    let leaves_child = ["sh", "-c", "setsid sh -c 'sleep 0.3; : > late' & exit 7"];
     assert_eq!(store.lock(&[], &leaves_child).stdin(Stdio::null()).status().unwrap().code(), Some(7));
     assert!(store.dir.path().join("late").exists(), "the lock is held until the child has ended");
 
@@ -81,7 +81,7 @@ fn one_command_at_a_time_runs_under_a_lock() {
     assert!(seen.contains("SYNOD_LOCK_TOKEN=") && !seen.contains("a secret"));
 
     // One that is killed takes its command along, and others get the lock once its lease is over.
-    let starts = ["sh", "-c", "sleep 100 & echo $! > pid; wait"];
+    let starts = ["sh", "-c", "timeout 100 sh -c 'echo $$ > pid; exec sleep 100'; true"];
     let mut killed = store.lock(&["--lease", "1"], &starts).stdin(Stdio::null()).spawn().unwrap();
     let read = || fs::read_to_string(store.dir.path().join("pid")).ok()?.trim().parse().ok();
     let pid = Pid::from_raw(wait_for("the command", read)).unwrap();
@@ -90,6 +90,14 @@ fn one_command_at_a_time_runs_under_a_lock() {
     killed.wait().unwrap();
     wait_for("its end", || rustix::process::test_kill_process(pid).is_err().then_some(()));
     assert!(token(store.lock(&[], &tells).output().unwrap()) > second);
+
+    // `timeout` leaves the process group, which a signal goes to.
+    fs::remove_file(store.dir.path().join("pid")).unwrap();
+    let mut ended = store.lock(&[], &starts).stdin(Stdio::null()).spawn().unwrap();
+    let pid = Pid::from_raw(wait_for("the command", read)).unwrap();
+    kill_process(Pid::from_child(&ended), Signal::TERM).unwrap();
+    assert_eq!(ended.wait().unwrap().code(), Some(128 + 15));
+    assert!(rustix::process::test_kill_process(pid).is_err());
 
     // While the store is away, nobody can say who has the lock.
     let sleeps = ["sh", "-c", ": > started; exec sleep 100"];
