@@ -284,7 +284,10 @@ pub(crate) fn warn_if_behind(contents: &Contents) {
 }
 
 fn lag(contents: &Contents) -> Option<String> {
-    Some(format!("the archive is known to be complete only up to {}", time_of(contents.behind_since?)))
+    Some(match contents.behind_since? {
+        SystemTime::UNIX_EPOCH => "no point of the archive is known to have all groups and entries".into(),
+        time => format!("the archive is known to be complete only up to {}", time_of(time)),
+    })
 }
 
 fn list(contents: &Contents) {

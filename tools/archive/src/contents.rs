@@ -22,7 +22,7 @@ pub struct Contents {
     /// The time of the newest point. An idle cluster adds none.
     pub newest: SystemTime,
     /// If the newest point may lack more than a few seconds of commits, or is dated by clocks that disagree: the time up
-    /// to which it is known to be complete.
+    /// to which it is known to be complete. The Unix epoch if it never was.
     pub behind_since: Option<SystemTime>,
     /// The groups at the newest point.
     pub groups: Vec<ArchivedGroup>,
@@ -95,7 +95,8 @@ impl Archive {
         }
         let oldest = timeline.time_of(floor.position).into();
         let newest = position.time.into();
-        let behind_since = timeline.complete().filter(|time| !covers(Some(*time), position.time)).map(Into::into);
+        let behind_since = (!covers(timeline.complete(), position.time))
+            .then(|| timeline.complete().map_or(SystemTime::UNIX_EPOCH, Into::into));
         Ok(Contents { cluster, behind_since, oldest, newest, groups: groups.collect(), dropped, gaps })
     }
 }

@@ -253,6 +253,22 @@ fn a_full_store_shows_as_lag_until_it_has_space() {
 }
 
 #[test]
+fn an_archive_that_has_never_seen_a_group_fails_to_verify() {
+    let dir = temporary();
+    let store = Store::in_directory(dir.path());
+    let mut cluster = TestCluster::start(3, 1, 1);
+    cluster.run("group create --group 3 --nodes 3").success();
+    for group in [1, 3] {
+        cluster.append_all(group, b"entry\n").success();
+    }
+    cluster.kill(3);
+    let archiver = store.start("archive run --to URL --interval 50ms", Some(&cluster));
+    wait_for("a point", || store.start("archive list URL", None).finish().status.success().then_some(()));
+    drop(archiver);
+    store.start("archive verify URL", None).finish().check_failure(&["all groups"]);
+}
+
+#[test]
 fn only_a_throwaway_archive_is_in_memory() {
     let (cluster, memory) = (TestCluster::start(1, 1, 1), tempfile::tempdir_in("/dev/shm").unwrap());
     let store = Store::in_directory(memory.path());
