@@ -265,6 +265,8 @@ fn other_users_are_served_only_if_the_node_or_the_store_allows_it() {
     let refusal = denying.start(&["group", "create", "--group", "9", "--cluster", arg(&cluster)]).finish();
     refusal.check_failure(&["the dialer is the user 65534", "allow_plaintext"]);
     assert!(ping().starts_with("-DENIED this port serves only the user 0"));
+    let lock = denying.start(&["lock", "job", "--store", &address.to_string(), "--", "true"]).finish();
+    lock.check_failure(&["serves only the user 0"]);
     drop(store);
 
     settings.allow_plaintext = true;

@@ -111,9 +111,11 @@ impl Endpoint {
     }
 
     fn open(&self, certificates: Option<TlsCertificates>, timeouts: [Duration; 2]) -> RedisResult<Connection> {
+        // The library would ignore the reply to its greeting, which may say why the server closes the connection.
+        let info = self.info.clone().set_redis_settings(self.info.redis_settings().clone().set_skip_set_lib_name());
         let client = match certificates {
-            Some(certificates) => Client::build_with_tls(self.info.clone(), certificates)?,
-            None => Client::open(self.info.clone())?,
+            Some(certificates) => Client::build_with_tls(info, certificates)?,
+            None => Client::open(info)?,
         };
         let connection = client.get_connection_with_timeout(timeouts[0])?;
         connection.set_read_timeout(Some(timeouts[1]))?;
@@ -139,7 +141,10 @@ impl Endpoint {
         let pinged =
             self.open(self.certificates()?, [timeout; 2]).and_then(|mut open| redis::cmd("ping").exec(&mut open));
         match pinged {
-            Err(error) if error.kind() == ErrorKind::AuthenticationFailed || error.code() == Some("NOAUTH") => {
+            Err(error)
+                if error.kind() == ErrorKind::AuthenticationFailed
+                    || matches!(error.code(), Some("NOAUTH" | "DENIED")) =>
+            {
                 Err(Error::Server { server: self.to_string(), why: explain(&error) })
             }
             _ => Ok(()),

@@ -115,18 +115,19 @@ impl LockClient {
                         thread::sleep(POLL_INTERVAL);
                     }
                 }
-                Err(error)
-                    if matches!(error.code(), Some("ERR" | "NOPERM"))
-                        || !(keep_waiting(synod::clock::uptime() - begin) || claimant.route.has_alternative()) =>
-                {
-                    claimant.leave();
-                    let nodes = Vec::from_iter(self.nodes.iter().map(Endpoint::to_string)).join(", ");
-                    return Err(LockError(format!("{error} (store at {nodes})")));
-                }
-                Err(_) => {
+                Err(error) => {
+                    let is_final = matches!(error.code(), Some("ERR" | "NOPERM"))
+                        || !(keep_waiting(synod::clock::uptime() - begin) || claimant.route.has_alternative());
+                    if is_final {
+                        claimant.leave();
+                    }
                     // The cluster client does not report why it cannot connect, so check the credentials.
                     for node in &self.nodes {
                         node.check_login(request_timeout)?;
+                    }
+                    if is_final {
+                        let nodes = Vec::from_iter(self.nodes.iter().map(Endpoint::to_string)).join(", ");
+                        return Err(LockError(format!("{error} (store at {nodes})")));
                     }
                     thread::sleep(RETRY_DELAY);
                     continue;
