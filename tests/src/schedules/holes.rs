@@ -8,7 +8,7 @@ use synod::{Config, GroupId, ReadError};
 
 use super::damage::{ALL, check_logs, cluster, entry, fill, harm_entry, is_intact, place, read, restart, start, stop};
 use super::{Schedule, schedules};
-use crate::disk::harm::{Harm, records};
+use crate::disk::harm::{Harm, Stored, records};
 use crate::disk::{Dice, SimDisk};
 use crate::shards::{MS, Setup, Shards, answer};
 use crate::sim::machine::Kind;
@@ -30,11 +30,16 @@ fn filled(configure: impl Fn(&mut Config)) -> Shards {
     world
 }
 
+fn intact_records(world: &Shards, at: usize, index: u64) -> Vec<Stored> {
+    let mut all = records(&world.nodes[at].disk, world.expect(at));
+    all.retain(|of| of.value().is_some() && of.header.body_len as usize == 8 + entry(index).len());
+    all
+}
+
 /// Damages the same bit of an entry on these stopped nodes, so that their copies cannot be spliced.
 fn lose_entry(world: &mut Shards, nodes: &[usize], index: u64) {
     for &at in nodes {
-        let mut all = records(&world.nodes[at].disk, world.expect(at));
-        all.retain(|of| of.value().is_some() && of.header.body_len as usize == 8 + entry(index).len());
+        let all = intact_records(world, at, index);
         assert!(!all.is_empty());
         all.iter().for_each(|record| Harm::BodyBit.apply(&mut world.nodes[at].disk, record, &mut Dice::new(1)));
     }
@@ -192,12 +197,12 @@ fn a_start_finds_an_entry_whose_record_and_copy_are_both_damaged() {
     let mut world = with_lost_record(|config| (config.retain_mib, config.wal_mib_max) = (50, 100));
     world.run(15_000);
     world.shard(0).trim(1, 1, 1000 * MS);
-    let copies = |world: &Shards| {
-        let all = records(&world.nodes[0].disk, world.expect(0));
-        all.iter().filter(|of| of.value().is_some() && of.header.body_len as usize == 8 + entry(LAST).len()).count()
-    };
-    world.run_until(3000, |world| copies(world) == 2);
+    world.run_until(3000, |world| intact_records(world, 0, LAST).len() == 2);
+    // A later frame shows that the copies are no torn write.
+    let told = world.propose(0);
+    world.run_until(100, |_| told.lock().unwrap().is_some());
     ALL.into_iter().for_each(|at| world.kill(at));
+    assert_eq!(intact_records(&world, 0, 10).len(), 2);
     lose_entry(&mut world, &[0], 10);
     world.start(0);
     let lacking = Vec::from_iter(holes_of(world.shard(0), 1).into_iter().map(|(first, ..)| first));
