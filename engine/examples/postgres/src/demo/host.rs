@@ -91,11 +91,14 @@ impl Host {
         for node in 1..=3 {
             (config.node, config.dir) = (node, self.path(&format!("nodes/{node}")));
             Node::init(&config).map_err(invalid)?;
+            // Without TLS a node serves only its own user, so it runs as PostgreSQL's.
+            if geteuid().is_root() {
+                output(Command::new("chown").args(["-R", &format!("{NOBODY}:{NOBODY}")]).arg(self.path("nodes")))?;
+            }
             let file = self.path(&format!("node-{node}.toml"));
             fs::write(&file, toml::to_string(&config).map_err(invalid)?)?;
             // The receivers' file: as after an installation, all processes share one copy of the code in the CPU's caches.
-            let child =
-                Command::new(self.path("synod-postgres")).arg("node").arg(file).stdin(Stdio::piped()).spawn()?;
+            let child = self.command(0, "synod-postgres node").arg(file).stdin(Stdio::piped()).spawn()?;
             self.nodes.push(Some(Process(child, Signal::KILL)));
         }
         Ok(())
@@ -111,8 +114,7 @@ impl Host {
     pub(super) fn spawn_as_node(&mut self, node: u64, receiver: &str) -> Result<Process> {
         self.nodes[node as usize - 1] = None;
         let mut command = self.command(0, &format!("{receiver} --node node-{node}.toml"));
-        // The node's files belong to the demo's user.
-        let process = Process(command.uid(geteuid().as_raw()).stderr(self.log()?).spawn()?, Signal::KILL);
+        let process = Process(command.stderr(self.log()?).spawn()?, Signal::KILL);
         let mut client = Connector::read(&self.path("cluster.toml"))?.client();
         self.wait("the receiver's node to lead", || {
             client.transfer_leadership(1, node, Duration::from_secs(5)).is_ok()
