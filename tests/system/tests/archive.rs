@@ -22,7 +22,7 @@ use synod::{
 };
 use synod_archive::object_store::memory::InMemory;
 use synod_archive::object_store::throttle::{ThrottleConfig, ThrottledStore};
-use synod_archive::{Archive, Error, ErrorKind, Round};
+use synod_archive::{Archive, Error, ErrorKind, Round, RunOptions};
 use synod_sim::disk::Dice;
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
@@ -312,6 +312,22 @@ fn busy_groups_reach_a_slow_store_whole_beside_a_rival_and_a_pruning() {
         archive.restore(&new.configs[0], |options| options.time = Some(uncovered.earlier_point().unwrap())).unwrap();
     }
     assert!(submit(&new, 1, b"next") <= 91, "no later commit is restored");
+}
+
+#[test]
+fn a_single_run_under_load_records_that_it_has_caught_up() {
+    let cluster = Cluster::start(1, |config| (config.groups, config.cache_mib) = (1, 1));
+    (1..=100).for_each(|index| _ = submit(&cluster, 1, &noise(index, 100_000)));
+    let TestArchive { archive, runtime, .. } = &TestArchive::default();
+    let (copy, connector, mut options) = (archive.clone(), cluster.configs[0].cluster().into(), RunOptions::default());
+    (options.once, options.allows_tmpfs, options.interval) = (true, true, Duration::from_millis(50));
+    let run = runtime.spawn(async move { copy.run(&connector, &options, |_| {}).await });
+    while !run.is_finished() {
+        submit(&cluster, 1, &noise(0, 100_000));
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    runtime.block_on(run).unwrap().unwrap();
+    assert_ne!(runtime.block_on(archive.list()).unwrap().behind_since, Some(SystemTime::UNIX_EPOCH));
 }
 
 #[test]

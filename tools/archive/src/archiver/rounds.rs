@@ -24,6 +24,7 @@ use crate::clock::{Now, Support};
 use crate::error::{Error, ErrorKind, Result};
 use crate::format::{Absences, Change, Coverage, Name, Record, Time};
 use crate::history::{Draft, History};
+use crate::plan::covers;
 use crate::state::{Group, State};
 use crate::survey::{Logs, Survey, connect};
 
@@ -115,7 +116,10 @@ impl Archiver {
     /// The archive counts as caught up if it has all commits before `goal`. `may_be_last`: the run ends then.
     pub(super) async fn round(&mut self, begun: Instant, goal: Instant, may_be_last: bool) -> Round {
         let mut round = Round::default();
+        // A manifest records how far the rounds before it have reached.
+        let is_recorded = self.lag.reached() >= Some(goal);
         let mut failure = self.try_round(&mut round).await.err();
+        let may_end = is_recorded || covers(self.state.timeline.complete(), self.state.position.time);
         if failure.is_none() && (may_be_last || round.entries == 0) {
             failure = self.mark_end().await.err();
         }
@@ -124,7 +128,10 @@ impl Archiver {
         Round {
             groups: self.state.groups.len(),
             lag: self.lag.reached().unwrap_or(begun).elapsed(),
-            is_caught_up: self.lag.reached() >= Some(goal) && self.checkpoints.is_idle() && failure.is_none(),
+            is_caught_up: self.lag.reached() >= Some(goal)
+                && (may_end || !may_be_last)
+                && self.checkpoints.is_idle()
+                && failure.is_none(),
             failure,
             ..round
         }

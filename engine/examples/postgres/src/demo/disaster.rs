@@ -35,6 +35,8 @@ pub(crate) async fn run() -> Result<()> {
     for (port, (commits, time, point, tellers)) in [(2, newest), (3, before)] {
         let mut options = RestoreOptions::default();
         options.time = time;
+        // The load went on, so a point lacks the last commits. The query below counts those that it must have.
+        options.allows_incomplete = true;
         archive.restore(&Connector::read(&host.path("cluster.toml"))?, &options, |_| {}).await.map_err(invalid)?;
         let server = recover(&host, "backup", port)?;
         let is_whole = format!(
