@@ -163,8 +163,9 @@ impl<'a> Planner<'a> {
     }
 
     fn shortage(&self, at: usize, to: usize) -> Option<Shortage> {
-        let (group, node) = (self.groups[at].was, self.nodes[to].node);
-        self.room.shortage(group.group, node).filter(|_| !group.is_on(node))
+        let group = self.groups[at].was;
+        let node = self.nodes[to].node;
+        if group.is_on(node) { None } else { self.room.shortage(group.group, node) }
     }
 
     /// The node for a replica that a group must get. If none suits, the error is `otherwise`.

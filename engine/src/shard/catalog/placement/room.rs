@@ -123,14 +123,17 @@ impl PlacementState {
         };
         let catalog = &groups[idx].apply.catalog;
         for (id, assignment) in catalog.placements().iter().flat_map(|placements| &placements.groups) {
-            let newcomers = assignment.wanted.iter().filter(|holder| holder.incarnation > 0);
-            newcomers.for_each(|holder| expect(*id, holder.node));
+            for newcomer in assignment.wanted.iter().filter(|holder| holder.incarnation > 0) {
+                expect(*id, newcomer.node);
+            }
         }
         for pending in self.commands.pending.iter().filter(|pending| pending.catalog == idx) {
             if let Command::Set { id, nodes, .. } = &pending.command
                 && let Some(assignment) = catalog.assignment(*id)
             {
-                nodes.iter().filter(|node| !assignment.wants(**node)).for_each(|node| expect(*id, *node));
+                for node in nodes.iter().filter(|node| !assignment.wants(**node)) {
+                    expect(*id, *node);
+                }
             }
         }
         map

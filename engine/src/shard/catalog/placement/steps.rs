@@ -205,7 +205,7 @@ impl Shard {
             ids.map(|id| group_layout(catalog, id, &self.cx, &self.groups, &self.peers)).take_while(fits),
         );
         // A caller that locates one group plans no move.
-        let listed = page.iter().filter(|_| count > 1).map(|layout| layout.group);
+        let listed = if count > 1 { &page[..] } else { &[] }.iter().map(|layout| layout.group);
         Layout {
             room: self.catalog.placing.room_map(idx, listed, &self.cx, &self.groups, &self.peers),
             directories: map.first_shards,
@@ -414,7 +414,7 @@ impl Shard {
         let holders: Vec<NodeId> =
             catalog.assignment(id).map_or(current.nodes, |placed| placed.holders().map(|holder| holder.node).collect());
         let room = self.catalog.placing.room_map(idx, [id].into_iter(), &self.cx, &self.groups, &self.peers);
-        let shortage = |node| room.shortage(id, node).filter(|_| !holders.contains(&node));
+        let shortage = |node| if holders.contains(&node) { None } else { room.shortage(id, node) };
         let chosen = choose(&nodes, &usage.counts, (&holders, phase_2), replicas)?;
         let nodes = match chosen.iter().find_map(|node| shortage(*node)) {
             None => chosen,
