@@ -86,6 +86,7 @@ pub(super) const SUBSCRIPTION: &[Case<Subscription>] = cases! { tail:
 pub(super) const LOG: &[Case<Log>] = cases! { log:
     block_on(log.bounds()).is_err(),
     block_on(log.writer()).is_err(),
+    block_on(log.writer_without_indexes()).is_err(),
     block_on(log.exclusive_writer()).is_err(),
     block_on(log.seal()).is_err(),
     block_on(log.truncate(1)).is_err(),
