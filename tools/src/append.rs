@@ -55,17 +55,13 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     check_group(&cluster, args.group)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(no_client)?.block_on(append(&cluster, args.group))
-}
-
-fn no_client(error: std::io::Error) -> ToolError {
-    ToolError::Io { what: "cannot start the client".into(), error }
+    runtime.map_err(ToolError::no_client)?.block_on(append(&cluster, args.group))
 }
 
 async fn append(cluster: &Connector, group: GroupId) -> Result<(), ToolError> {
     let waiting = Waiting::new(cluster, WaitFor::Leader(group), "to append");
     let start = Instant::now();
-    let log = AsyncClient::on_tokio(cluster.clone()).map_err(no_client)?.open_log(group);
+    let log = AsyncClient::on_tokio(cluster.clone()).map_err(ToolError::no_client)?.open_log(group);
     let opened = log.writer_without_indexes().await;
     let writer =
         opened.map_err(|error| ToolError::Failed(format!("{} (nothing was appended)", explain(group, &error))))?;

@@ -166,7 +166,7 @@ impl From<synod_archive::Error> for ToolError {
 
 pub(crate) fn block_on(work: impl Future<Output = Result<(), ToolError>>) -> Result<(), ToolError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.map_err(|error| ToolError::Io { what: "cannot start the client".into(), error })?.block_on(work)
+    runtime.map_err(ToolError::no_client)?.block_on(work)
 }
 
 pub(crate) fn run(Args { action }: &Args) -> Result<(), ToolError> {

@@ -43,6 +43,11 @@ impl ToolError {
         }
     }
 
+    /// A client or its runtime cannot be created.
+    pub(crate) fn no_client(error: std::io::Error) -> Self {
+        Self::Io { what: "cannot start the client".into(), error }
+    }
+
     /// The status that the process exits with.
     pub fn exit_status(&self) -> u8 {
         match self {

@@ -56,9 +56,11 @@ pub(crate) fn run(Args { action }: &Args) -> Result<(), ToolError> {
         action;
     let (cluster, group) = (target.client()?.connector().clone(), target.group);
     let _waiting = Waiting::new(&cluster, WaitFor::Leader(group), "to answer");
-    let failed = |error| ToolError::Io { what: "cannot start the client".into(), error };
-    let log = AsyncClient::new(cluster).map_err(failed)?.open_log(group).with_timeout(target.timeout());
-    let bounds = tokio::runtime::Builder::new_current_thread().build().map_err(failed)?.block_on(execute(action, &log));
+    let log = AsyncClient::new(cluster).map_err(ToolError::no_client)?.open_log(group).with_timeout(target.timeout());
+    let bounds = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .map_err(ToolError::no_client)?
+        .block_on(execute(action, &log));
     let Bounds { first_index, next_index, writer_epoch, is_sealed, .. } =
         bounds.map_err(|error| ToolError::Failed(format!("group {group}: {error}")))?;
     let writers = match writer_epoch {
