@@ -318,7 +318,10 @@ fn busy_groups_reach_a_slow_store_whole_beside_a_rival_and_a_pruning() {
 fn a_single_run_under_load_records_that_it_has_caught_up() {
     let cluster = Cluster::start(1, |config| (config.groups, config.cache_mib) = (1, 1));
     (1..=100).for_each(|index| _ = submit(&cluster, 1, &noise(index, 100_000)));
-    let TestArchive { archive, runtime, .. } = &TestArchive::default();
+    // While a round waits for the store, entries leave the cache. So the next one skips some.
+    let slow = ThrottleConfig { wait_put_per_call: Duration::from_millis(300), ..ThrottleConfig::default() };
+    let archive = Archive::in_store(Arc::new(ThrottledStore::new(InMemory::new(), slow)));
+    let TestArchive { runtime, .. } = &TestArchive::default();
     let (copy, connector, mut options) = (archive.clone(), cluster.configs[0].cluster().into(), RunOptions::default());
     (options.once, options.allows_tmpfs, options.interval) = (true, true, Duration::from_millis(50));
     let run = runtime.spawn(async move { copy.run(&connector, &options, |_| {}).await });
