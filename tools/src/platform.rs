@@ -35,3 +35,11 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     Ok(())
 }
+
+/// Sets the name by which `killall` finds this process, where the system keeps one beside the arguments.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+pub(crate) fn name_process(name: &str) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::thread::set_name(&std::ffi::CString::new(name)?)?;
+    Ok(())
+}

@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -19,7 +20,9 @@ impl Store {
     fn start() -> Self {
         let dir = temporary();
         // On the address that the command chooses, with a port that no other test of this kind tries.
-        let ports = (0..19_000).map(|next| 12_000 + ((std::process::id() + next) % 19_000) as u16);
+        static STORES: AtomicU32 = AtomicU32::new(0);
+        let first = std::process::id() + 5000 * STORES.fetch_add(1, Ordering::Relaxed);
+        let ports = (0..19_000).map(|next| 12_000 + ((first + next) % 19_000) as u16);
         let mut addresses = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let address = addresses.find(|address| TcpListener::bind(address).is_ok()).unwrap();
         let mut command = Command::new(SYNOD);
@@ -80,7 +83,7 @@ fn one_command_at_a_time_runs_under_a_lock() {
     let seen = String::from_utf8(store.lock(&[], &["env"]).envs(passwords).output().unwrap().stdout).unwrap();
     assert!(seen.contains("SYNOD_LOCK_TOKEN=") && !seen.contains("a secret"));
 
-    // One that is killed takes its command along, and others get the lock once its lease is over.
+    // One that is killed takes its command along, and then releases the lock.
     let starts = ["sh", "-c", "timeout 100 sh -c 'echo $$ > pid; exec sleep 100'; true"];
     let mut killed = store.lock(&["--lease", "1"], &starts).stdin(Stdio::null()).spawn().unwrap();
     let read = || fs::read_to_string(store.dir.path().join("pid")).ok()?.trim().parse().ok();
@@ -109,4 +112,65 @@ fn one_command_at_a_time_runs_under_a_lock() {
     store.signal(Signal::CONT);
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("is lost"), "{output:?}");
+}
+
+/// A `synod lock` whose command has a grandchild in another process group.
+struct Job {
+    guard: Child,
+    holder: Pid,
+    command: Pid,
+    grandchild: Pid,
+}
+
+impl Job {
+    fn start(store: &Store) -> Self {
+        let file = store.dir.path().join("pids");
+        let _ = fs::remove_file(&file);
+        let script = r#"timeout 100 sh -c "echo $PPID $$ \$\$ > pids; exec sleep 100"; true"#;
+        let mut lock = store.lock(&["--lease", "2"], &["sh", "-c", script]);
+        let guard = lock.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let read = || {
+            let text = fs::read_to_string(&file).ok().filter(|text| text.ends_with('\n'))?;
+            text.split_whitespace().map(|pid| Pid::from_raw(pid.parse().ok()?)).collect::<Option<Vec<Pid>>>()
+        };
+        let pids = wait_for("the command", read);
+        Self { guard, holder: pids[0], command: pids[1], grandchild: pids[2] }
+    }
+}
+
+/// False for a process that has ended, even if nobody has collected its status.
+fn is_running(pid: Pid) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "only Linux lets a process adopt orphans")]
+fn a_command_does_not_outlive_its_lock_whichever_process_is_killed_or_stopped() {
+    let store = Store::start();
+
+    let job = Job::start(&store);
+    for file in ["comm", "cmdline"] {
+        let name = fs::read_to_string(format!("/proc/{}/{file}", job.holder)).unwrap();
+        assert!(!name.contains("synod"), "`killall` or `pkill` would find {name:?}");
+    }
+    kill_process(job.holder, Signal::KILL).unwrap();
+    let output = job.guard.wait_with_output().unwrap();
+    assert!(!is_running(job.command) && !is_running(job.grandchild));
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("was killed"), "{output:?}");
+
+    let mut job = Job::start(&store);
+    kill_process(job.holder, Signal::STOP).unwrap();
+    let check = format!("! kill -0 {}", job.grandchild);
+    let rival = store.lock(&["--wait", "3"], &["sh", "-c", &check]).output().unwrap();
+    // On a host that stalls, the lease can end, and the command with it.
+    assert!(rival.status.success() || String::from_utf8_lossy(&rival.stderr).contains("somebody else"), "{rival:?}");
+
+    // A stopped guard cannot react.
+    kill_process(Pid::from_child(&job.guard), Signal::STOP).unwrap();
+    let _ = kill_process(job.holder, Signal::KILL);
+    job.guard.kill().unwrap();
+    job.guard.wait().unwrap();
+    wait_for("the command's end", || (!is_running(job.command)).then_some(()));
+    let _ = kill_process(job.grandchild, Signal::KILL);
 }
