@@ -83,6 +83,7 @@ impl Shard {
 
     fn on_offer(&mut self, idx: GroupIdx, peer: PeerIdx, offer: CheckpointInfo) {
         self.groups[idx].record_offer(self.peers[peer].node, offer.index());
+        self.keep_polling(idx, offer.slot());
         let group = &self.groups[idx];
         let is_behind = group.replica.can_install(offer.slot());
         if is_behind && !group.role.has_machine() {
@@ -325,6 +326,7 @@ impl Shard {
 
     /// Installs a peer's apply state in place of slots that both replicas lack.
     fn on_peer_state(&mut self, idx: GroupIdx, peer: PeerIdx, state: ApplyState) {
+        self.keep_polling(idx, state.slot);
         let group = &self.groups[idx];
         // A lagging state machine still needs the current log. The replica will retry.
         let is_behind =
@@ -463,6 +465,18 @@ impl Shard {
         if self.catch_up.polls_rarely(group, &self.cx, &self.peers) || is_idle_catalog {
             self.catch_up.learning[idx].timeouts = 0;
             self.redirect_learner(idx, from);
+        }
+    }
+
+    /// A learner that is sent a later state may have to ask again for it, so it must not poll rarely.
+    fn keep_polling(&mut self, idx: GroupIdx, offered: Slot) {
+        let group = &self.groups[idx];
+        if group.replica.can_install(offered) {
+            let polled_rarely = self.catch_up.polls_rarely(group, &self.cx, &self.peers);
+            self.catch_up.learning[idx].timeouts = 0;
+            if polled_rarely {
+                self.restart_timer(idx);
+            }
         }
     }
 

@@ -199,8 +199,8 @@ impl Storage {
         if self.wal.writer().out_of_space().is_some() && self.repairs.is_busy() {
             return;
         }
-        // The copy of a value without its index must not follow the one that has it.
-        if self.repairs.is_filling() {
+        // Compaction passes a hole. It would leave such a value behind, or copy it again without its index.
+        if self.repairs.has_values_for_holes(groups) {
             return;
         }
         let storage = &*self;

@@ -135,10 +135,13 @@ impl Repairs {
         }
     }
 
-    /// Whether values for holes are appended, but not in use yet.
-    pub(super) fn is_filling(&self) -> bool {
-        let mut appended = self.groups.values().flat_map(|repair| repair.appended.values());
-        appended.any(|appended| matches!(appended.replacement, Replacement::InHole(_)))
+    /// Whether there are good values for slots in holes that are not in use yet.
+    pub(super) fn has_values_for_holes(&self, groups: &Groups) -> bool {
+        self.groups.iter().any(|(idx, GroupRepair { appended, damage, .. })| {
+            let is_in_hole = |slot: &Slot| groups[*idx].retention.holes.contains(*slot);
+            appended.keys().any(is_in_hole)
+                || damage.values.iter().any(|(slot, value)| is_in_hole(slot) && value.good_copy().is_some())
+        })
     }
 
     /// Starts the repair of the records that a read found damaged.

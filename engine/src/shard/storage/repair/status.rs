@@ -46,7 +46,8 @@ impl Repairs {
     pub(crate) fn holds_up_migration(&mut self, idx: GroupIdx) -> bool {
         let Some(repair) = self.groups.get_mut(&idx) else { return false };
         repair.holds_up_migration = !repair.damage.is_empty();
-        repair.holds_up_migration
+        // A migration copies only the values that are in use.
+        repair.holds_up_migration || !repair.appended.is_empty()
     }
 
     /// Whether a group is about to get needed entries for its holes.
