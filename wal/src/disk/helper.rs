@@ -18,7 +18,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::JoinHandle,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
@@ -415,14 +415,17 @@ impl Worker {
         zeros.fill(0);
         let mut offset = 0;
         let mut read = 0;
+        let mut took = Duration::ZERO;
         // No pauses between writes: each would still delay the WAL syncs behind it, and more syncs would be affected
         // (measured: p90 rose by half).
-        while offset < self.files.segment_bytes && (!is_reserved || self.frame_sizes.need_zeros()) {
+        while offset < self.files.segment_bytes && (!is_reserved || self.frame_sizes.need_zeros(offset, took)) {
             if self.stop.load(Ordering::Relaxed) {
                 return Err(io::Error::new(io::ErrorKind::Interrupted, "the node is stopping"));
             }
             let bytes = (self.files.segment_bytes - offset).min(PIECE_BYTES as u64);
+            let began = Instant::now();
             file.write_all_at(&zeros[..bytes as usize], offset)?;
+            took += began.elapsed();
             offset += bytes;
             // Serve at most as many read bytes as zeros were written, so reads at most double the wait for this file.
             read += self.serve_reads(offset.saturating_sub(read));
