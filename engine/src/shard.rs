@@ -85,6 +85,7 @@ use storage::space::Space;
 use storage::wal::Wal;
 use storage::wal::cache::MemoryLimits;
 use storage::wal::frames::{InFlightFrame, LastRecord};
+use storage::wal::ledger::{ANY_BYTES, Grant, Purpose};
 use writes::Writes;
 use writes::admission::Admission;
 use writes::sessions::Expiry;
@@ -388,7 +389,7 @@ impl Shard {
         storage.compaction.step_compaction(catalog.is_migrating(), cx, groups, &mut storage.wal, &mut storage.scan);
         storage.scrub.step_scrub(cx, groups, &mut storage.wal);
         storage.cursor_exchange.tick(cx, groups, peers);
-        storage.summaries.step_interim_summaries(cx, groups, &storage.wal, &storage.space);
+        storage.summaries.step_interim_summaries(cx, groups, &storage.wal);
         catch_up.tick_checkpoint_transfers(cx, groups, peers);
         self.reconcile_migrations();
         self.step_migrations();
@@ -454,11 +455,17 @@ impl Shard {
             || self.sleepers.has_timers()
     }
 
+    /// Like [`Self::step_granted`], for an event that brings no value.
+    fn step_replica(&mut self, idx: GroupIdx, event: impl FnOnce(&mut Replica<Payload>, &mut Vec<Action<Payload>>)) {
+        self.step_granted(&self.storage.wal.ledger().grant_sequel(), idx, &[], event);
+    }
+
     /// Passes an event to a group's replica and performs the resulting actions. `received` is the receive buffer that
     /// holds the event's values.
     #[inline(never)]
-    fn step_replica(
+    fn step_granted(
         &mut self,
+        grant: &Grant,
         idx: GroupIdx,
         received: &[u8],
         event: impl FnOnce(&mut Replica<Payload>, &mut Vec<Action<Payload>>),
@@ -469,7 +476,7 @@ impl Shard {
         event(replica, &mut actions);
         let mut rearm = false;
         for action in actions.drain(..) {
-            self.perform_action(idx, action, received, &mut rearm);
+            self.perform_action(grant, idx, action, received, &mut rearm);
         }
         self.actions = actions;
         if rearm {
@@ -482,7 +489,14 @@ impl Shard {
     }
 
     /// Performs one of a replica's actions. Sets `rearm` if the replica's timer must restart.
-    fn perform_action(&mut self, idx: GroupIdx, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
+    fn perform_action(
+        &mut self,
+        grant: &Grant,
+        idx: GroupIdx,
+        action: Action<Payload>,
+        received: &[u8],
+        rearm: &mut bool,
+    ) {
         let Self { cx, groups, peers, storage, catch_up, writes, leadership, .. } = self;
         match action {
             Action::Persist { seq, chosen, record } => {
@@ -492,7 +506,7 @@ impl Shard {
                         writes.on_accepted(&groups[idx], batch.header(), cx.now_ns);
                     }
                 }
-                storage.wal.persist(seq, chosen, &record, received, cx, &mut groups[idx]);
+                storage.wal.persist(grant, (seq, chosen, &record), received, cx, &mut groups[idx]);
             }
             Action::Send { to, message: accept @ Message::Accept { .. } } => {
                 storage.wal.send_accept(&mut groups[idx], to, accept, peers)
@@ -575,7 +589,7 @@ impl Shard {
     /// Handles a wire frame of records: Paxos messages and votes, and catch-up traffic.
     fn on_records(&mut self, peer: PeerIdx, body: &[u8]) -> Result<(), wire::Malformed> {
         let may_vote = self.storage.may_vote(&self.cx, &self.peers);
-        let takes_accepts = may_vote && self.storage.space.has_disk_for_all(&self.cx, &self.storage.wal);
+        let for_all = if may_vote { self.storage.wal.grant(Purpose::Value, || ANY_BYTES) } else { None };
         self.storage.wal.expect_records(body.len());
         let resolved = self.groups.resolve(unchecked_uids(body).map(|uid| self.groups.find_uid(uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
@@ -586,8 +600,8 @@ impl Shard {
             let Ok((header, record_body, range)) = record else { return Err(wire::Malformed("a record")) };
             let idx = self.groups.find_uid_again(header.uid, idx_at(step));
             // The fast path handles the leader's next Accept. Any other record takes the general path.
-            let is_accepted = match idx {
-                Some(idx) if takes_accepts => self.accept_next(idx, peer, &header, record_body).is_some(),
+            let is_accepted = match (idx, &for_all) {
+                (Some(idx), Some(grant)) => self.accept_next(grant, idx, peer, &header, record_body).is_some(),
                 _ => false,
             };
             if !is_accepted {
@@ -645,8 +659,9 @@ impl Shard {
             Incoming::Holdings(floor, holdings) => self.on_holdings(idx, peer, floor, holdings),
             Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {}
             Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
-            Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.space.is_reserve_spent(&self.storage.wal) => {}
-            Incoming::Hint(hint) => self.step_replica(idx, &[], |replica, out| replica.receive_hint(member, hint, out)),
+            Incoming::State(_) | Incoming::Checkpoint(_)
+                if self.storage.wal.grant(Purpose::Control, || 0).is_none() => {}
+            Incoming::Hint(hint) => self.step_replica(idx, |replica, out| replica.receive_hint(member, hint, out)),
             Incoming::Vote(vote, _)
                 if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
             Incoming::Message(message) => {
@@ -659,7 +674,8 @@ impl Shard {
                 if matches!(vote, Vote::Report { .. }) {
                     self.on_report(idx);
                 }
-                self.step_replica(idx, body, |replica, out| replica.receive_vote(member, vote, out));
+                let grant = self.storage.wal.ledger().grant_sequel();
+                self.step_granted(&grant, idx, body, |replica, out| replica.receive_vote(member, vote, out));
             }
             // A witness's apply state is useless to a replica that lacks the trimmed entries.
             Incoming::State(_) if self.peers.replica_of(&self.groups[idx], peer).is_witness() => {}
@@ -689,18 +705,16 @@ impl Shard {
         if leadership.withholds_message(&groups[idx], peer, &message, cx, peers, storage) {
             return;
         }
-        if !storage.space.has_disk_for(&groups[idx], &message, cx, &storage.wal)
-            || !storage.takes_whole_entry(&groups[idx], &message, cx, groups)
-        {
+        let Some(grant) = storage.grant_for(&groups[idx], &message, cx, groups) else {
             return catch_up.on_dropped_for_room(&groups[idx], member, &message);
-        }
+        };
         if !storage.wal.has_memory_for(&groups[idx], &message) {
             return mark(Mark::MemoryFull);
         }
         let progress = CatchUpProgress::from_message(&message, record.header);
         catch_up.account_learned(&mut groups[idx], progress, record.bytes, cx);
         leadership.pin_if_manual_transfer(&groups[idx], &message, peers);
-        self.step_replica(idx, record.buffer, |replica, out| replica.receive(member, message, out));
+        self.step_granted(&grant, idx, record.buffer, |replica, out| replica.receive(member, message, out));
         self.update_catch_up(idx, member, progress);
         self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
     }
@@ -789,7 +803,7 @@ impl Shard {
         self.cx.stopping = true;
         // In case the proposals outlast the timeout, and the WAL is not closed.
         if self.cx.started && !self.writes.is_idle() {
-            self.storage.summaries.queue_interim_summaries(&self.groups, &self.storage.wal, &self.storage.space);
+            self.storage.summaries.queue_interim_summaries(&self.groups, &self.storage.wal);
         }
         self.stopped_ns = self.cx.now_ns;
     }
@@ -803,7 +817,7 @@ impl Shard {
     /// Steps down in all groups for shutdown, and fails all pending requests.
     pub(crate) fn resign_all(&mut self) {
         for idx in self.groups.indexes() {
-            self.step_replica(idx, &[], |replica, out| replica.quorum_lost(out));
+            self.step_replica(idx, |replica, out| replica.quorum_lost(out));
             self.wake_readers(idx);
         }
         self.writes.forwarding.fail_all();

@@ -607,6 +607,16 @@ impl SimShard {
         self.shard.probe().storage.wal.is_full()
     }
 
+    /// Whether the WAL has an open segment, and no operation on its files waits for the superblock or the driver.
+    pub fn are_files_settled(&self) -> bool {
+        self.shard.probe().storage.wal.are_files_settled()
+    }
+
+    /// The size of the segment files that the WAL's ledger counts on.
+    pub fn allocated_bytes(&self) -> u64 {
+        self.shard.probe().storage.wal.allocated_bytes()
+    }
+
     /// The size of the WAL's live segments.
     pub fn log_bytes(&self) -> u64 {
         self.shard.probe().storage.wal.writer().bytes_live()

@@ -58,6 +58,12 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
     let first_index = client.trim(node, group, args.before, wait)?;
     say(format_args!("the log of group {group} on node {node} begins at index {first_index}\n"));
+    if first_index < args.before {
+        say(format_args!(
+            "the entries before index {} are released too: they go with their WAL segments, once the space is needed\n",
+            args.before
+        ));
+    }
     Ok(())
 }
 

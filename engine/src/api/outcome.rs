@@ -191,7 +191,9 @@ pub enum Rejection {
         retry_after_ms: u32,
     },
     /// An entry or a batch exceeds its limit. Or a proposed batch is empty, which has no variant of its own.
-    #[error("an entry is larger than 64 MiB, or a batch is empty or larger than 512 KiB")]
+    #[error(
+        "an entry is larger than 64 MiB or than `wal_mib_max` leaves for its log, or a batch is empty or larger than 512 KiB"
+    )]
     TooLarge,
     /// There is no such group.
     #[error("there is no such group on this node")]

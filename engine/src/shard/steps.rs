@@ -8,6 +8,7 @@ use synod_wal::record::RecordHeader;
 use super::Shard;
 use super::groups::prefetch::PrefetchFor;
 use super::storage::wal::frames::LastRecord;
+use super::storage::wal::ledger::Grant;
 use crate::api::outcome::GroupId;
 use crate::codec::wire::{Ack, accept_header, decode_accept};
 use crate::state::group_idx::GroupIdx;
@@ -44,12 +45,12 @@ impl Shard {
 
     /// Proposes a batch in a group that can propose.
     #[inline(always)]
-    pub(super) fn propose_slot(&mut self, idx: GroupIdx, batch: BatchHeader, location: PayloadLocation) {
-        let spare = if location.with_parts(&[], |body| self.propose_next(idx, batch, body)).is_some() {
+    pub(super) fn propose_slot(&mut self, grant: &Grant, idx: GroupIdx, batch: BatchHeader, location: PayloadLocation) {
+        let spare = if location.with_parts(&[], |body| self.propose_next(grant, idx, batch, body)).is_some() {
             Some(location)
         } else {
             let payload = Payload::new(batch, location);
-            self.step_replica(idx, &[], |replica, out| _ = replica.propose(payload.clone(), out));
+            self.step_granted(grant, idx, &[], |replica, out| _ = replica.propose(payload.clone(), out));
             payload.into_location()
         };
         if let Some(PayloadLocation::Closed(entries)) = spare {
@@ -59,7 +60,7 @@ impl Shard {
 
     /// Proposes a batch by the shortcut. `None` if the shortcut does not apply.
     #[inline(never)]
-    fn propose_next(&mut self, idx: GroupIdx, batch: BatchHeader, body: &[&[u8]]) -> Option<()> {
+    fn propose_next(&mut self, grant: &Grant, idx: GroupIdx, batch: BatchHeader, body: &[&[u8]]) -> Option<()> {
         let Self { cx, groups, peers, storage, catch_up, writes, .. } = self;
         let group = &mut groups[idx];
         if !group.is_live() {
@@ -69,7 +70,7 @@ impl Shard {
         let recipients = group.replica.propose_next(|seq, record| {
             let last = LastRecord { group: idx, seq, is_awaited: true };
             let header = accept_header(group.ids.uid, record, batch);
-            let (payload, span) = storage.wal.append_value(last, &mut group.records, &header, body, cx);
+            let (payload, span) = storage.wal.append_value(grant, last, &mut group.records, &header, body, cx);
             appended = Some(span);
             payload
         })?;
@@ -87,11 +88,11 @@ impl Shard {
         Some(())
     }
 
-    /// Handles a record of a live group if it is the leader's next Accept. The shard must be allowed to vote, and have
-    /// room on its disk.
+    /// Handles a record of a live group if it is the leader's next Accept. The shard must be allowed to vote.
     #[inline(always)]
     pub(super) fn accept_next(
         &mut self,
+        grant: &Grant,
         idx: GroupIdx,
         peer: PeerIdx,
         header: &RecordHeader,
@@ -112,7 +113,7 @@ impl Shard {
             |seq, record| {
                 let last = LastRecord { group: idx, seq, is_awaited: false };
                 let header = accept_header(header.uid, record, batch);
-                let (payload, _span) = storage.wal.append_value(last, &mut group.records, &header, &[body], cx);
+                let (payload, _span) = storage.wal.append_value(grant, last, &mut group.records, &header, &[body], cx);
                 payload
             },
         )?;
@@ -138,7 +139,7 @@ impl Shard {
         }
         match group.replica.count_vote(member, ballot, up_to, stable) {
             Some(tally) => self.on_tally(idx, tally),
-            None => self.step_replica(idx, &[], move |replica, out| {
+            None => self.step_replica(idx, move |replica, out| {
                 replica.receive_vote(member, Vote::Accepted { ballot, up_to, stable }, out)
             }),
         }
@@ -149,7 +150,7 @@ impl Shard {
     pub(super) fn count_own_votes(&mut self, idx: GroupIdx, durable: RecordSeq) {
         match self.groups[idx].live_replica().and_then(|replica| replica.count_own_votes(durable)) {
             Some(tally) => self.on_tally(idx, tally),
-            None => self.step_replica(idx, &[], |replica, out| replica.durable(durable, out)),
+            None => self.step_replica(idx, |replica, out| replica.durable(durable, out)),
         }
     }
 

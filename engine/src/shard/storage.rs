@@ -41,6 +41,7 @@ use super::context::Context;
 use super::groups::Groups;
 use super::peers::Peers;
 use crate::data_dir::superblock::Superblock;
+use crate::shard::storage::wal::ledger::Purpose;
 use crate::state::anchors::Anchor;
 use crate::state::group_idx::GroupIdx;
 use crate::state::requests::pages::PagePlace;
@@ -102,9 +103,11 @@ impl Storage {
     }
 
     /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
-    /// votes. They also end before they take the last room on a full disk, and when the WAL closes.
+    /// votes. They also end when a full disk has no room for them, and when the WAL closes.
     pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
-        !self.space.is_reserve_spent(&self.wal) && !self.is_closing() && self.wal.has_waited_for_peers(cx, peers)
+        self.wal.grant(Purpose::Control, || 0).is_some()
+            && !self.is_closing()
+            && self.wal.has_waited_for_peers(cx, peers)
     }
 
     /// [Submits](Wal::submit_oldest) the oldest open frame, and returns its size.
@@ -205,7 +208,7 @@ impl Storage {
         // The scrub never ends, so its one read does not count.
         let scrub_reads = if self.scrub.is_reading() { 1 } else { 0 };
         self.wal.writer().open_generation().is_none()
-            || self.wal.writer().out_of_space().is_some()
+            || self.wal.is_disk_full()
             || self.wal.reads().len() > scrub_reads
             || self.repairs.is_busy()
             || !self.trim_requests.is_empty()

@@ -52,6 +52,9 @@ struct Args {
     /// Change the nodes' shard counts in every plan that has up to five nodes, not just in one of ten.
     #[arg(long, conflicts_with_all = ["plan", "placement", "database"])]
     reshard: bool,
+    /// Run only plans with full disks, half of them with a small WAL.
+    #[arg(long, conflicts_with_all = ["plan", "placement", "database", "copies", "require_marks"])]
+    space: bool,
     /// Simulate clusters of 3 to 12 nodes whose replicas move between nodes.
     #[arg(long, conflicts_with_all = ["plan", "print", "without", "require_marks"])]
     placement: bool,
@@ -97,7 +100,7 @@ impl Args {
     }
 
     fn plan(&self, seed: u64) -> Plan {
-        let mut plan = Plan::draw(seed);
+        let mut plan = if self.space { Plan::draw_short_of_space(seed) } else { Plan::draw(seed) };
         if self.reshard {
             plan = plan.with_resharding(1);
         }

@@ -141,7 +141,11 @@ fn leadership_stays_where_all_voters_are_full() {
 fn a_large_entry_is_reserved_whole() {
     let mut world = cluster(3, &[(2, &[1, 2, 3])]);
     world.run(6000);
-    assert!(lacks_room(world.append(1, 12 * MIB)));
+    assert_eq!(
+        world.append(1, 12 * MIB).err(),
+        Some(ProposeError::Rejected(Rejection::TooLarge)),
+        "no trim would help"
+    );
     let first = world.shards.propose_in(1, 0, &vec![7; 7 * MIB]);
     assert!(lacks_room(world.append(2, 7 * MIB)), "the first entry needs that room");
     world.wait("the first entry", |_| first.lock().unwrap().is_some());

@@ -152,6 +152,66 @@ fn restarts_on_a_full_disk_leave_the_reserve() {
     check_entry(&mut world, 0, 2, 1);
 }
 
+/// Two groups, on segments whose margin holds several elections.
+fn with_large_segments(machines: Option<Kind>) -> Shards {
+    let configure = |config: &mut Config| {
+        (config.groups, config.keep, config.retain_mib, config.batch_entries_max) = (2, Retention::UntilTrimmed, 1, 2);
+    };
+    Shards::new(Setup { segment_bytes: 1 << 20, machines, ..Setup::default() }).configured(configure).led()
+}
+
+/// Fills the disks with group 1, behind `older` entries of group 2.
+fn fill_disks(world: &mut Shards, older: usize) {
+    world.nodes.iter_mut().for_each(|node| node.disk.limit_bytes(48 << 20));
+    (0..older).for_each(|_| assert!(append(world, 2, 60_000)));
+    assert!((0..1000).any(|_| !append(world, 1, 60_000)));
+}
+
+fn resign_until_nobody_leads(world: &mut Shards) {
+    let has_ended = (0..1000).any(|_| {
+        let at = leader(world, 1);
+        let has_resigned = world.leads_in(1, at) && world.shard(at).resign(1);
+        world.run(20);
+        !has_resigned
+    });
+    assert!(has_ended, "a full disk has room for any number of elections");
+}
+
+fn trim_and_write(world: &mut Shards) {
+    for at in 0..3 {
+        let end = world.info(at).next_index;
+        world.shard(at).trim(1, end - 1, 1000 * MS);
+    }
+    world.run(5000);
+    for group in 1..=2 {
+        assert!(append(world, group, 100), "{:?}", world.shard(0).why_kept());
+    }
+}
+
+fn elections_on_full_disks_leave_compaction_its_room() {
+    let mut world = with_large_segments(None);
+    fill_disks(&mut world, 100);
+    resign_until_nobody_leads(&mut world);
+    trim_and_write(&mut world);
+    (0..3).for_each(|at| check_entry(&mut world, at, 2, 1));
+}
+
+fn full_disks_free_a_log_without_checkpoints_although_it_has_no_leader() {
+    let mut world = with_large_segments(Some(Kind::WithoutCheckpoints));
+    fill_disks(&mut world, 0);
+    resign_until_nobody_leads(&mut world);
+    (0..3).for_each(|at| world.sync_machine(1, at));
+    // A start forgets what the last leader has told of the voters.
+    world.kill(2);
+    world.start(2);
+    world.run(100);
+    let end = world.info(2).next_index;
+    world.shard(2).trim(1, end - 1, 1000 * MS);
+    world.run(5000);
+    assert!(!world.shard(2).is_full(), "{:?}", world.shard(2).why_kept());
+    trim_and_write(&mut world);
+}
+
 fn full_voters_lead_beside_a_replaced_node() {
     let mut world = cluster(3, |_| ());
     world.nodes.iter_mut().for_each(|node| node.disk.limit_bytes(16 * SEGMENT_BYTES));
@@ -236,6 +296,8 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     logs_that_are_truncated_to_their_last_entry_take_no_more shows LogsBeginOnlyAtAnchors,
     one_trim_frees_full_nodes_although_they_crash shows TrimsAreForgotten,
     restarts_on_a_full_disk_leave_the_reserve shows StartsNeedASegment,
+    elections_on_full_disks_leave_compaction_its_room shows VotesTakeTheRoomOfCompaction,
+    full_disks_free_a_log_without_checkpoints_although_it_has_no_leader shows OnlyLeadersFreeLogs,
     a_followers_wal_keeps_to_its_own_limit shows FollowersIgnoreTheLimit,
     an_exclusive_writers_log_has_a_window_only_if_it_was_given_one shows WritersLogsHaveAWindow,
     a_restarted_quorum_gives_a_log_its_first_writer,

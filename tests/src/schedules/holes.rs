@@ -178,6 +178,32 @@ fn values_after_a_lost_sector_outlive_their_segment() {
     check_logs(&mut world, 1, 1..=LAST);
 }
 
+/// As before, but a start finds node 1's value with a damaged header, behind records that it cannot repair.
+fn a_value_in_a_hole_outlives_its_damaged_header() {
+    let mut world =
+        cluster(Setup::default(), |config| (config.groups, config.retain_mib, config.wal_mib_max) = (2, 50, 100));
+    world.kill(1);
+    fill(&mut world, 1, 1..=LAST);
+    stop(&mut world, &[0, 2]);
+    harm_entry(&mut world, 0, Harm::ZeroSector, LOST);
+    harm_entry(&mut world, 2, Harm::ZeroSector, LOST + 8);
+    start(&mut world, &[0, 1]);
+    world.run(15_000);
+    world.shard(0).trim(1, 1, 1000 * MS);
+    world.run(5000);
+    stop(&mut world, &[0]);
+    (LOST + 1..LOST + 8).for_each(|index| lose_entry(&mut world, &[0], index));
+    harm_entry(&mut world, 0, Harm::HeaderBit, LOST + 8);
+    world.nodes[0].config.retain_mib = 0;
+    world.start(0);
+    world.run_until(30_000, |world| is_intact(world, 0));
+    assert!(is_intact(&world, 0));
+    world.kill(0);
+    start(&mut world, &[0, 2]);
+    world.run(8000);
+    check_logs(&mut world, 1, 1..=LAST);
+}
+
 /// No record shows who votes, since the group still has its first voters.
 fn a_start_that_was_lost_with_all_its_copies_is_no_trim() {
     let mut world = filled(|_| ());
@@ -346,6 +372,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_hole_survives_a_power_cut_at_any_moment,
     a_hole_is_filled_after_its_segment_has_gone,
     values_after_a_lost_sector_outlive_their_segment shows CompactionDropsUnindexedValues,
+    a_value_in_a_hole_outlives_its_damaged_header shows CompactionPassesGoodValues,
     a_start_that_was_lost_with_all_its_copies_is_no_trim shows RepairsBeginWithoutVoters,
     a_start_finds_an_entry_whose_record_and_copy_are_both_damaged shows EarlierDamageIsForgotten,
     the_vote_of_a_returning_node_repairs_an_entry_that_the_others_have_lost shows StatesEndVotesUnasked,

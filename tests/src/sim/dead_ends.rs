@@ -50,6 +50,19 @@ impl World {
         Ok(())
     }
 
+    /// The ledger counts on no byte that the files lack, and on all of them while the disk is idle.
+    pub(super) fn check_account(&self, node: usize, shard: usize) -> Result<(), String> {
+        let state = &self.nodes[node];
+        let Some(process) = state.process.as_ref().filter(|_| !self.plan.loses_wals()) else { return Ok(()) };
+        let disk = &state.disks[shard];
+        let (counted, files) = (process.shards[shard].allocated_bytes(), disk.bytes());
+        if counted > files || counted < files && disk.pending().is_empty() && process.shards[shard].are_files_settled()
+        {
+            return Err(format!("shard {shard} of node {} counts {counted} bytes, its files have {files}", node + 1));
+        }
+        Ok(())
+    }
+
     fn has_full_shard(&self) -> bool {
         self.nodes
             .iter()

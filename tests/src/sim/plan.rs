@@ -346,6 +346,15 @@ impl Plan {
         .with_resharding(10)
     }
 
+    /// The plan of a seed with full disks and, in half of them, a small WAL.
+    pub fn draw_short_of_space(seed: u64) -> Self {
+        let mut dice = Dice::new(seed ^ 0x00f0_11ed);
+        let wants_small_wal = dice.below(2) == 0;
+        let plans = std::iter::repeat_with(|| Self::draw(dice.roll()));
+        let mut plans = plans.filter(|plan| plan.full_ns > 0 && (plan.wal_mib_max > 0) == wants_small_wal);
+        plans.next().expect("the dice never end")
+    }
+
     /// 1 in `of` of the plans with up to five nodes changes their shard counts, and migrates groups.
     #[must_use]
     pub fn with_resharding(mut self, of: usize) -> Self {

@@ -587,6 +587,7 @@ impl World {
             Event::Tick { node, shard, life } => {
                 self.check_noticed(node, shard)?;
                 self.check_retention(node, shard)?;
+                self.check_account(node, shard)?;
                 self.check_segments(node, shard);
                 self.with_shard(node, shard, SimShard::tick);
                 self.pin(node, shard);

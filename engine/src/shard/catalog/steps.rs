@@ -77,7 +77,7 @@ impl Shard {
                 },
                 GroupKind::Catalog | GroupKind::Vacant => genesis.clone(),
             };
-            self.step_replica(idx, &[], |replica, out| replica.set_genesis(genesis, out));
+            self.step_replica(idx, |replica, out| replica.set_genesis(genesis, out));
         }
     }
 

@@ -226,7 +226,8 @@ impl CatchUp {
             let idx = self.checkpoints.due.remove(position).expect("the position is in the queue");
             debug_assert!(groups[idx].checkpoints.queued || groups[idx].is_vacant(), "a group is queued once");
             groups[idx].checkpoints.queued = false;
-            if groups[idx].checkpoints.newest().is_some_and(|newest| storage.space.disk_lacks(2 * newest.bytes)) {
+            if groups[idx].checkpoints.newest().is_some_and(|newest| storage.wal.ledger().disk_lacks(2 * newest.bytes))
+            {
                 // The older checkpoint's space may be the only way to a shorter log.
                 self.drop_old_checkpoints(&mut groups[idx], 1, cx);
             }

@@ -1,7 +1,5 @@
 //! Serves a lagging peer: chosen values from memory or the WAL, else a checkpoint or the apply state.
 
-use std::cmp::Reverse;
-
 use synod_core::{Body, Slot, Value};
 use synod_wal::ops::DiskError;
 
@@ -128,10 +126,7 @@ pub(super) fn send_state(group: &Group, peer: PeerIdx, peers: &mut Peers, wal: &
 /// Sends the first known state from a slot on. The floor precedes it, by which the peer tells trimmed entries from a hole.
 pub(crate) fn send_state_from(group: &Group, slot: Slot, peer: PeerIdx, peers: &mut Peers, wal: &mut Wal) {
     send_holdings(group, peer, peers);
-    let durable = wal.writer().durable_through();
-    let anchors =
-        [&group.retention.anchors, &group.retention.bases].map(|anchors| anchors.first_durable_from(slot, durable));
-    match anchors.into_iter().flatten().min_by_key(|anchor| (anchor.slot, Reverse(anchor.sequence))) {
+    match group.retention.first_durable_anchor(slot, wal.writer().durable_through()) {
         Some(anchor) => {
             wal.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: group.idx, peer, or_newest: true })
         }

@@ -442,7 +442,7 @@ impl Shard {
         self.storage.pages.save_requests(group, group.apply.next_index);
         self.writes.forwarding.upkeep.schedule(group);
         tracing::info!(group = group.ids.id, %slot, keeps_log, "installed a peer's state in place of missing slots");
-        self.step_replica(idx, &[], |replica, out| {
+        self.step_replica(idx, |replica, out| {
             replica.install(slot, configuration, out);
         });
         let group = &mut self.groups[idx];
@@ -483,7 +483,7 @@ impl Shard {
     /// Makes a learner catch up from `source`, which is ahead. That restarts the timer by which the learner would turn
     /// to the next peer, so a learner that makes no progress asks another replica as well.
     pub(crate) fn redirect_learner(&mut self, idx: GroupIdx, source: MemberId) {
-        self.step_replica(idx, &[], |replica, out| replica.learn_now(source, out));
+        self.step_replica(idx, |replica, out| replica.learn_now(source, out));
         self.catch_up.ask_elsewhere_if_stalled(&self.groups[idx], source, &self.cx, &mut self.peers);
     }
 
@@ -491,7 +491,7 @@ impl Shard {
     /// would fill only a few segments a second, and never catch up with a busy group.
     pub(crate) fn resume_learners(&mut self) {
         for (idx, source) in std::mem::take(&mut self.catch_up.awaiting_room) {
-            self.step_replica(idx, &[], |replica, out| replica.learn_now(source, out));
+            self.step_replica(idx, |replica, out| replica.learn_now(source, out));
         }
     }
 

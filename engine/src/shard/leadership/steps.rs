@@ -11,6 +11,7 @@ use super::elections::{ElectionState, QUORUM_RECHECK_NS, QuorumCheck};
 use super::heartbeats::HEARTBEAT_NS;
 use super::membership::{ChangeStage, POLL_NS, PendingChange, change_outcome, check_change};
 use super::transfer::evacuation::TRANSFER_TIMEOUT_NS;
+use super::transfer::room::yields_leadership;
 use super::transfer::shutdown::OnLeft;
 use super::transfer::{CAMPAIGN_RETRY_NS, LeaderTransfer, TAKE_OVER_NS, TransferStage};
 use crate::api::membership::{MembershipChange, MembershipError, MembershipOutcome};
@@ -95,7 +96,7 @@ impl Shard {
             let is_watermark_due =
                 rolled || announcer.busy_ticks.wrapping_add(stagger).is_multiple_of(REANNOUNCE_TICKS);
             if is_watermark_due {
-                self.step_replica(idx, &[], |replica, out| {
+                self.step_replica(idx, |replica, out| {
                     replica.heartbeat(false, out);
                 });
                 notify_learners(&self.groups[idx], &mut self.peers);
@@ -112,7 +113,7 @@ impl Shard {
             return false;
         }
         let mut is_quiescent = false;
-        self.step_replica(idx, &[], |replica, out| is_quiescent = replica.heartbeat(is_repeat, out));
+        self.step_replica(idx, |replica, out| is_quiescent = replica.heartbeat(is_repeat, out));
         if became_idle || ticks == quiesce_ticks {
             notify_learners(&self.groups[idx], &mut self.peers);
         }
@@ -138,7 +139,7 @@ impl Shard {
                 continue;
             }
             let mut is_quiescent = false;
-            self.step_replica(idx, &[], |replica, out| is_quiescent = replica.heartbeat(true, out));
+            self.step_replica(idx, |replica, out| is_quiescent = replica.heartbeat(true, out));
             if is_quiescent {
                 self.catch_up.broadcast_final_checksum(&self.groups[idx], &mut self.peers);
             } else {
@@ -201,7 +202,7 @@ impl Shard {
                 self.catch_up.count_timeout(idx);
                 locator::ask_for_leader(&self.groups[idx], &mut self.peers);
             }
-            self.step_replica(idx, &[], |replica, out| replica.timeout(out));
+            self.step_replica(idx, |replica, out| replica.timeout(out));
             if self.leadership.timers[idx].timer.deadline_ns.is_none() {
                 self.restart_timer(idx);
             }
@@ -235,7 +236,7 @@ impl Shard {
             self.leadership.timers[idx].state = ElectionState::None;
             // Lease promises are checked only now, since one may have been made while the group was queued.
             let must_not_campaign = self.leadership.must_not_campaign(group, &self.cx, &self.peers)
-                || self.storage.space.yields_leadership(group, &self.cx, &self.peers, &self.storage.wal)
+                || yields_leadership(group, &self.cx, &self.peers, &self.storage.wal)
                 || awaits_catalog(group, &self.cx)
                 || self.leadership.is_leaving();
             // A witness's election is only a leader query, which casts no vote.
@@ -249,7 +250,7 @@ impl Shard {
             self.leadership.elections.running += 1;
             // The new ballot must exceed the log's last epoch: the batches of a lower epoch would be void.
             group.replica.campaign_above(group.apply.epoch());
-            self.step_replica(idx, &[], |replica, out| replica.timeout(out));
+            self.step_replica(idx, |replica, out| replica.timeout(out));
             if self.leadership.timers[idx].timer.is_expired_election() {
                 self.restart_timer(idx);
             }
@@ -267,7 +268,7 @@ impl Shard {
         // Do not rescan all groups on every maintenance tick while the same peers stay down.
         let last_check = &self.leadership.elections.quorum_check;
         let is_checked = silent == last_check.silent_peers && self.cx.now_ns < last_check.repeat_ns;
-        let is_wal_usable = !is_wal_stuck && self.storage.wal.writer().out_of_space().is_none();
+        let is_wal_usable = !is_wal_stuck && !self.storage.wal.is_disk_full();
         if is_wal_usable && (silent.is_empty() || is_checked) {
             return;
         }
@@ -280,10 +281,10 @@ impl Shard {
                 continue;
             }
             let must_step_down = is_wal_stuck
-                || self.storage.space.yields_leadership(group, &self.cx, &self.peers, &self.storage.wal)
+                || yields_leadership(group, &self.cx, &self.peers, &self.storage.wal)
                 || self.peers.reachable(group, replica.configuration(), &self.cx) < replica.quorums().phase_2;
             if must_step_down {
-                self.step_replica(idx, &[], |replica, out| replica.quorum_lost(out));
+                self.step_replica(idx, |replica, out| replica.quorum_lost(out));
             }
         }
     }
@@ -305,7 +306,7 @@ impl Shard {
             && self.peers.has_quorums(group, &next, &self.cx)
         {
             tracing::info!(group = group.ids.id, node, %replica, "a new replica has caught up: promoting it to voter");
-            self.step_replica(idx, &[], |replica, out| {
+            self.step_replica(idx, |replica, out| {
                 replica.reconfigure(next, out);
             });
         }
@@ -423,7 +424,7 @@ impl Shard {
         }
         let Some(epoch) = group.replica.epoch() else { return };
         let mut proposed = false;
-        self.step_replica(idx, &[], |replica, out| proposed = replica.reconfigure(next.clone(), out));
+        self.step_replica(idx, |replica, out| proposed = replica.reconfigure(next.clone(), out));
         let group = &mut self.groups[idx];
         if proposed && let Some(pending) = self.leadership.changes.get_mut(&idx) {
             tracing::info!(group = group.ids.id, change = ?pending.change, "proposed a membership change");
@@ -509,7 +510,7 @@ impl Shard {
 
     fn heartbeat_for(&self, peer: PeerIdx, sent_ns: u64) -> Heartbeat {
         let Self { cx, groups, peers, storage, writes, leadership, .. } = self;
-        let full = storage.wal.writer().out_of_space().is_some();
+        let full = storage.wal.is_disk_full();
         let condition = leadership.condition_for(peer, cx, groups, peers, storage, writes);
         Heartbeat { sent_ns, condition, full, support: 0 }
     }
@@ -549,7 +550,7 @@ impl Shard {
             // Let the other voters campaign first.
             self.leadership.timers[idx].early_tries = 0;
             self.leadership.preferences[idx].transferred_here = None;
-            self.step_replica(idx, &[], |replica, out| replica.quorum_lost(out));
+            self.step_replica(idx, |replica, out| replica.quorum_lost(out));
         }
         leads
     }
@@ -626,7 +627,7 @@ impl Shard {
                 transfer.deadline_ns = transfer.deadline_ns.max(taken_over_ns);
             }
             let pins_leadership = transfer.reply.is_some();
-            self.step_replica(idx, &[], |replica, out| replica.transfer_leadership(member, pins_leadership, out));
+            self.step_replica(idx, |replica, out| replica.transfer_leadership(member, pins_leadership, out));
         }
         None
     }

@@ -11,7 +11,7 @@
 //! Invariant: the leader gives up its lease, for the rest of its ballot, before it tells the target to campaign.
 
 pub(crate) mod evacuation;
-mod room;
+pub(super) mod room;
 pub(crate) mod shutdown;
 pub(crate) mod slow_disk;
 pub(crate) mod stalled_machines;

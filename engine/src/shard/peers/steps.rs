@@ -241,7 +241,7 @@ impl Shard {
     pub(crate) fn notify_connected(&mut self, idx: GroupIdx, peer: PeerIdx) {
         if self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
-            self.step_replica(idx, &[], |replica, out| replica.connected(member, out));
+            self.step_replica(idx, |replica, out| replica.connected(member, out));
             self.leadership.send_resignation(&self.groups[idx], peer, &mut self.peers);
         }
     }
@@ -290,7 +290,7 @@ impl Shard {
         for idx in self.groups.indexes() {
             if self.leadership.followed_peer(idx) == Some(peer) {
                 self.leadership.forget_leader(idx);
-                self.step_replica(idx, &[], Replica::leader_lost);
+                self.step_replica(idx, Replica::leader_lost);
             }
         }
     }

@@ -4,7 +4,8 @@ use synod_core::Slot;
 
 use super::Storage;
 use super::account::LiveGroup;
-use super::retention::{TrimBlocker, retention_policy};
+use super::retention::{TrimBlocker, is_kept};
+use super::wal::pressure::RESERVED_SEGMENTS;
 use crate::api::groups::name_of;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, Overload};
@@ -17,13 +18,10 @@ impl Storage {
     /// The group that is in the way of a shard at a `limit`, and a text with the cause and the remedy.
     pub(crate) fn advice(&self, limit: Overload, cx: &Context, groups: &Groups) -> (GroupId, String) {
         let (cause, more_room) = match limit {
-            Overload::Disk => ("its disk is full", "free disk space"),
-            Overload::Index => ("its index has reached twice `index_mib`", "raise `index_mib`"),
-            _ if self.wal.is_at_limit() => ("its WAL has reached `wal_mib_max`", "raise `wal_mib_max`"),
-            _ => (
-                "the groups with `until_trimmed` have used the part of `wal_mib_max` that windows leave",
-                "raise `wal_mib_max`",
-            ),
+            Overload::Disk => ("its disk is full".into(), "free disk space"),
+            Overload::Index => ("its index has reached twice `index_mib`".into(), "raise `index_mib`"),
+            _ if self.wal.is_at_limit() => ("its WAL has reached `wal_mib_max`".into(), "raise `wal_mib_max`"),
+            _ => (self.used_budget(cx, groups), "raise `wal_mib_max`"),
         };
         let account = self.account(cx, groups);
         let window = self.space.retention_window(groups, &self.wal);
@@ -45,9 +43,7 @@ impl Storage {
             return (id, format!("{state}. In {}, {remedy}, or {more_room}", name_of(id)));
         }
         let counts = |group: &Group| {
-            group.kind.is_user_group()
-                && (self.space.wal_headroom(&self.wal) == 0
-                    || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
+            group.kind.is_user_group() && (self.space.wal_headroom(&self.wal) == 0 || is_kept(group, cx))
         };
         let usage = |LiveGroup { group, cut, bytes }: &LiveGroup<'_>| {
             if limit == Overload::Index { group.apply.slot.0.saturating_sub(cut.position.slot.0) } else { *bytes }
@@ -72,6 +68,18 @@ impl Storage {
             _ => format!("{state}: {more_room}"),
         };
         (id, text)
+    }
+
+    /// Says why the `until_trimmed` groups are out of space below `wal_mib_max`.
+    fn used_budget(&self, cx: &Context, groups: &Groups) -> String {
+        let budget = self.space.budget_until_trimmed(cx, groups, &self.wal) >> 20;
+        let limit = self.wal.writer().bytes_max() >> 20;
+        let has_windows = groups.user_groups().any(|group| !is_kept(group, cx));
+        let others = if has_windows { " and the other groups' windows" } else { "" };
+        format!(
+            "its groups with `until_trimmed` have used their {budget} of the {limit} MiB of `wal_mib_max` \
+             ({RESERVED_SEGMENTS} segments for compaction{others} take the rest)"
+        )
     }
 
     /// If compaction has no room: the group with the oldest entries, and the remedy.
@@ -114,7 +122,7 @@ impl Storage {
 
     /// Reports transitions into and out of the disk-full state.
     pub(super) fn report_disk_full(&mut self, cx: &Context, groups: &Groups) {
-        if !self.space.take_disk_change(cx, &self.wal) {
+        if !self.space.take_disk_change(cx, &mut self.wal) {
             return;
         }
         if let Some(cause) = self.wal.writer().out_of_space() {

@@ -3,8 +3,8 @@
 //! are in different frames.
 
 use super::Storage;
-use super::space::Space;
 use super::wal::Wal;
+use super::wal::ledger::{Grant, Purpose};
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 
@@ -35,7 +35,7 @@ impl Storage {
 }
 
 /// The groups whose unchosen values are copied.
-pub(super) fn groups_to_copy(groups: &Groups, wal: &Wal, space: &Space) -> Vec<GroupIdx> {
+pub(super) fn groups_to_copy(groups: &Groups, wal: &Wal) -> Vec<(GroupIdx, Grant)> {
     if wal.is_memory_low() {
         return Vec::new();
     }
@@ -45,13 +45,10 @@ pub(super) fn groups_to_copy(groups: &Groups, wal: &Wal, space: &Space) -> Vec<G
         let group = &groups[idx];
         let log = group.replica.log();
         let bytes = total + wal.unchosen_bytes(group);
-        let fits = log.last() > log.chosen()
-            && group.records.are_durable()
-            && bytes <= COPY_BYTES_MAX
-            && space.has_room_for_redundancy(|| bytes, wal);
-        if fits {
+        let fits = log.last() > log.chosen() && group.records.are_durable() && bytes <= COPY_BYTES_MAX;
+        if fits && let Some(grant) = wal.grant(Purpose::Redundancy, || bytes) {
             total = bytes;
-            selected.push(idx);
+            selected.push((idx, grant));
         }
     }
     selected

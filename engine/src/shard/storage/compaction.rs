@@ -36,6 +36,7 @@ use super::space::RetentionWindow;
 use super::wal::Wal;
 use super::wal::disk_reads::ReadPurpose;
 use super::wal::frames::TrackedRecord;
+use super::wal::ledger::{Grant, Purpose};
 use super::wal::pressure::Pressure;
 use super::wal::records::{LandedRecord, split_record, split_value_record};
 use crate::codec::persist::{base_of, base_record, kept_header, relearned_header};
@@ -123,6 +124,8 @@ struct CompactionBatch {
 pub(crate) struct Compaction {
     generation: u64,
     queue: VecDeque<CopyPlan>,
+    /// For the planned copies, or the last ones.
+    grant: Option<Grant>,
     batch: Option<CompactionBatch>,
     /// The WAL locations of copies that may not be durable yet.
     pending_locations: Vec<LandedRecord>,
@@ -196,7 +199,7 @@ impl Storage {
             return;
         }
         // On a full disk, the repair needs the reserve first.
-        if self.wal.writer().out_of_space().is_some() && self.repairs.is_busy() {
+        if self.wal.is_disk_full() && self.repairs.is_busy() {
             return;
         }
         // Compaction passes a hole. It would leave such a value behind, or copy it again without its index.
@@ -255,11 +258,9 @@ impl Storage {
                 .map(|location| u64::from(location.bytes))
                 .sum::<u64>()
         };
-        let fits = self.space.has_room_to_copy(
-            || plans.iter().map(planned_bytes).sum::<u64>() + state_overhead(groups, &self.wal),
-            &self.wal,
-        );
-        if !fits {
+        let bytes = || plans.iter().map(planned_bytes).sum::<u64>() + state_overhead(groups, &self.wal);
+        self.compaction.grant = self.wal.grant(Purpose::Compaction, bytes);
+        if self.compaction.grant.is_none() {
             self.compaction.too_large = Some(generation);
             return;
         }
@@ -274,7 +275,7 @@ impl Storage {
         let is_paused = self.compaction.is_active() || cx.now_ns < self.compaction.resume_ns || cx.stopping;
         let can_write =
             !self.wal.memory_full() && self.wal.writer().open_generation().is_some() && !self.repairs.is_busy();
-        if self.wal.writer().out_of_space().is_none() || is_paused || !can_write {
+        if !self.wal.is_disk_full() || is_paused || !can_write {
             return;
         }
         let mut parts = Vec::new();
@@ -289,9 +290,11 @@ impl Storage {
         }
         let bytes: u64 = parts.iter().map(|(_, location)| u64::from(location.bytes)).sum();
         let is_worthwhile = || 4 * bytes <= oldest.bytes_used || self.account(cx, groups).needs_compaction(0);
-        if parts.is_empty() || !is_worthwhile() || !self.space.has_room_to_copy(|| bytes, &self.wal) {
+        if parts.is_empty() || !is_worthwhile() {
             return;
         }
+        let Some(grant) = self.wal.grant(Purpose::Compaction, || bytes) else { return };
+        self.compaction.grant = Some(grant);
         let mut taken = 0;
         let batch = parts.into_iter().take(BATCH_RECORDS_MAX).take_while(|(_, location)| {
             let has_room = taken < BATCH_BYTES_MAX;
@@ -306,7 +309,7 @@ impl Storage {
 impl Compaction {
     /// Whether the reserve of a full disk is too small to compact the oldest segment.
     pub(super) fn compaction_lacks_room(&self, wal: &Wal) -> bool {
-        self.too_large == Some(wal.oldest_generation()) && wal.writer().out_of_space().is_some()
+        self.too_large == Some(wal.oldest_generation()) && wal.is_disk_full()
     }
 
     /// Whether compaction should advance in every turn.
@@ -589,7 +592,8 @@ impl Compaction {
                 (relearned_header(&header), body.to_vec(), TrackedRecord::Copy { slot, ballot: Ballot::default() })
             }
         };
-        Ok(Some(wal.append_tracked(idx, tracked, &header, &body)))
+        let grant = self.grant.as_ref().expect("no copy is planned without a grant");
+        Ok(Some(wal.append_tracked(grant, idx, tracked, &header, &body)))
     }
 }
 

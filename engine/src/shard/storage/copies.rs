@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use crate::api::outcome::NodeId;
-use crate::codec::wire::holes::holdings_record;
+use crate::codec::wire::holes::{holdings_record, wanted_record};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::group::role::LogRole;
@@ -87,6 +87,23 @@ pub(crate) fn send_holdings(group: &Group, peer: PeerIdx, peers: &mut Peers) {
             holdings_record(group.ids.uid, group.trimmed_index(), &Holdings { entries, state_index }),
         );
     }
+}
+
+/// Asks the other replicas for their holdings. That needs neither a leader nor room.
+pub(super) fn request_holdings(group: &Group, peers: &mut Peers) {
+    for peer in peers.replica_peers(group) {
+        if peers[peer].is_up() && peers[peer].greeting.knows_holes {
+            peers.send_records(peer, wanted_record(group.ids.uid, std::iter::empty()));
+        }
+    }
+}
+
+/// Whether all other voters have reported that their state machines have stored the entries before an index.
+pub(super) fn voters_have_applied(group: &Group, next_index: u64, cx: &Context) -> bool {
+    let has_applied = |node: NodeId| {
+        group.retention.peers.of(node, cx.now_ns).is_some_and(|theirs| theirs.state_index >= next_index - 1)
+    };
+    !group.replica.configuration().voters.is_empty() && other_voters(group, cx).into_iter().all(has_applied)
 }
 
 /// The other nodes that vote in a group and store its entries.

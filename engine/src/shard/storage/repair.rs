@@ -24,7 +24,6 @@ use synod_core::{Slot, Value};
 use synod_wal::index::SlotLocation;
 use synod_wal::ops::RecordPlace;
 
-use super::space::Space;
 use super::summaries::SummaryQueue;
 use super::wal::Wal;
 use super::wal::disk_reads::{FailedRead, ReadPurpose};
@@ -243,13 +242,12 @@ impl Repairs {
         generation: u64,
         groups: &Groups,
         wal: &Wal,
-        space: &Space,
         summaries: &mut SummaryQueue,
     ) {
         if generation == self.damaged_through {
             tracing::info!(generation, "the last damaged WAL segment is reclaimed");
             // Compaction has moved old entries behind the last summaries.
-            summaries.queue_interim_summaries(groups, wal, space);
+            summaries.queue_interim_summaries(groups, wal);
         }
     }
 }

@@ -17,6 +17,7 @@ use super::scan::RetentionScan;
 use super::summaries::SPACING_MIN;
 use super::wal::Wal;
 use super::wal::frames::TrackedRecord;
+use super::wal::ledger::{Grant, Purpose};
 use super::wal::pressure::Pressure;
 use crate::api::limits::SUMMARY_SPACING;
 use crate::codec::persist::page_record;
@@ -92,14 +93,18 @@ impl PageQueue {
 
     /// Whether pages are due, and the WAL has room for them.
     pub(super) fn has_pages_to_write(&self, wal: &Wal) -> bool {
-        !self.groups.is_empty() && wal.writer().out_of_space().is_none()
+        !self.groups.is_empty() && grant_pages(wal).is_some()
     }
 
     /// Appends the next chunk of pages once the previous chunk is durable.
     #[inline]
     pub(crate) fn write_pages(&mut self, groups: &mut Groups, wal: &mut Wal, scan: &mut RetentionScan) {
-        if self.has_pages_to_write(wal) && wal.is_durable(self.frame) && !wal.memory_full() {
-            self.write_chunk_of_pages(groups, wal, scan);
+        if !self.groups.is_empty()
+            && wal.is_durable(self.frame)
+            && !wal.memory_full()
+            && let Some(grant) = grant_pages(wal)
+        {
+            self.write_chunk_of_pages(&grant, groups, wal, scan);
         }
     }
 
@@ -108,7 +113,7 @@ impl PageQueue {
         pages::REQUESTS_MAX.min(wal.writer().frame_bytes_max() / 2 / pages::REQUEST_BYTES)
     }
 
-    fn write_chunk_of_pages(&mut self, groups: &mut Groups, wal: &mut Wal, scan: &mut RetentionScan) {
+    fn write_chunk_of_pages(&mut self, grant: &Grant, groups: &mut Groups, wal: &mut Wal, scan: &mut RetentionScan) {
         let end = wal.frames().open_bytes() + CHUNK_BYTES;
         let requests_max = self.page_requests_max(wal);
         while wal.frames().open_bytes() < end
@@ -124,10 +129,14 @@ impl PageQueue {
             mark(Mark::RequestPageWritten);
             let (header, body) = page_record(group.ids.uid, &page);
             let tracked = TrackedRecord::Page { first_index: page.indexes.start };
-            self.frame = wal.append_tracked(idx, tracked, &header, &body);
+            self.frame = wal.append_tracked(grant, idx, tracked, &header, &body);
             group.requests.saved.insert(&page.indexes, header.record_bytes() as u64, None);
         }
     }
+}
+
+fn grant_pages(wal: &Wal) -> Option<Grant> {
+    wal.grant(Purpose::Requests, || CHUNK_BYTES as u64)
 }
 
 /// The first index whose slot a restart would replay without the oldest segment.
@@ -138,7 +147,7 @@ fn replayed_from(group: &Group, generation: u64, wal: &Wal) -> u64 {
 
 /// Whether a restart without the oldest segment would lack requests that the group remembers.
 pub(super) fn holds_requests(group: &Group, generation: u64, wal: &Wal) -> bool {
-    if group.apply.request_span().is_empty() || wal.writer().out_of_space().is_some() {
+    if group.apply.request_span().is_empty() || grant_pages(wal).is_none() {
         return false;
     }
     let durable = wal.writer().durable_through();

@@ -16,10 +16,13 @@
 //! - Pinned entries are never reclaimed. Unless space is short, neither are those a peer needs after its checkpoint.
 //! - The start of a group's log only advances.
 
+use std::cmp::Reverse;
+
 use synod_core::Slot;
 
 use super::Storage;
 use super::archive::claimed_index;
+use super::copies::voters_have_applied;
 use super::request_pages::holds_requests;
 use super::space::RetentionWindow;
 use super::wal::Wal;
@@ -71,6 +74,14 @@ pub(super) enum TrimBlocker {
 pub(super) struct BlockingGroup {
     pub(super) idx: GroupIdx,
     pub(super) blocker: TrimBlocker,
+}
+
+impl GroupRetention {
+    /// The newest record of the first state from a slot on that is in a WAL frame up to `durable`.
+    pub(crate) fn first_durable_anchor(&self, slot: Slot, durable: u64) -> Option<&Anchor> {
+        let firsts = [&self.anchors, &self.bases].map(|anchors| anchors.first_durable_from(slot, durable));
+        firsts.into_iter().flatten().min_by_key(|anchor| (anchor.slot, Reverse(anchor.sequence)))
+    }
 }
 
 impl Group {
@@ -175,7 +186,7 @@ impl Storage {
             }
             self.wal.index_mut().forget(generation);
             self.space.reclaim_segment(oldest, groups, &mut self.wal);
-            self.repairs.on_segment_reclaimed(generation, groups, &self.wal, &self.space, &mut self.summaries);
+            self.repairs.on_segment_reclaimed(generation, groups, &self.wal, &mut self.summaries);
         }
     }
 
@@ -339,7 +350,7 @@ pub(super) fn blocking_consumer(
     // to learn that a value it holds is chosen, so a witness retains such slots, and the newest even without space.
     let is_newest = slot.0 + WITNESS_SLOTS_MIN > group.replica.log().chosen().0;
     let serves_voters = match group.role {
-        LogRole::Replayed => true,
+        LogRole::Replayed => !voters_have_applied(group, up_to.next_index, cx),
         LogRole::Witness => is_newest || wal.pressure() < Pressure::Full,
         LogRole::Catalog | LogRole::Plain | LogRole::Checkpointed { .. } => false,
     };
@@ -405,6 +416,11 @@ pub(crate) fn leave_hole(group: &mut Group, state: &ApplyState, cx: &mut Context
 /// A group's retention policy; `None` if the replica need not retain entries.
 pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Retention> {
     if group.role.retains_entries() { Some(group.keep(cx)) } else { None }
+}
+
+/// Whether the replica keeps its entries until they are trimmed.
+pub(super) fn is_kept(group: &Group, cx: &Context) -> bool {
+    retention_policy(group, cx) == Some(Retention::UntilTrimmed)
 }
 
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.

@@ -1,23 +1,22 @@
-//! The room that a shard has for whole entries and whole replicas, and what its peers have reported of theirs.
+//! The room that a shard has for its peers' values, for whole entries and for whole replicas, and what its peers have
+//! reported of theirs.
 
-use synod_core::{Body, Message};
+use synod_core::{Body, Message, Slot};
 
 use super::Storage;
-use super::retention::retention_policy;
+use super::retention::is_kept;
+use super::wal::ledger::{Grant, Purpose};
 use super::wal::pressure::RESERVED_SEGMENTS;
-use crate::api::keep::Retention;
 use crate::api::placement::room::Bytes;
 use crate::codec::wire::placement::WalRoom;
+use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
+use crate::state::kind::releases_entries;
 use crate::state::payload::Payload;
-
-fn is_kept(group: &Group, cx: &Context) -> bool {
-    retention_policy(group, cx) == Some(Retention::UntilTrimmed)
-}
 
 impl WalRoom {
     /// The bytes that a group may add.
@@ -53,6 +52,14 @@ impl Storage {
         self.space.room_beside(2, groups, &self.wal).saturating_sub(others.map(|live| live.bytes).sum())
     }
 
+    /// The size of the largest entry that a group could add after any trims. Visits all groups.
+    pub(crate) fn entry_bytes_max(&self, group: &Group, cx: &Context, groups: &Groups) -> u64 {
+        if is_kept(group, cx) {
+            return self.space.budget_until_trimmed(cx, groups, &self.wal);
+        }
+        self.space.room_beside(2, groups, &self.wal)
+    }
+
     /// Whether a follower takes an entry that stays until it is trimmed. Beyond its `room`, it has segments for the values
     /// that its leaders have admitted.
     fn follower_takes(&self, bytes: u64, room: impl FnOnce() -> u64) -> bool {
@@ -60,14 +67,45 @@ impl Storage {
         excess == 0 || excess <= room()
     }
 
-    /// False for the first part of a large entry whose other parts would not fit.
-    pub(crate) fn takes_whole_entry(
+    /// The grant for the records of a peer's message. Without one, the sender retransmits.
+    pub(crate) fn grant_for(
         &self,
         group: &Group,
         message: &Message<Payload>,
         cx: &Context,
         groups: &Groups,
-    ) -> bool {
+    ) -> Option<Grant> {
+        if !self.takes_whole_entry(group, message, cx, groups) {
+            return None;
+        }
+        // The shard may vote, or else it would have dropped the message.
+        let control = || Some(self.wal.ledger().grant_sequel());
+        let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else {
+            return control();
+        };
+        let Body::Batch(batch) = &value.body else { return control() };
+        let header = batch.header();
+        let first_part =
+            header.part.filter(|part| part.number > 0).map(|part| slot.0.saturating_sub(part.number.into()));
+        let purpose = if first_part.is_some() { Purpose::LaterPart } else { Purpose::Value };
+        // The next leader would write the unchosen values again.
+        if let Some(grant) = self.wal.grant(purpose, || self.wal.unchosen_bytes(group)) {
+            return Some(grant);
+        }
+        let is_in_oldest = |first| !self.wal.is_stored_after(group, Slot(first), self.wal.oldest_generation());
+        // Otherwise the election fails, and its candidate writes the value again in each attempt.
+        let is_adopted = matches!(message, Message::Accept { ballot, .. } if *ballot != value.origin);
+        let frees_space =
+            !group.kind.is_user_group() || releases_entries(header.client) || first_part.is_some_and(is_in_oldest);
+        if frees_space || is_adopted || *slot <= group.replica.log().last() {
+            return control();
+        }
+        mark(Mark::ValueLeftForReserve);
+        None
+    }
+
+    /// False for the first part of a large entry whose other parts would not fit.
+    fn takes_whole_entry(&self, group: &Group, message: &Message<Payload>, cx: &Context, groups: &Groups) -> bool {
         let (slot, value) = match message {
             // An adopted value ends an election, and no further part follows it.
             Message::Accept { slot, value, ballot, .. } if *ballot == value.origin => (slot, value),
@@ -83,7 +121,7 @@ impl Storage {
             || self.follower_takes(bytes, || self.room_for_entry(group, cx, groups))
     }
 
-    /// Whether enough of a group's voters [take](Self::takes_whole_entry) a large entry, as far as they have reported.
+    /// Whether enough of a group's voters take a large entry, as far as they have reported.
     pub(crate) fn quorum_takes_entry(&self, group: &Group, bytes: u64, cx: &Context, peers: &Peers) -> bool {
         let refuses = |peer: &&Peer| {
             !cx.config.is_witness(peer.node)

@@ -8,12 +8,11 @@ use synod_wal::recover::SegmentInfo;
 
 use super::account::SLACK_DIVISOR;
 use super::account::segment_overhead;
-use super::retention::retention_policy;
+use super::retention::is_kept;
 use super::scan::RetentionScan;
 use super::summaries::summaries_bytes;
 use super::wal::Wal;
 use super::wal::pressure::{Pressure, RESERVED_SEGMENTS};
-use crate::api::keep::Retention;
 use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_DIVISOR, SUMMARY_BYTES};
 use crate::api::outcome::Overload;
 use crate::marks::{Mark, mark};
@@ -118,7 +117,7 @@ impl Space {
     /// Whether the WAL is so large that checkpoints and compaction should shorten it.
     pub(super) fn is_over_disk_budget(&self, wal: &Wal) -> bool {
         wal.writer().bytes_live() > self.retain_bytes
-            || wal.writer().out_of_space().is_some()
+            || wal.is_disk_full()
             || wal.index_pressure() >= Pressure::High
             || self.is_shrinking(wal)
     }
@@ -186,18 +185,22 @@ impl Space {
         self.room_beside_windows(self.window_among(groups.user_groups().count() + 1, groups, wal), cx, groups, wal)
     }
 
-    fn room_beside_windows(&self, window: RetentionWindow, cx: &Context, groups: &Groups, wal: &Wal) -> u64 {
-        let mut kept = 0;
-        let mut others = 0;
-        for group in groups.user_groups() {
-            match retention_policy(group, cx) {
-                Some(Retention::UntilTrimmed | Retention::Auto) => kept += self.untrimmed_bytes(group, wal),
-                Some(Retention::Window) | None => others += 1,
-            }
-        }
+    /// The bytes that all `until_trimmed` groups together may keep.
+    pub(super) fn budget_until_trimmed(&self, cx: &Context, groups: &Groups, wal: &Wal) -> u64 {
+        self.budget_beside_windows(self.retention_window(groups, wal), cx, groups, wal)
+    }
+
+    fn budget_beside_windows(&self, window: RetentionWindow, cx: &Context, groups: &Groups, wal: &Wal) -> u64 {
+        let others = groups.user_groups().filter(|group| !is_kept(group, cx)).count() as u64;
         let compaction = if others > 0 { wal.writer().bytes_max() / SLACK_DIVISOR } else { 0 };
-        let taken = kept + others * window.bytes + compaction + summaries_bytes(groups);
+        let taken = others * window.bytes + compaction + summaries_bytes(groups);
         self.room_beside(RESERVED_SEGMENTS, groups, wal).saturating_sub(taken)
+    }
+
+    fn room_beside_windows(&self, window: RetentionWindow, cx: &Context, groups: &Groups, wal: &Wal) -> u64 {
+        let kept =
+            groups.user_groups().filter(|group| is_kept(group, cx)).map(|group| self.untrimmed_bytes(group, wal));
+        self.budget_beside_windows(window, cx, groups, wal).saturating_sub(kept.sum())
     }
 
     /// Refreshes the space measurement that admission control uses.
@@ -224,7 +227,7 @@ impl Space {
     /// last measurement, possibly several segments, are charged to them.
     fn is_out_of_space(&self, group: &Group, queued_bytes: usize, cx: &Context, wal: &Wal) -> bool {
         let since = wal.writer().bytes_live().saturating_sub(self.log_bytes) + queued_bytes as u64;
-        since >= self.until_trimmed_left && retention_policy(group, cx) == Some(Retention::UntilTrimmed)
+        since >= self.until_trimmed_left && is_kept(group, cx)
     }
 
     /// How long some group on this shard has been rejecting proposals for lack of space.
@@ -264,16 +267,13 @@ impl Space {
 
     /// The storage limit (disk, WAL size or index size) that keeps the group's log from growing, if any.
     pub(crate) fn overload_for(&self, group: &Group, queued_bytes: usize, cx: &Context, wal: &Wal) -> Option<Overload> {
-        if wal.writer().out_of_space().is_some() {
-            mark(Mark::DiskFull);
-            Some(Overload::Disk)
-        } else if wal.writer().bytes_over_limit() || self.is_out_of_space(group, queued_bytes, cx, wal) {
-            mark(Mark::LogOverLimit);
-            Some(Overload::Log)
-        } else if wal.index_pressure() == Pressure::Full {
-            Some(Overload::Index)
-        } else {
-            None
+        let is_over_budget = || self.is_out_of_space(group, queued_bytes, cx, wal).then_some(Overload::Log);
+        let overload = wal.overload().or_else(is_over_budget)?;
+        match overload {
+            Overload::Disk => mark(Mark::DiskFull),
+            Overload::Log => mark(Mark::LogOverLimit),
+            _ => {}
         }
+        Some(overload)
     }
 }

@@ -7,7 +7,7 @@ use synod_wal::record::RecordHeader;
 
 use super::closing::groups_to_copy;
 use super::closing::{Closing, ROUNDS_MAX};
-use super::copies::send_holdings;
+use super::copies::{request_holdings, send_holdings};
 use super::cursor_sharing;
 use super::pins::CursorStep;
 use super::repair::serve::on_copies_read;
@@ -15,6 +15,7 @@ use super::retention::{BlockingGroup, TrimBlocker};
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
 use super::wal::batches::{entries_of, expansion_of};
 use super::wal::disk_reads::{ReadPurpose, is_damage};
+use super::wal::ledger::Purpose;
 use super::wal::records::split_value_record;
 use crate::api::binding::Binding;
 use crate::api::error::{Error, ErrorKind};
@@ -128,7 +129,7 @@ impl Shard {
             ReadPurpose::Scrub => storage.scrub.on_scrub_read(cx, groups, &mut storage.wal),
             ReadPurpose::Reread { group } => {
                 for (header, body) in result.iter().flatten().filter_map(|record| split_value_record(record)) {
-                    storage.repairs.offer_copy(group, &header, body, &groups[group], &mut storage.wal, &storage.space);
+                    storage.repairs.offer_copy(group, &header, body, &groups[group], &mut storage.wal);
                 }
             }
             ReadPurpose::Learn { group, peer, cached } => on_learn_read(&groups[group], peer, result, cached, peers),
@@ -189,7 +190,7 @@ impl Shard {
             &mut self.storage.scan,
         );
         // A full disk keeps its pace: its groups get other leaders, and each freed segment could cause new elections.
-        let has_disk = self.storage.wal.writer().out_of_space().is_none();
+        let has_disk = !self.storage.wal.is_disk_full();
         if has_disk && !self.storage.compaction.is_active() {
             self.scan_retention();
             self.storage.compaction.step_compaction(
@@ -236,9 +237,14 @@ impl Shard {
                 TrimBlocker::StateMachine if self.groups[*idx].role.checkpoints_periodically() => {
                     self.catch_up.schedule_checkpoint(&mut self.groups[*idx], &self.cx);
                     // A checkpoint may need the space that compaction frees.
-                    if self.storage.wal.writer().out_of_space().is_some() {
+                    if self.storage.wal.is_disk_full() {
                         retaining.push(*idx);
                     }
+                }
+                // A leader would tell what the voters need, but a full disk may have no room for an election.
+                TrimBlocker::Voter if self.storage.wal.is_disk_full() && self.groups[*idx].role.has_machine() => {
+                    request_holdings(&self.groups[*idx], &mut self.peers);
+                    retaining.push(*idx);
                 }
                 TrimBlocker::Unchosen => self.rewrite_unchosen(*idx, oldest.generation),
                 TrimBlocker::Summary | TrimBlocker::Requests => {}
@@ -274,13 +280,13 @@ impl Shard {
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(is_old).collect();
         // The WAL index does not yet reflect records in flight, which may be a value's newest location.
         let in_flight = !group.records.are_durable();
-        let fits = storage.space.has_room_to_copy(|| storage.wal.unchosen_bytes(group), &storage.wal);
-        if group.retention.rewritten_for == generation || old.is_empty() || in_flight || !fits {
+        if group.retention.rewritten_for == generation || old.is_empty() || in_flight {
             return;
         }
+        let Some(grant) = storage.wal.grant(Purpose::Compaction, || storage.wal.unchosen_bytes(group)) else { return };
         mark(Mark::UnchosenRewritten);
         group.retention.rewritten_for = generation;
-        self.step_replica(idx, &[], |replica, out| {
+        self.step_granted(&grant, idx, &[], |replica, out| {
             for slot in old {
                 replica.append_again(slot, out);
             }
@@ -299,8 +305,8 @@ impl Shard {
                     return false;
                 }
                 Closing::Votes => {
-                    for idx in groups_to_copy(&self.groups, &self.storage.wal, &self.storage.space) {
-                        self.step_replica(idx, &[], |replica, out| {
+                    for (idx, grant) in groups_to_copy(&self.groups, &self.storage.wal) {
+                        self.step_granted(&grant, idx, &[], |replica, out| {
                             for slot in replica.log().chosen().0 + 1..=replica.log().last().0 {
                                 replica.append_again(Slot(slot), out);
                             }
@@ -311,11 +317,7 @@ impl Shard {
                 Closing::Summaries { after, rounds }
                     if after != Some(self.storage.wal.essential_end()) && rounds < ROUNDS_MAX =>
                 {
-                    self.storage.summaries.queue_interim_summaries(
-                        &self.groups,
-                        &self.storage.wal,
-                        &self.storage.space,
-                    );
+                    self.storage.summaries.queue_interim_summaries(&self.groups, &self.storage.wal);
                     Closing::Summaries { after: Some(self.storage.wal.essential_end()), rounds: rounds + 1 }
                 }
                 Closing::Summaries { .. } => return true,

@@ -12,8 +12,8 @@ use std::collections::VecDeque;
 use synod_wal::recover::SegmentInfo;
 
 use super::retention::{BlockingGroup, TrimBlocker};
-use super::space::Space;
 use super::wal::Wal;
+use super::wal::ledger::{Grant, Purpose};
 use super::wal::position::WalPosition;
 use super::wal::pressure::Pressure;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
@@ -42,6 +42,7 @@ pub(crate) struct SummaryQueue {
     frame: u64,
     /// The groups whose [interim summaries](crate::codec::persist::interim_header) are due.
     interim: VecDeque<GroupIdx>,
+    interim_grant: Option<Grant>,
     /// When the need for interim summaries was last checked.
     checked_ns: u64,
     /// The WAL's end at that check.
@@ -144,10 +145,11 @@ impl SummaryQueue {
             }
         }
         while wal.frames().open_bytes() < end
+            && let Some(grant) = &self.interim_grant
             && let Some(idx) = self.interim.pop_front()
         {
             if !groups[idx].is_vacant() {
-                self.frame = wal.push_interim_summary(&groups[idx]);
+                self.frame = wal.push_interim_summary(grant, &groups[idx]);
             }
         }
     }
@@ -158,7 +160,7 @@ impl SummaryQueue {
     }
 
     /// Queues interim summaries if they are due: a gap after the last summaries would cost the replicas their votes.
-    pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups, wal: &Wal, space: &Space) {
+    pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups, wal: &Wal) {
         let Self { checked_ns, checked_end, interim_end, .. } = *self;
         let follows_votes = self.has_votes && self.affordable_ns <= cx.now_ns;
         if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS {
@@ -175,13 +177,14 @@ impl SummaryQueue {
         let bytes = summaries_bytes(groups);
         if follows_votes || growth >= INTERIM_SPACING * bytes {
             self.affordable_ns = cx.now_ns + bytes * 1_000_000_000 / INTERIM_BYTES_PER_SECOND;
-            self.queue_interim_summaries(groups, wal, space);
+            self.queue_interim_summaries(groups, wal);
         }
     }
 
     /// Queues an interim summary of every group, unless space is short.
-    pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups, wal: &Wal, space: &Space) {
-        if space.has_room_for_redundancy(|| summaries_bytes(groups), wal) {
+    pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups, wal: &Wal) {
+        if let Some(grant) = wal.grant(Purpose::Redundancy, || summaries_bytes(groups)) {
+            self.interim_grant = Some(grant);
             self.interim = groups.live_groups().collect();
             self.interim_end = wal.end();
             self.has_votes = false;

@@ -1,5 +1,5 @@
-//! The WAL itself: appends records, makes them durable, locates and caches values, and reads them back. It decides
-//! nothing about space or retention.
+//! The WAL itself: appends records, makes them durable, locates and caches values, and reads them back. Its
+//! [ledger] decides whether there is room for a record. It decides nothing about retention.
 
 pub(crate) mod background;
 pub(crate) mod batches;
@@ -8,6 +8,7 @@ pub(crate) mod disk_reads;
 mod extent;
 pub(crate) mod formats;
 pub(crate) mod frames;
+pub(crate) mod ledger;
 pub(crate) mod position;
 pub(crate) mod pressure;
 mod progress;
@@ -32,6 +33,7 @@ use cache::{CachedFrame, MemoryLimits};
 use disk_reads::DiskReads;
 use formats::FormatGuard;
 use frames::WalFrames;
+use ledger::Ledger;
 use position::WalPosition;
 use progress::Progress;
 use scattered::ScatteredRecords;
@@ -43,6 +45,7 @@ pub(crate) struct Wal {
     writer: Writer,
     index: Index,
     index_bytes_max: usize,
+    ledger: Ledger,
     frames: WalFrames,
     disk_ops: Vec<DiskOp>,
     /// The submitted WAL frames whose Paxos values may still be in memory, oldest first.
@@ -68,6 +71,7 @@ impl Wal {
             index,
             index_bytes_max,
             memory,
+            ledger: Ledger::default(),
             disk_ops: Vec::new(),
             disk_reads: DiskReads::default(),
             cached: VecDeque::new(),

@@ -3,6 +3,7 @@
 pub(super) mod compressor;
 mod steps;
 
+use crate::shard::storage::wal::ledger::Grant;
 use crate::state::group_idx::GroupIdx;
 
 /// Bounds a WAL frame, so that with thousands of busy groups followers process one frame while the leader fills the
@@ -21,9 +22,15 @@ struct Pass {
     first_without_room: Option<GroupIdx>,
     /// Entries from this shard's producers.
     local_entries: u64,
-    /// The WAL has room for more than the catalogs' commands.
-    has_reserve: bool,
+    /// For entries, or else only for the commands that may free space.
+    grant: Option<Grant>,
     /// The open frame with earlier records in which this pass began.
     inherited_frame: Option<u64>,
     compresses: bool,
+}
+
+impl Pass {
+    fn grant(&self) -> &Grant {
+        self.grant.as_ref().expect("no batch is closed without a grant")
+    }
 }

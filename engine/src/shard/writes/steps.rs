@@ -18,6 +18,7 @@ use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, Repeats};
 use crate::shard::Shard;
 use crate::shard::group::is_restored;
+use crate::shard::storage::wal::ledger::Purpose;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::{BatchKind, KindFields, releases_entries};
 use crate::state::large::{LargePermit, SplitLimits};
@@ -283,9 +284,11 @@ impl Shard {
             bytes + writes.admitted_bytes() as u64 <= storage.room_for_entry(&groups[idx], cx, groups)
                 && storage.quorum_takes_entry(&groups[idx], bytes, cx, peers)
         };
+        let never_fits =
+            || entries.bytes.len() as u64 > self.storage.entry_bytes_max(&self.groups[idx], &self.cx, &self.groups);
         let rejection = match self.admit(idx, part_bytes, run.submitted_ns) {
             Err(rejection) => Some(rejection),
-            Ok(()) if entries.bytes.len().div_ceil(part_bytes) > PARTS_MAX => Some(Rejection::TooLarge),
+            Ok(()) if entries.bytes.len().div_ceil(part_bytes) > PARTS_MAX || never_fits() => Some(Rejection::TooLarge),
             Ok(()) if self.writes.large.waiting() >= LARGE_ENTRIES_MAX => Some(self.writes.overloaded(Overload::Large)),
             Ok(()) if !has_room() => Some(self.writes.overloaded(Overload::Log)),
             Ok(()) => None,
@@ -454,14 +457,9 @@ impl Shard {
     /// Aborts the large entries whose remaining parts a full disk has no room for. No segment with a part of an
     /// unfinished entry can be reclaimed, so the disk would stay full.
     pub(crate) fn abort_entries_without_room(&mut self) {
-        if self.storage.wal.writer().out_of_space().is_none()
-            || self.storage.space.has_room_to_propose(
-                self.writes.proposals.slot_bytes as u64,
-                false,
-                &self.cx,
-                &self.storage.wal,
-            )
-        {
+        let wal = &self.storage.wal;
+        let unchosen = || self.writes.proposals.slot_bytes as u64;
+        if !wal.is_disk_full() || wal.grant(Purpose::Proposal { is_contended: false }, unchosen).is_some() {
             return;
         }
         for idx in self.writes.proposals.dirty.clone() {

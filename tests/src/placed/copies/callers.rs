@@ -70,7 +70,10 @@ impl Run {
 }
 
 fn random_rot_loses_no_intact_entry() {
-    (1..=4).for_each(|seed| drop(super::run(seed)));
+    // In the last two, a move waits for a learner that is sent a state, and a group migrates while its hole is filled.
+    for seed in [1, 2, 3, 4, 12_501_197, 12_502_916] {
+        super::run(seed);
+    }
 }
 
 fn the_audit_follows_a_move_off_the_last_good_copy() {

@@ -21,6 +21,7 @@ use crate::shard::group::GroupIds;
 use crate::shard::groups::Groups;
 use crate::shard::storage::Storage;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
+use crate::shard::storage::wal::ledger::{Grant, Purpose};
 use crate::state::catalog::InitialConfig;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
@@ -45,6 +46,8 @@ pub(crate) struct Arriving {
     pub(super) needed_bytes: u64,
     /// The state that recovery would build from the records received so far.
     pub(super) recoverer: Recoverer,
+    /// For the records that were last requested.
+    pub(super) grant: Grant,
     /// The last WAL frame with a record of the incoming group.
     pub(super) frame: u64,
     /// The newest segment when the migration began. Older segments hold none of the group's records.
@@ -95,7 +98,7 @@ impl Catalog {
         storage: &mut Storage,
     ) {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
-        arriving.frame = storage.wal.append_migrated(&mut groups[arriving.idx], header, body);
+        arriving.frame = storage.wal.append_migrated(&arriving.grant, &mut groups[arriving.idx], header, body);
         // Pages are only for a restart: the table of requests arrives in memory. A value in a hole changes no state.
         if !matches!(header.kind, kind::REQUESTS | kind::KEPT) {
             arriving.recoverer.replay_unindexed(NO_LOCATION, header, body);
@@ -140,6 +143,9 @@ impl Catalog {
             let from = arriving.from;
             let number = arriving.number;
             if !last {
+                // The source gives up if the room does not come.
+                let Some(grant) = storage.wal.grant(Purpose::Value, || 0) else { continue };
+                arriving.grant = grant;
                 arriving.stage = ArrivalStage::AwaitingRecords;
                 self.mail.post(from, migration_message(id, number, MigrationBody::More, cx));
             } else if !arriving.importing {

@@ -33,6 +33,7 @@ use crate::shard::group::checkpoints::Restored;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::peers::identity::Identity;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
+use crate::shard::storage::wal::ledger::Purpose;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
 use crate::state::placements::replica_in;
@@ -203,15 +204,16 @@ impl Shard {
     /// Starts to receive a migrating group, or aborts the migration if this shard cannot host it.
     fn begin_arrival(&mut self, id: GroupId, number: u64, from: usize, handoff: Handoff) {
         let is_here = self.groups.find(id).is_some() || self.catalog.migrations.arriving.contains_key(&id);
-        let has_room = self.storage.wal.writer().out_of_space().is_none()
-            && !self.storage.wal.writer().bytes_over_limit()
-            && !self.storage.wal.memory_full()
+        let has_room = !self.storage.wal.memory_full()
             && handoff.needed_bytes <= self.catalog.migrations.measure_room(&self.cx, &self.groups, &self.storage);
-        if is_here || !has_room || self.cx.stopping || self.storage.wal.has_lost_votes() || !self.cx.started {
+        let is_refused =
+            is_here || !has_room || self.cx.stopping || self.storage.wal.has_lost_votes() || !self.cx.started;
+        let grant = if is_refused { None } else { self.storage.wal.grant(Purpose::Backfill, || 0) };
+        let Some(grant) = grant else {
             let reason = "the target shard cannot accept the group now".into();
             let message = migration_message(id, number, MigrationBody::Aborted { reason }, &self.cx);
             return self.catalog.mail.post(from, message);
-        }
+        };
         let Handoff { uid, home, creation, replica, roster_entry, initial_members, summary, needed_bytes, checkpoint } =
             handoff;
         let ids = GroupIds { id, uid, home };
@@ -235,6 +237,7 @@ impl Shard {
             summary,
             needed_bytes,
             recoverer: Recoverer::default(),
+            grant,
             frame: 0,
             first_generation: self.storage.wal.writer().newest_generation(),
             stage: ArrivalStage::Persisting { last: false },
@@ -355,9 +358,9 @@ impl Shard {
 
     /// Steps down and stops all of the group's messages.
     fn freeze_group(&mut self, idx: GroupIdx) {
-        self.step_replica(idx, &[], Replica::quorum_lost);
+        self.step_replica(idx, Replica::quorum_lost);
         // A migrating replica would miss its leader's failure, and follow it forever if the migration were aborted.
-        self.step_replica(idx, &[], Replica::leader_lost);
+        self.step_replica(idx, Replica::leader_lost);
         let Self { cx, groups, peers, clients, .. } = self;
         self.writes.reject_open(idx, Rejection::NotLeader { leader: None });
         self.leadership.cancel_change(idx, MembershipError::Unknown, cx, clients);

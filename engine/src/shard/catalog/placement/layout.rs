@@ -45,7 +45,7 @@ pub(crate) fn node_layouts(
             drained,
         }
     };
-    let own = describe(cx.node, Some(profile(cx)), true, storage.wal.writer().out_of_space().is_some());
+    let own = describe(cx.node, Some(profile(cx)), true, storage.wal.is_disk_full());
     let others = peers
         .counterparts(group)
         .map(|peer| describe(peer.node, peer.greeting.profile.clone(), peer.is_up(), peer.disk_full));

@@ -44,10 +44,7 @@ impl Catalog {
             bytes: storage.replica_bytes(group, cx),
             is_settled: group.placed.as_ref().is_none_or(|placed| placed.assignment.stage == Stage::Settled),
         };
-        let free = Bytes {
-            wal: self.migrations.measure_room(cx, groups, storage),
-            disk: storage.space.disk_room(&storage.wal),
-        };
+        let free = Bytes { wal: self.migrations.measure_room(cx, groups, storage), disk: storage.wal.disk_room() };
         // A group that is not placed has a replica on every node, so its first move copies nothing.
         let replicas = groups.user_groups().filter(|group| group.placed.is_some()).map(size).collect();
         cx.shard_table.publish_space(cx.shard, ShardSpace { free, replicas });

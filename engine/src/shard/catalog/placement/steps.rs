@@ -714,7 +714,7 @@ impl Shard {
 
     /// Proposes a configuration. A rejection is ignored: the callers retry on ticks.
     pub(crate) fn reconfigure(&mut self, idx: GroupIdx, next: Configuration) {
-        self.step_replica(idx, &[], |replica, out| {
+        self.step_replica(idx, |replica, out| {
             replica.reconfigure(next, out);
         });
     }

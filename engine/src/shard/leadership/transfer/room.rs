@@ -13,6 +13,9 @@ use crate::shard::leadership::Leadership;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
 use crate::shard::storage::Storage;
+use crate::shard::storage::wal::Wal;
+use crate::shard::storage::wal::ledger::Purpose;
+use crate::state::peer_idx::PeerIdx;
 
 /// A shorter lack of room is compaction at work. Also the interval between sweeps.
 const FULL_NS: u64 = 500_000_000;
@@ -29,6 +32,22 @@ pub(super) fn has_room_to_return(peer: &Peer, group: &Group, own: WalRoom, cx: &
         Some(room) => room >= needed,
         None => peer.greeting.lacks_holes(),
     }
+}
+
+/// Whether to leave the leadership of a group to a peer, because this node's disk is full and the peer's is not, or because
+/// there is no room for the unchosen values that an election writes again.
+pub(crate) fn yields_leadership(group: &Group, cx: &Context, peers: &Peers, wal: &Wal) -> bool {
+    if !wal.is_disk_full() {
+        return false;
+    }
+    let voters = &group.replica.configuration().voters;
+    let votes = |peer: &Peer| voters.iter().any(|voter| voter.replica == peers.replica_on(group, peer));
+    let may_lead = |peer: &Peer| {
+        votes(peer) && !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.liveness.lost
+    };
+    let has_room = |peer: PeerIdx| may_lead(&peers[peer]) && !peers[peer].disk_full;
+    peers.replica_peers(group).into_iter().any(has_room)
+        || !group.replica.leads() && wal.grant(Purpose::Control, || wal.unchosen_bytes(group)).is_none()
 }
 
 impl Leadership {

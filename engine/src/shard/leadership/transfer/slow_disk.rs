@@ -15,6 +15,7 @@ use crate::shard::leadership::Leadership;
 use crate::shard::leadership::elections::ELECTION_NS;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
+use crate::shard::storage::wal::ledger::Purpose;
 
 /// A disk that syncs faster than this never counts as slow.
 const FLOOR_US: u64 = 20_000;
@@ -160,11 +161,13 @@ impl Leadership {
 
         let is_peer_suspect = peers.iter().any(|peer| peer.is_up() && peer.fitness.disk() == DiskSpeed::Suspect);
         let is_idle = storage.wal.frames().is_idle();
-        let has_room = storage.wal.writer().has_reserve(0)
-            && storage.wal.writer().out_of_space().is_none()
-            && !storage.wal.writer().bytes_over_limit();
-        if is_idle && has_room && !cx.stopping && self.transfers.disk.wants_probe(is_peer_suspect, now_ns) {
-            storage.wal.probe_disk();
+        let grant = storage.wal.grant(Purpose::Backfill, || 0);
+        if let Some(grant) = grant
+            && is_idle
+            && !cx.stopping
+            && self.transfers.disk.wants_probe(is_peer_suspect, now_ns)
+        {
+            storage.wal.probe_disk(&grant);
         }
     }
 

@@ -14,10 +14,10 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 use crate::shard::storage::repair::Repairs;
-use crate::shard::storage::space::Space;
 use crate::shard::storage::wal::Wal;
 use crate::shard::storage::wal::disk_reads::ReadPurpose;
 use crate::shard::storage::wal::frames::TrackedRecord;
+use crate::shard::storage::wal::ledger::Purpose;
 use crate::shard::storage::wal::records::split_record;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BATCH, BATCH_STUB, PART, PART_STUB, PayloadLocation};
@@ -94,10 +94,9 @@ impl Repairs {
         cx: &Context,
         peers: &mut Peers,
         wal: &mut Wal,
-        space: &Space,
     ) {
         for OwnedRecord { header, body } in repair.damage.take_confirmed() {
-            self.append_replacement(repair, &header, &body, group, wal, space);
+            self.append_replacement(repair, &header, &body, group, wal);
         }
         let GroupRepair { damage, search, .. } = &mut *repair;
         let uid = group.ids.uid;
@@ -125,7 +124,7 @@ impl Repairs {
         }
         let mut requested = None;
         if let Some(slot) = slot {
-            let is_copied = self.copy_locally(group.idx, repair, slot, group, wal, space);
+            let is_copied = self.copy_locally(group.idx, repair, slot, group, wal);
             if !is_copied {
                 requested = Some(slot);
             }
@@ -154,7 +153,6 @@ impl Repairs {
         slot: Slot,
         group: &Group,
         wal: &mut Wal,
-        space: &Space,
     ) -> bool {
         let Some(damaged) = repair.damage.values.get(&slot) else { return false };
         let mut record = Vec::new();
@@ -170,7 +168,7 @@ impl Repairs {
             return false;
         }
         let (header, body) = split_record(&record).expect("the record was just encoded");
-        self.append_replacement(repair, &header, body, group, wal, space);
+        self.append_replacement(repair, &header, body, group, wal);
         true
     }
 
@@ -182,7 +180,6 @@ impl Repairs {
         body: &[u8],
         group: &Group,
         wal: &mut Wal,
-        space: &Space,
     ) {
         let learned = relearned_header(header);
         let slot = record_slot(header);
@@ -192,14 +189,15 @@ impl Repairs {
             && repair.damage.lacks(slot)
             && !repair.appended.contains_key(&slot)
             && !other_forms.contains(&header.flags);
-        if !is_wanted || group.frozen || wal.memory_full() || space.is_reserve_spent(wal) {
+        if !is_wanted || group.frozen || wal.memory_full() {
             return;
         }
+        let Some(grant) = wal.grant(Purpose::Control, || 0) else { return };
         let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
         // The damaged record may be a compaction copy, which only another copy can stand in for. A copy needs the
         // value's index, which is unknown in a span; compaction copies a span's slots anew.
         let header = if repair.damage.is_in_span(slot) { learned } else { kept_header(&learned, group.index_at(slot)) };
-        wal.append_tracked(group.idx, TrackedRecord::Replacement { slot }, &header, body);
+        wal.append_tracked(&grant, group.idx, TrackedRecord::Replacement { slot }, &header, body);
         repair.appended.insert(slot, AppendedReplacement { replacement: Replacement::Damaged(value), submitted: None });
     }
 
@@ -211,29 +209,20 @@ impl Repairs {
         body: &[u8],
         group: &Group,
         wal: &mut Wal,
-        space: &Space,
     ) {
         if let Some(mut repair) = self.groups.remove(&idx) {
-            self.append_replacement(&mut repair, header, body, group, wal, space);
+            self.append_replacement(&mut repair, header, body, group, wal);
             self.groups.insert(idx, repair);
         }
     }
 
     /// Offers a peer's damaged copy of a slot's batch.
-    pub(super) fn offer_damaged_copy(
-        &mut self,
-        idx: GroupIdx,
-        slot: Slot,
-        other: &[u8],
-        group: &Group,
-        wal: &mut Wal,
-        space: &Space,
-    ) {
+    pub(super) fn offer_damaged_copy(&mut self, idx: GroupIdx, slot: Slot, other: &[u8], group: &Group, wal: &mut Wal) {
         if let Some(own) = self.remains(idx, slot)
             && let Some(body) = splice(&own.body, other, own.header.body_crc)
         {
             let header = own.header;
-            self.offer_copy(idx, &header, &body, group, wal, space);
+            self.offer_copy(idx, &header, &body, group, wal);
         }
     }
 
@@ -245,14 +234,13 @@ impl Repairs {
         body: &[u8],
         group: &Group,
         wal: &mut Wal,
-        space: &Space,
     ) {
         let Some(GroupRepair { damage, search, .. }) = self.groups.get_mut(&idx) else { return };
         let slot = wire::record_slot(header);
         let borrowed_bytes = damage.borrowed.values().map(|borrowed| borrowed.record.body.len()).sum::<usize>();
         // This replica knows that its damaged value is chosen, so the same value from a peer is a good copy.
         if damage.values.get(&slot).is_some_and(|damaged| damaged.is_in(header)) {
-            return self.offer_copy(idx, header, body, group, wal, space);
+            return self.offer_copy(idx, header, body, group, wal);
         }
         let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
         let is_useful = damage.is_in_span(slot)

@@ -7,14 +7,15 @@ use synod_wal::record::RecordHeader;
 
 use super::{AppendedReplacement, GroupRepair, Repairs, Replacement};
 use crate::api::outcome::NodeId;
-use crate::codec::persist::{base_record, kept_effect, kept_header, relearned_header};
+use crate::codec::persist::{kept_effect, kept_header, relearned_header};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::storage::retention::{TrimBlocker, advance_log_start, blocking_consumer, is_retained};
-use crate::shard::storage::space::{RetentionWindow, Space};
+use crate::shard::storage::space::RetentionWindow;
 use crate::shard::storage::wal::Wal;
 use crate::shard::storage::wal::frames::TrackedRecord;
-use crate::state::apply::ApplyState;
+use crate::shard::storage::wal::ledger::Purpose;
+use crate::state::anchors::LogPosition;
 use crate::state::compacted::Copied;
 use crate::state::formats::HOLES;
 use crate::state::holdings::may_give_up;
@@ -67,13 +68,7 @@ impl Group {
         let written = self.log_start().written;
         advance_log_start(self, slot, cx, wal);
         if self.anchor_at(slot).is_none() {
-            let (header, body) = base_record(self.ids.uid, &ApplyState::unknown(slot, entries.end), false);
-            wal.append_tracked(
-                self.idx,
-                TrackedRecord::Start { slot, next_index: entries.end, written },
-                &header,
-                &body,
-            );
+            wal.push_log_start(self, LogPosition { slot, next_index: entries.end, written });
         }
         wal.push_summary(self);
         true
@@ -103,10 +98,7 @@ impl GroupRepair {
     pub(super) fn trim_past_lacking(&self, group: &mut Group, cx: &Context, wal: &mut Wal) -> Option<TrimBlocker> {
         let slots = group.retention.holes.iter().chain(self.damage.slots());
         let slot = Slot(slots.min_by_key(|slots| slots.start)?.end - 1);
-        let retention = &group.retention;
-        let durable = wal.writer().durable_through();
-        let anchors = [&retention.anchors, &retention.bases].map(|anchors| anchors.first_durable_from(slot, durable));
-        let Some(&anchor) = anchors.into_iter().flatten().min_by_key(|anchor| anchor.slot) else {
+        let Some(&anchor) = group.retention.first_durable_anchor(slot, wal.writer().durable_through()) else {
             return Some(TrimBlocker::Summary);
         };
         // `hold_entries` only saves peers a checkpoint transfer.
@@ -132,7 +124,6 @@ impl Repairs {
         body: &[u8],
         group: &Group,
         wal: &mut Wal,
-        space: &Space,
     ) {
         let (Some(repair), Some(effect)) = (self.groups.get_mut(&group.idx), kept_effect(header)) else { return };
         let IndexedValue { slot, first_index, entries, .. } = effect;
@@ -144,10 +135,13 @@ impl Repairs {
         let fits = first_index == 0
             || index_at(first) <= first_index && first_index.saturating_add(entries) <= index_at(first + 1);
         let is_valid = fits && first_index != UNINDEXED && !matches!(header.flags, BATCH_STUB | PART_STUB);
-        let has_room = !wal.memory_full() && !wal.is_full() && space.has_room_to_fill(wal);
-        if is_valid && has_room && !group.frozen {
+        if is_valid
+            && !wal.memory_full()
+            && !group.frozen
+            && let Some(grant) = wal.grant(Purpose::Backfill, || 0)
+        {
             let header = kept_header(&relearned_header(header), first_index);
-            wal.append_tracked(group.idx, TrackedRecord::Replacement { slot }, &header, body);
+            wal.append_tracked(&grant, group.idx, TrackedRecord::Replacement { slot }, &header, body);
             repair
                 .appended
                 .insert(slot, AppendedReplacement { replacement: Replacement::InHole(effect), submitted: None });

@@ -119,7 +119,7 @@ impl Shard {
         let mut repair = std::mem::take(storage.repairs.groups.get_mut(&idx).expect("the group is being repaired"));
         repair.use_replacements(&mut groups[idx], cx, &mut storage.wal);
         if may_search && repair.search.due_ns() <= cx.now_ns && repair.appended.is_empty() {
-            storage.repairs.search_copies(&mut repair, &groups[idx], cx, peers, &mut storage.wal, &storage.space);
+            storage.repairs.search_copies(&mut repair, &groups[idx], cx, peers, &mut storage.wal);
             repair.judge_holes(&groups[idx], cx, peers);
             if repair.search.state() > RepairState::Pending && repair.appended.is_empty() {
                 self.give_up_on(idx, &mut repair);
@@ -241,36 +241,17 @@ impl Shard {
         let node = self.peers[peer].node;
         match incoming {
             Incoming::Message(Message::Learned { .. }) => {
-                self.storage.repairs.offer_copy(idx, header, body, group, &mut self.storage.wal, &self.storage.space);
+                self.storage.repairs.offer_copy(idx, header, body, group, &mut self.storage.wal);
             }
             // Compaction may be copying the same value without its index.
             Incoming::Copy
                 if self.storage.compaction.is_active()
                     && self.storage.wal.index().get(header.uid, wire::record_slot(header).0).is_some() => {}
-            Incoming::Copy => self.storage.repairs.offer_for_hole(
-                node,
-                header,
-                body,
-                group,
-                &mut self.storage.wal,
-                &self.storage.space,
-            ),
-            Incoming::Damaged(slot) => self.storage.repairs.offer_damaged_copy(
-                idx,
-                *slot,
-                body,
-                group,
-                &mut self.storage.wal,
-                &self.storage.space,
-            ),
-            Incoming::Doubtful => self.storage.repairs.offer_doubtful(
-                idx,
-                header,
-                body,
-                group,
-                &mut self.storage.wal,
-                &self.storage.space,
-            ),
+            Incoming::Copy => self.storage.repairs.offer_for_hole(node, header, body, group, &mut self.storage.wal),
+            Incoming::Damaged(slot) => {
+                self.storage.repairs.offer_damaged_copy(idx, *slot, body, group, &mut self.storage.wal)
+            }
+            Incoming::Doubtful => self.storage.repairs.offer_doubtful(idx, header, body, group, &mut self.storage.wal),
             _ => return false,
         }
         group.replica.learning_source().is_none()

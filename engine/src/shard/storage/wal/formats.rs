@@ -133,7 +133,7 @@ impl Wal {
         if is_needed && !self.formats.has_blocker {
             self.formats.has_blocker = true;
             let (header, body) = base_record(BLOCKER_UID, &ApplyState::default(), true);
-            self.frames.push(&header, &[&body]);
+            self.frames.push(&self.ledger.grant_state(), &header, &[&body]);
         }
     }
 

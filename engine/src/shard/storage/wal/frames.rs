@@ -15,6 +15,7 @@ use synod_wal::frame::{FRAME_HEADER_BYTES, Frame, RecordSpan, SharedFrame};
 use synod_wal::index::RowHint;
 use synod_wal::record::{RecordHeader, record_bytes};
 
+use super::ledger::Grant;
 use super::votes::VoteQueue;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::group_idx::GroupIdx;
@@ -81,9 +82,23 @@ pub(super) struct OpenFrame {
     pub(super) sends: Vec<PendingSend>,
     /// False for a marker frame, and for one with only interim summaries.
     pub(super) is_essential: bool,
+    control_bytes: u32,
 }
 
 impl OpenFrame {
+    #[inline(always)]
+    fn charge(&mut self, grant: &Grant, span: RecordSpan) {
+        if grant.is_control() {
+            self.control_bytes += span.end - span.start;
+        }
+    }
+
+    /// The bytes of a sealed frame that count as control records: all, unless it has other records.
+    pub(super) fn control_bytes(&self, used: u64) -> u64 {
+        let records = u64::from(self.control_bytes);
+        if FRAME_HEADER_BYTES as u64 + records < used { records } else { self.frame.sealed_bytes().len() as u64 }
+    }
+
     /// Tracks a record of this frame: its WAL location is recorded when the frame is submitted.
     #[inline]
     pub(super) fn track(&mut self, idx: GroupIdx, record: TrackedRecord, span: RecordSpan) {
@@ -208,6 +223,7 @@ impl WalFrames {
                 tracked: Vec::new(),
                 sends: std::mem::take(&mut self.spare.sends),
                 is_essential: false,
+                control_bytes: 0,
             });
             self.next_id += 1;
         }
@@ -224,7 +240,12 @@ impl WalFrames {
 
     /// Appends a record to the open WAL frame.
     #[inline(always)]
-    pub(super) fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> (&mut OpenFrame, RecordSpan) {
+    pub(super) fn push(
+        &mut self,
+        grant: &Grant,
+        header: &RecordHeader,
+        body: &[&[u8]],
+    ) -> (&mut OpenFrame, RecordSpan) {
         let span = if let Some(open) = self.open.back()
             && let Some(span) = open.frame.push_within(self.frame_bytes_max, header, body)
         {
@@ -234,18 +255,20 @@ impl WalFrames {
         };
         let open = self.open.back_mut().expect("a frame has the record");
         open.is_essential = true;
+        open.charge(grant, span);
         (open, span)
     }
 
     /// Appends a record that only repeats earlier information. Returns the id of its frame.
-    pub(super) fn push_redundant(&mut self, header: &RecordHeader, body: &[u8]) -> u64 {
+    pub(super) fn push_redundant(&mut self, grant: &Grant, header: &RecordHeader, body: &[u8]) -> u64 {
         let open = self.frame_for(body.len());
-        open.frame.push(header, &[body]);
+        let span = open.frame.push(header, &[body]);
+        open.charge(grant, span);
         open.id
     }
 
     /// Queues an empty marker frame, which records how far the WAL was durable before it.
-    pub(super) fn push_marker(&mut self) {
+    pub(super) fn push_marker(&mut self, _: &Grant) {
         assert!(self.open.is_empty(), "a marker frame has no records");
         self.frame_for(0);
     }

@@ -42,17 +42,11 @@ impl Wal {
 
     /// Whether the shard rejects all proposals for lack of space.
     pub(crate) fn is_full(&self) -> bool {
-        self.pressure() == Pressure::Full
+        self.overload().is_some()
     }
 
     /// Whether the WAL or its index has reached its configured limit.
     pub(crate) fn is_at_limit(&self) -> bool {
         self.writer.bytes_over_limit() || self.index_pressure() == Pressure::Full
-    }
-
-    /// Whether the values that leaders had in flight at the limit have had their room too.
-    pub(crate) fn is_beyond_limit(&self) -> bool {
-        self.writer.bytes_live() > self.writer.bytes_max() + RESERVED_SEGMENTS * self.writer.segment_bytes()
-            || self.index_bytes() > 3 * self.index_bytes_max
     }
 }

@@ -13,8 +13,9 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 use super::Wal;
 use super::cache::{CachedFrame, CachedValue};
 use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, PendingSend, TrackedRecord, TrackedSpan};
+use super::ledger::Grant;
 use super::position::WalPosition;
-use crate::codec::persist::{base_of, incarnation_header, interim_header, record_header};
+use crate::codec::persist::{base_of, base_record, incarnation_header, interim_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{kind, record_slot};
 use crate::shard::context::Context;
@@ -24,7 +25,7 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch};
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
-use crate::state::anchors::padding;
+use crate::state::anchors::{LogPosition, padding};
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
@@ -84,9 +85,8 @@ impl Wal {
     /// Appends a record to the open WAL frame, which from then on holds the record's batch.
     pub(crate) fn persist(
         &mut self,
-        seq: RecordSeq,
-        chosen: Slot,
-        record: &Record<Payload>,
+        grant: &Grant,
+        (seq, chosen, record): (RecordSeq, Slot, &Record<Payload>),
         received: &[u8],
         cx: &mut Context,
         group: &mut Group,
@@ -96,19 +96,19 @@ impl Wal {
         if let Record::Installed { .. } = record {
             self.guard_state(&group.apply, cx);
             let (header, body) = group.summary_record();
-            let (open, span) = self.frames.push(&header, &[&body]);
+            let (open, span) = self.frames.push(grant, &header, &[&body]);
             open.track(idx, group.anchor(), span);
             group.records.on_appended(last, open);
             return;
         }
         let header = record_header(group.ids.uid, chosen, record);
         let (Record::Accept { slot, value, .. } | Record::Learned { slot, value }) = record else {
-            let (open, _) = self.frames.push(&header, &[]);
+            let (open, _) = self.frames.push(grant, &header, &[]);
             group.records.on_appended(last, open);
             return;
         };
         let mut append = |body: &[&[u8]]| {
-            let (payload, _) = self.append_value(last, &mut group.records, &header, body, cx);
+            let (payload, _) = self.append_value(grant, last, &mut group.records, &header, body, cx);
             payload
         };
         let copy = match &value.body {
@@ -137,6 +137,7 @@ impl Wal {
     #[inline(always)]
     pub(crate) fn append_value(
         &mut self,
+        grant: &Grant,
         last: LastRecord,
         records: &mut GroupRecords,
         header: &RecordHeader,
@@ -144,7 +145,7 @@ impl Wal {
         cx: &mut Context,
     ) -> (Payload, RecordSpan) {
         self.guard_value(records, header, body, cx);
-        let (open, span) = self.frames.push(header, body);
+        let (open, span) = self.frames.push(grant, header, body);
         let slot = record_slot(header);
         open.values.push(records.on_value(last.group, header, span));
         if slot <= records.last_recorded {
@@ -160,12 +161,13 @@ impl Wal {
     /// Appends a record, which is reported as [landed](LandedRecord) with its frame. Returns the frame's id.
     pub(crate) fn append_tracked(
         &mut self,
+        grant: &Grant,
         idx: GroupIdx,
         record: TrackedRecord,
         header: &RecordHeader,
         body: &[u8],
     ) -> u64 {
-        let (open, span) = self.frames.push(header, &[body]);
+        let (open, span) = self.frames.push(grant, header, &[body]);
         open.track(idx, record, span);
         open.id
     }
@@ -173,13 +175,21 @@ impl Wal {
     /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.
     pub(crate) fn push_summary(&mut self, group: &Group) -> u64 {
         let (header, body) = group.summary_record();
-        self.append_tracked(group.idx, group.anchor(), &header, &body)
+        self.append_tracked(&self.ledger.grant_state(), group.idx, group.anchor(), &header, &body)
     }
 
-    /// Likewise, for an [interim summary](interim_header).
-    pub(crate) fn push_interim_summary(&mut self, group: &Group) -> u64 {
+    /// Appends the base at which a log begins after a hole that nobody needs.
+    pub(crate) fn push_log_start(&mut self, group: &Group, start: LogPosition) {
+        let LogPosition { slot, next_index, written } = start;
+        let (header, body) = base_record(group.ids.uid, &ApplyState::unknown(slot, next_index), false);
+        let tracked = TrackedRecord::Start { slot, next_index, written };
+        self.append_tracked(&self.ledger.grant_state(), group.idx, tracked, &header, &body);
+    }
+
+    /// Like [`Self::push_summary`], for an [interim summary](interim_header).
+    pub(crate) fn push_interim_summary(&mut self, grant: &Grant, group: &Group) -> u64 {
         let (header, body) = group.summary_record();
-        self.frames.push_redundant(&interim_header(header), &body)
+        self.frames.push_redundant(grant, &interim_header(header), &body)
     }
 
     /// Announces the bytes of the records that are appended next; 0 once they are.
@@ -260,6 +270,7 @@ impl Wal {
         let has_votes = !open.waiters.last_records.is_empty();
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
+        self.enter_frame(open.control_bytes(used));
         let frame_start = WalPosition { generation, offset };
         let sealed = open.frame.sealed_bytes();
         let header_of = |value: &FramedValue| RecordHeader::decode_unchecked(&sealed[value.start as usize..]);
@@ -332,9 +343,15 @@ impl Wal {
     }
 
     /// Appends a record of a group that migrates to this shard. Returns the id of its frame.
-    pub(crate) fn append_migrated(&mut self, group: &mut Group, header: &RecordHeader, body: &[u8]) -> u64 {
+    pub(crate) fn append_migrated(
+        &mut self,
+        grant: &Grant,
+        group: &mut Group,
+        header: &RecordHeader,
+        body: &[u8],
+    ) -> u64 {
         let base = if header.kind == kind::BASE { base_of(header, body) } else { None };
-        let (open, span) = self.frames.push(header, &[body]);
+        let (open, span) = self.frames.push(grant, header, &[body]);
         if let Some((ApplyState { slot, next_index, .. }, _)) = base {
             open.track(group.idx, TrackedRecord::State { slot, next_index }, span);
         }
@@ -345,19 +362,20 @@ impl Wal {
     }
 
     /// Writes an empty frame, to measure how long a sync takes.
-    pub(crate) fn probe_disk(&mut self) {
-        self.frames.push_marker();
+    pub(crate) fn probe_disk(&mut self, grant: &Grant) {
+        self.frames.push_marker(grant);
     }
 
     /// Records a group's applied slot as chosen, and returns the WAL frame. The values precede it in the WAL.
     pub(crate) fn persist_applied_slot(&mut self, group: &Group) -> u64 {
-        let (open, _) = self.frames.push(&record_header(group.ids.uid, group.apply.slot, &Record::Chosen), &[]);
+        let header = record_header(group.ids.uid, group.apply.slot, &Record::Chosen);
+        let (open, _) = self.frames.push(&self.ledger.grant_state(), &header, &[]);
         open.id
     }
 
     /// Records that a new incarnation of a replica begins, so that recovery ignores the records of earlier ones.
     pub(crate) fn persist_incarnation(&mut self, uid: u128, incarnation: u64) {
-        self.frames.push(&incarnation_header(uid, incarnation), &[]);
+        self.frames.push(&self.ledger.grant_state(), &incarnation_header(uid, incarnation), &[]);
     }
 }
 
@@ -424,7 +442,8 @@ mod tests {
             let (numbers, body) = ([slot, 0, 0, 0, 0, 0, 0], [7; 1000]);
             let header = RecordHeader { kind: kind::LEARNED, flags: BATCH, numbers, ..incarnation_header(uid, 0) };
             let header = RecordHeader { body_len: 1000, body_crc: synod_wal::record::body_crc(&[&body]), ..header };
-            shard.storage.wal.append_migrated(&mut shard.groups[idx], &header, &body);
+            let grant = shard.storage.wal.ledger.grant_sequel();
+            shard.storage.wal.append_migrated(&grant, &mut shard.groups[idx], &header, &body);
         };
         append(&mut shard, 1);
         shard.groups[idx].apply.slot = Slot(1);

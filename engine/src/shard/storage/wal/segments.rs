@@ -16,6 +16,11 @@ impl Wal {
         self.repeat_downgrade_blocker(groups);
     }
 
+    #[cfg(feature = "simulation")]
+    pub(crate) fn are_files_settled(&self) -> bool {
+        self.writer.open_generation().is_some() && self.disk_ops.is_empty() && self.is_superblock_current()
+    }
+
     pub(crate) fn seal_segment(&mut self) {
         self.writer.seal_segment(&mut self.disk_ops);
     }
@@ -37,10 +42,6 @@ impl Wal {
 
     pub(crate) fn retry_prepare(&mut self) {
         self.writer.retry_prepare(&mut self.disk_ops);
-    }
-
-    pub(crate) fn set_spare_segments(&mut self, segments: usize) {
-        self.writer.set_spare_segments(segments, &mut self.disk_ops);
     }
 
     pub(crate) fn discard_surplus(&mut self) {

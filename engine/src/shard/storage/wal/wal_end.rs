@@ -91,7 +91,7 @@ impl Wal {
     pub(crate) fn append_idle_marker(&mut self, cx: &Context) {
         let due = self.idle_marker_due_ns().is_some_and(|due| cx.now_ns >= due);
         if due && self.frames.is_idle() {
-            self.frames.push_marker();
+            self.frames.push_marker(&self.ledger.grant_sequel());
         }
     }
 

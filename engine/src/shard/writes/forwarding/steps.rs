@@ -236,7 +236,7 @@ impl Shard {
                 if let Some(idx) = idx.filter(|idx| !self.groups[*idx].replica.votes()) {
                     let member = self.peers.member_id_of(&self.groups[idx], peer);
                     let notice = Message::Behind { chosen: Slot::ZERO, ballot: Ballot::unpack(epoch) };
-                    self.step_replica(idx, &[], |replica, out| replica.receive(member, notice, out));
+                    self.step_replica(idx, |replica, out| replica.receive(member, notice, out));
                 }
                 // A replica that was migrating has dropped the watch.
                 self.writes.forwarding.notify_sessions(group, None, |submitter| {

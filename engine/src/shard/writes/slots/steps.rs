@@ -13,6 +13,7 @@ use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::shard::Shard;
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch_bytes};
 use crate::shard::leadership::transfer::LeaderTransfer;
+use crate::shard::storage::wal::ledger::Purpose;
 use crate::shard::writes::Writes;
 use crate::shard::writes::batches::{OpenBatch, ProposalReply};
 use crate::shard::writes::proposals::Proposals;
@@ -75,7 +76,10 @@ impl Shard {
     }
 
     fn begin_pass(&self) -> Pass {
-        let frames = self.storage.wal.frames();
+        let wal = &self.storage.wal;
+        let frames = wal.frames();
+        // The next leader would write them again.
+        let unchosen = || self.writes.proposals.slot_bytes as u64;
         let is_contended = self.writes.scheduler.sharing.is_contended(self.cx.now_ns);
         Pass {
             slots: 0,
@@ -83,12 +87,9 @@ impl Shard {
             parts: 0,
             first_without_room: None,
             local_entries: 0,
-            has_reserve: self.storage.space.has_room_to_propose(
-                self.writes.proposals.slot_bytes as u64,
-                is_contended,
-                &self.cx,
-                &self.storage.wal,
-            ),
+            grant: wal
+                .grant(Purpose::Proposal { is_contended }, unchosen)
+                .or_else(|| wal.grant(Purpose::Control, || 0)),
             inherited_frame: (frames.open() > 0).then(|| frames.newest()),
             compresses: self.cx.config.compression,
         }
@@ -213,10 +214,9 @@ impl Shard {
         let queue = &self.writes.queues[idx];
         let batch = queue.open.front().ok_or(Waits::ForGroup)?;
         let group = &self.groups[idx];
-        if !pass.has_reserve
-            && group.kind.is_user_group()
-            && !batch.kind_fields.is_some_and(|fields| releases_entries(fields.client))
-        {
+        let frees_space =
+            || !group.kind.is_user_group() || batch.kind_fields.is_some_and(|fields| releases_entries(fields.client));
+        if pass.grant.as_ref().is_none_or(|grant| grant.is_control() && !frees_space()) {
             mark(Mark::ReserveKept);
             return Err(Waits::ForGroup);
         }
@@ -263,7 +263,7 @@ impl Shard {
         pass.slots += 1;
         if self.writes.queues[idx].open[0].large.is_some() {
             pass.parts += 1;
-            self.close_part(idx, rank);
+            self.close_part(idx, rank, pass);
         } else {
             self.close_batch(idx, rank, pass);
         }
@@ -308,12 +308,12 @@ impl Shard {
         pass.local_entries += local_runs.map(|run| u64::from(run.count)).sum::<u64>();
         let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
         self.writes.add_in_flight(group, runs, count, bytes, rank, times);
-        self.propose_slot(idx, header, location);
+        self.propose_slot(pass.grant(), idx, header, location);
     }
 
     /// Proposes the next part of the large entry at the head of a group's queue.
     #[cold]
-    fn close_part(&mut self, idx: GroupIdx, rank: Option<u64>) {
+    fn close_part(&mut self, idx: GroupIdx, rank: Option<u64>, pass: &Pass) {
         let group = &mut self.groups[idx];
         let origin = group.replica.epoch().expect("only a leader proposes");
         let batch = self.writes.queues[idx].open.get_mut(0).expect("a large entry is first in the queue");
@@ -343,6 +343,6 @@ impl Shard {
         // The entry takes effect with its last part, so only that part counts it and has its proposer.
         let entries = if part.is_last() { 1 } else { 0 };
         self.writes.add_in_flight(group, runs, entries, bytes, rank, times);
-        self.propose_slot(idx, header, location);
+        self.propose_slot(pass.grant(), idx, header, location);
     }
 }
