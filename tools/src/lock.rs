@@ -17,6 +17,7 @@ use crate::child;
 use crate::error::ToolError;
 use crate::kv::access::{self, Access};
 use crate::platform::signal_on_parent_exit;
+use crate::terminal::complain;
 
 /// Variables that give a process of this program its role. Each has the id of the parent, which set it.
 const HOLDER: &str = "SYNOD_LOCK_HOLDER_FOR";
@@ -36,9 +37,10 @@ not get SYNOD_KV_PASSWORD.
 
 If the store is unreachable for so long that the lease may expire, the command gets SIGTERM and then SIGKILL. On Linux, \
 that goes for all processes that it has started, and the lock is held until they have ended: leave daemons to a \
-service manager. If `synod lock` is killed, they are killed too; if it is suspended, it keeps the lock.
+service manager. If `synod lock` is killed, they are killed too; if it is suspended, it keeps the lock. Its child \
+`lock-holder` sees to that, so never kill both at once.
 
-The exit status is the command's, or 1 if the lock could not be acquired or was lost.";
+The exit status is the command's (127 if it is not found), or 1 if the lock could not be acquired or was lost.";
 
 /// Run a command while holding a lock in a key-value store
 #[derive(clap::Args)]
@@ -90,14 +92,16 @@ fn follow_parent(role: &str, signal: Signal) -> io::Result<()> {
 }
 
 /// Becomes the command, which Linux kills even if the guard and the holder die at once.
-fn launch(command: &[String]) -> io::Result<()> {
-    follow_parent(LAUNCHER, Signal::KILL)?;
-    Err(child::command(&command[0]).args(&command[1..]).env_remove(LAUNCHER).exec())
+fn launch(command: &[String]) -> ! {
+    let exec = |()| child::command(&command[0]).args(&command[1..]).env_remove(LAUNCHER).exec();
+    let error = follow_parent(LAUNCHER, Signal::KILL).map_or_else(|error| error, exec);
+    complain(format_args!("cannot run {:?}: {error}", command[0]));
+    std::process::exit(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     if std::env::var_os(LAUNCHER).is_some() {
-        return launch(&args.command).map_err(io_error(format!("cannot run {:?}", args.command[0])));
+        launch(&args.command);
     }
     let code = if std::env::var_os(HOLDER).is_some() { holder::run(args)? } else { guard::run(args)? };
     std::process::exit(code)

@@ -1,11 +1,11 @@
 //! The process that the user starts. It passes signals on to the holder, and ends the command if the holder is killed.
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::ExitStatus;
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, waitpid};
-use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM};
+use signal_hook::consts::{SIGCHLD, SIGHUP};
 use signal_hook::iterator::Signals;
 
 use super::{Args, HOLDER, in_role, io_error};
@@ -27,24 +27,17 @@ fn guard() -> io::Result<ExitStatus> {
     adopt_orphans()?;
     // A shell that runs `exec synod lock` may leave children of its own.
     let others = children().unwrap_or_default();
-    let mut command = in_role(HOLDER)?;
-    // On a terminal, the command stays in the foreground process group, to get the terminal's input and signals.
-    let has_group = !io::stdin().is_terminal();
-    if has_group {
-        command.process_group(0);
-    }
-    let holder = Pid::from_child(&command.spawn()?);
-    let status = wait_for(holder, has_group, &mut signals)?;
+    // In its own process group, the holder outlives any signal to the user's job.
+    let holder = Pid::from_child(&in_role(HOLDER)?.process_group(0).spawn()?);
+    let status = wait_for(holder, &mut signals)?;
     if status.signal().is_some() {
-        if has_group {
-            let _ = kill_process_group(holder, Signal::KILL);
-        }
+        let _ = kill_process_group(holder, Signal::KILL);
         kill_orphans(&others);
     }
     Ok(status)
 }
 
-fn wait_for(holder: Pid, has_group: bool, signals: &mut Signals) -> io::Result<ExitStatus> {
+fn wait_for(holder: Pid, signals: &mut Signals) -> io::Result<ExitStatus> {
     loop {
         match waitpid(Some(holder), WaitOptions::NOHANG | WaitOptions::UNTRACED)? {
             // Its lease would expire while the command runs.
@@ -53,12 +46,7 @@ fn wait_for(holder: Pid, has_group: bool, signals: &mut Signals) -> io::Result<E
             None => {}
         }
         for signal in signals.wait().filter(|signal| *signal != SIGCHLD) {
-            // A terminal already sends SIGINT and SIGHUP to the whole process group.
-            if has_group {
-                let _ = kill_process_group(holder, Signal::from_named_raw(signal).unwrap_or(Signal::TERM));
-            } else if signal == SIGTERM {
-                let _ = kill_process(holder, Signal::TERM);
-            }
+            let _ = kill_process_group(holder, Signal::from_named_raw(signal).unwrap_or(Signal::TERM));
         }
     }
 }

@@ -1,13 +1,14 @@
 //! The process that holds the lock until all of the command's processes have ended.
 
-use std::os::unix::process::ExitStatusExt;
+use std::io::IsTerminal;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, kill_process_group, wait};
-use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM, SIGTSTP, SIGUSR1};
+use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpid, getppid, kill_process, kill_process_group, wait};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use synod_kv::{HeldLock, LockClient};
 
@@ -22,6 +23,8 @@ use crate::waiting::report_wait;
 pub(super) const NAME: &str = "lock-holder";
 /// Tells the holder to kill the command.
 const KILL_COMMAND: Signal = Signal::USR1;
+/// A longer wait for the lock is reported.
+const QUIET_WAIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the exit code.
@@ -36,7 +39,11 @@ pub(super) fn run(args: &Args) -> Result<i32, ToolError> {
     let nodes = args.store.iter().map(|address| args.access.to(address)).collect::<Result<Vec<_>, _>>()?;
     let client = LockClient::with_endpoints(&nodes).map_err(|error| failed(&error))?;
     let mut ended = None;
+    let mut is_reported = false;
     let keep_waiting = |waited| {
+        if waited >= QUIET_WAIT && !std::mem::replace(&mut is_reported, true) {
+            report_wait(format_args!("for the lock {:?}", args.name));
+        }
         ended = ended.or_else(|| signals.pending().next());
         ended.is_none() && waited < timeout
     };
@@ -45,14 +52,18 @@ pub(super) fn run(args: &Args) -> Result<i32, ToolError> {
         return Ok(128 + signal);
     }
     let held = held.ok_or_else(|| ToolError::Failed(format!("somebody else holds the lock {:?}", args.name)))?;
-    // A suspended command keeps its lock, since it may be resumed at any time.
-    signals.add_signal(SIGTSTP).and_then(|()| signals.add_signal(SIGCHLD)).map_err(cannot_start())?;
+    signals.add_signal(SIGCHLD).map_err(cannot_start())?;
     let mut launcher = in_role(LAUNCHER).map_err(cannot_start())?;
+    let job = getpgid(getppid()).map_err(|error| cannot_start()(error.into()))?;
+    // On a terminal, the command joins the user's job, to get the terminal's input and signals.
+    if std::io::stdin().is_terminal() {
+        launcher.process_group(job.as_raw_pid());
+    }
     let child = launcher.env("SYNOD_LOCK_TOKEN", held.token().to_string()).spawn().map_err(cannot_start())?;
     let has_ended = AtomicBool::new(false);
     thread::scope(|scope| {
         let watcher = scope.spawn(|| watch_lease(&held, lease / 20, &has_ended));
-        let code = supervise(Pid::from_child(&child), &mut signals);
+        let code = supervise(Pid::from_child(&child), job, &mut signals);
         has_ended.store(true, Ordering::Relaxed);
         if watcher.join().expect("the watcher does not panic") {
             let (name, program) = (&args.name, &args.command[0]);
@@ -62,8 +73,16 @@ pub(super) fn run(args: &Args) -> Result<i32, ToolError> {
     })
 }
 
-fn leads_process_group() -> bool {
-    getpgrp() == getpid()
+/// Passes on a signal to this process's group, unless the command has got it too.
+fn forward(signal: i32, command: Pid, job: Pid) {
+    let _ = match getpgid(Some(command)) {
+        Ok(group) if group != job && group != getpid() => {
+            kill_process_group(group, Signal::from_named_raw(signal).unwrap_or(Signal::TERM))
+        }
+        // The terminal sends the others to the whole job.
+        Ok(group) if group == job && signal == SIGTERM => kill_process(command, Signal::TERM),
+        _ => Ok(()),
+    };
 }
 
 /// If the lock is lost before the command has ended, has it terminated and, after `grace`, killed. Returns whether so.
@@ -74,7 +93,7 @@ fn watch_lease(held: &HeldLock, grace: Duration, has_ended: &AtomicBool) -> bool
         }
     }
     let own = getpid();
-    let _ = if leads_process_group() { kill_process_group(own, Signal::TERM) } else { kill_process(own, Signal::TERM) };
+    let _ = kill_process_group(own, Signal::TERM);
     let deadline = synod::clock::uptime() + grace;
     while !has_ended.load(Ordering::Relaxed) && synod::clock::uptime() < deadline {
         thread::sleep(POLL_INTERVAL);
@@ -86,18 +105,19 @@ fn watch_lease(held: &HeldLock, grace: Duration, has_ended: &AtomicBool) -> bool
 }
 
 /// Waits until no descendant is left that could use what the lock protects. Returns the command's exit code.
-fn supervise(command: Pid, signals: &mut Signals) -> i32 {
+fn supervise(command: Pid, job: Pid, signals: &mut Signals) -> i32 {
     let mut exit = None;
     let mut ending = None;
     for signal in signals.forever() {
         match signal {
-            SIGCHLD | SIGTSTP => {}
+            SIGCHLD => {}
             SIGUSR1 => ending = Some(Signal::KILL),
-            _ => ending = ending.or(Some(Signal::TERM)),
-        }
-        // A process group leader need not forward signals: they go to the whole process group.
-        if signal == SIGTERM && !leads_process_group() && exit.is_none() {
-            let _ = kill_process(command, Signal::TERM);
+            _ => {
+                ending = ending.or(Some(Signal::TERM));
+                if exit.is_none() {
+                    forward(signal, command, job);
+                }
+            }
         }
         let was_running = exit.is_none();
         loop {
@@ -110,8 +130,10 @@ fn supervise(command: Pid, signals: &mut Signals) -> i32 {
         }
         // The children of each process that ends become this one's, and are signalled in the next round.
         match (ending, children()) {
-            (Some(Signal::KILL), Err(_)) if leads_process_group() => _ = kill_process_group(getpid(), Signal::KILL),
-            (Some(Signal::KILL), Err(_)) => _ = kill_process(command, Signal::KILL),
+            (Some(Signal::KILL), Err(_)) => {
+                let _ = kill_process(command, Signal::KILL);
+                let _ = kill_process_group(getpid(), Signal::KILL);
+            }
             (Some(signal), Ok(children)) if signal == Signal::KILL || exit.is_some() => {
                 for pid in children {
                     let _ = kill_process(pid, signal);

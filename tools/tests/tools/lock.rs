@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::process::{SYNOD, temporary, wait_for};
 
@@ -75,6 +76,8 @@ fn one_command_at_a_time_runs_under_a_lock() {
     assert!(second >= first + 9, "{first} {second}");
     assert_eq!(store.lock(&[], &["sh", "-c", "exit 7"]).status().unwrap().code(), Some(7));
 
+    assert_eq!(store.lock(&[], &["./missing"]).output().unwrap().status.code(), Some(127));
+
     let leaves_child = ["sh", "-c", "setsid sh -c 'sleep 0.3; : > late' & exit 7"];
     assert_eq!(store.lock(&[], &leaves_child).stdin(Stdio::null()).status().unwrap().code(), Some(7));
     assert!(store.dir.path().join("late").exists(), "the lock is held until the child has ended");
@@ -123,12 +126,12 @@ struct Job {
 }
 
 impl Job {
-    fn start(store: &Store) -> Self {
+    fn start(store: &Store, stdin: Stdio) -> Self {
         let file = store.dir.path().join("pids");
         let _ = fs::remove_file(&file);
         let script = r#"timeout 100 sh -c "echo $PPID $$ \$\$ > pids; exec sleep 100"; true"#;
         let mut lock = store.lock(&["--lease", "2"], &["sh", "-c", script]);
-        let guard = lock.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let guard = lock.process_group(0).stdin(stdin).stderr(Stdio::piped()).spawn().unwrap();
         let read = || {
             let text = fs::read_to_string(&file).ok().filter(|text| text.ends_with('\n'))?;
             text.split_whitespace().map(|pid| Pid::from_raw(pid.parse().ok()?)).collect::<Option<Vec<Pid>>>()
@@ -148,7 +151,7 @@ fn is_running(pid: Pid) -> bool {
 fn a_command_does_not_outlive_its_lock_whichever_process_is_killed_or_stopped() {
     let store = Store::start();
 
-    let job = Job::start(&store);
+    let job = Job::start(&store, Stdio::null());
     for file in ["comm", "cmdline"] {
         let name = fs::read_to_string(format!("/proc/{}/{file}", job.holder)).unwrap();
         assert!(!name.contains("synod"), "`killall` or `pkill` would find {name:?}");
@@ -159,7 +162,16 @@ fn a_command_does_not_outlive_its_lock_whichever_process_is_killed_or_stopped() 
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("was killed"), "{output:?}");
 
-    let mut job = Job::start(&store);
+    // On a terminal, the command is in the job of `synod lock`, which a shell signals as a whole.
+    let terminal = fs::File::open("/dev/ptmx").unwrap();
+    let mut job = Job::start(&store, terminal.into());
+    let group = Pid::from_child(&job.guard);
+    assert_eq!(rustix::process::getpgid(Some(job.command)), Ok(group));
+    kill_process_group(group, Signal::KILL).unwrap();
+    job.guard.wait().unwrap();
+    wait_for("the end of all its processes", || (!is_running(job.grandchild)).then_some(()));
+
+    let mut job = Job::start(&store, Stdio::null());
     kill_process(job.holder, Signal::STOP).unwrap();
     let check = format!("! kill -0 {}", job.grandchild);
     let rival = store.lock(&["--wait", "3"], &["sh", "-c", &check]).output().unwrap();
