@@ -21,6 +21,8 @@ pub const MAX: &str = "max_seconds";
 pub const CPU: &str = "cpu_us_per_entry";
 /// By all replicas together.
 pub const WRITTEN: &str = "written_bytes_per_entry";
+pub const MEGABYTES: &str = "megabytes_per_second";
+pub const ELECTIONS: &str = "elections";
 
 pub fn named<'a>(figures: impl IntoIterator<Item = (&'a str, f64)>) -> Figures {
     figures.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
@@ -40,6 +42,8 @@ pub fn from_report(json: &[u8]) -> Result<Figures> {
         (MAX, optional("/latency_us/max").map(|us| us / 1e6)),
         (CPU, optional("/cpu_seconds").map(|seconds| seconds * 1e6 / commits)),
         (WRITTEN, optional("/written_bytes").map(|bytes| bytes / commits)),
+        (MEGABYTES, optional("/megabytes_per_second")),
+        (ELECTIONS, optional("/elections")),
         (CLASS_RATE, optional("/class_results/0/commits_per_second")),
     ];
     Ok(named(figures.into_iter().filter_map(|(name, value)| Some((name, value?)))))

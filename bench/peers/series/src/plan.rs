@@ -1,7 +1,7 @@
 //! Everything that is measured. To add a figure, add a row or a column here; equal runs are measured only once.
 
 use crate::cluster::{APPEND, BULK_RATE, SMALL_P50, TAIL};
-use crate::figures::{CLASS_RATE, MAX, P50, RATE, WRITTEN};
+use crate::figures::{CLASS_RATE, ELECTIONS, MAX, MEGABYTES, P50, RATE, WRITTEN};
 use crate::run::Program::{Aeron, Dragonboat, OmniPaxos, Openraft, RaftRs, Synod};
 use crate::run::{IN_MEMORY, KILL, Load, Program, Run, SAMPLES, samples_dir};
 use crate::table::{Cell, Figure, Table, thousands};
@@ -93,7 +93,9 @@ fn label(load: Load) -> Cell {
     text(match load {
         Load::Closed { groups, payload, window } => format!("{groups} x {payload} x {window}"),
         Load::Open { groups: 1, rate } => format!("{}/s in 1 group", thousands(rate.into())),
-        Load::Open { groups, rate } => format!("{}/s in {} groups", thousands(rate.into()), thousands(groups.into())),
+        Load::Open { groups, rate } | Load::Offered { groups, rate, .. } => {
+            format!("{}/s in {} groups", thousands(rate.into()), thousands(groups.into()))
+        }
     })
 }
 
@@ -117,7 +119,7 @@ pub fn curve((_, program, flags): Curve) -> impl Iterator<Item = Run> {
 }
 
 pub fn tables() -> Vec<Table> {
-    comparisons().into_iter().chain(settings()).chain([calls(), neighbours()]).chain(operations()).collect()
+    comparisons().into_iter().chain(settings()).chain([overload(), calls(), neighbours()]).chain(operations()).collect()
 }
 
 /// The tables with the peers.
@@ -196,6 +198,21 @@ fn settings() -> [Table; 4] {
             vec![("load", label(load)), ("one shard", rate(one)), ("two shards", rate(two)), ("ratio", gain)]
         }),
     ]
+}
+
+fn overload() -> Table {
+    let disks = [("1ms,100000,3", 3, 4096), ("cloud", 125, 65_536)];
+    let rows = disks.into_iter().flat_map(|disk| [1, 2, 5, 10].map(|times| (disk, times)));
+    Table::new("overload", rows, |((model, megabytes, payload), times)| {
+        let load = Load::Offered { groups: 4, payload, rate: times * megabytes * 1_000_000 / payload };
+        let run = synod(load, &format!("--client tasks --disk-model {model} {IN_MEMORY}"));
+        vec![
+            ("disk, MB/s", text(megabytes)),
+            ("offered, MB/s", text(times * megabytes)),
+            ("committed, MB/s", Cell::Number((run.clone(), MEGABYTES))),
+            ("elections", Cell::Highest((run, ELECTIONS))),
+        ]
+    })
 }
 
 /// The row's name, and the names of its latency and throughput in the figures of `synod-bench upkeep calls`.

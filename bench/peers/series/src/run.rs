@@ -70,6 +70,12 @@ pub enum Load {
         groups: u32,
         rate: u32,
     },
+    /// An open loop that may exceed what the disks can take.
+    Offered {
+        groups: u32,
+        payload: u32,
+        rate: u32,
+    },
 }
 
 /// Among a run's flags: its files are in memory.
@@ -125,6 +131,7 @@ fn arguments(load: Load, program: Program, flags: &str) -> String {
         }
         Load::Closed { groups, payload, window } => format!("--groups {groups} --payload {payload} --window {window}"),
         Load::Open { groups, rate } => format!("--groups {groups} --payload 128 --rate {rate}"),
+        Load::Offered { groups, payload, rate } => format!("--groups {groups} --payload {payload} --rate {rate}"),
     };
     let command = if program == Program::Synod { "local --sync durable --retain-mib 64" } else { "" };
     format!("{command} {load} {flags}").trim().to_owned()
@@ -214,6 +221,9 @@ impl Runner {
             if flags.contains("--rtt") || flags.contains(IN_MEMORY) { self.warmup.max(2.0) } else { self.warmup };
         // A killed leader's successor must commit within the measurement.
         let seconds = if flags.contains(KILL) { self.seconds.max(5.0) } else { self.seconds };
+        // The queues must have filled.
+        let is_overload = matches!(load, Load::Offered { .. });
+        let [warmup, seconds] = if is_overload { [warmup.max(4.0), seconds.max(5.0)] } else { [warmup, seconds] };
         let stdout = output(command.arg(format!("--seconds={seconds}")).arg(format!("--warmup={warmup}")))?;
         if program == Program::Synod { figures::from_report_in(data) } else { figures::from_report(&stdout) }
     }

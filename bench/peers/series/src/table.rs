@@ -13,6 +13,8 @@ pub enum Cell {
     Text(String),
     /// A figure and its spread.
     Number(Figure),
+    /// The highest value of a count in any run.
+    Highest(Figure),
     /// The throughput and its spread, and below them the latencies.
     RateAndLatency(Run),
     /// The median latency and its spread, the p99, and below them the CPU time.
@@ -29,6 +31,7 @@ impl Cell {
             Self::Empty => "-".to_owned(),
             Self::Text(text) => text.clone(),
             Self::Number((run, name)) => format!("{} {}", median(run, name, 3)?, spread(run, name)?),
+            Self::Highest((run, name)) => results.range(run, name)?.1.to_string(),
             Self::RateAndLatency(run) => {
                 let (p50, p99) = (median(run, P50, 2)?, median(run, P99, 2)?);
                 format!("**{}** {}<br>{p50}/{p99} ms", median(run, RATE, 3)?, spread(run, RATE)?)
@@ -73,7 +76,9 @@ impl Table {
     pub fn runs(&self) -> impl Iterator<Item = &Run> {
         self.rows.iter().flatten().flat_map(|(_, cell)| match cell {
             Cell::Empty | Cell::Text(_) => vec![],
-            Cell::Number((run, _)) | Cell::RateAndLatency(run) | Cell::LatencyAndCpu(run) => vec![run],
+            Cell::Number((run, _)) | Cell::Highest((run, _)) | Cell::RateAndLatency(run) | Cell::LatencyAndCpu(run) => {
+                vec![run]
+            }
             Cell::Ratio(figure, others) => others.iter().chain([figure]).map(|(run, _)| run).collect(),
         })
     }
