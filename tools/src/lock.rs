@@ -12,12 +12,14 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
 
 use rustix::process::{Signal, getppid};
+use signal_hook::consts::SIGHUP;
+use signal_hook::iterator::Signals;
 
-use crate::child;
 use crate::error::ToolError;
 use crate::kv::access::{self, Access};
-use crate::platform::signal_on_parent_exit;
+use crate::platform::{ignores, signal_on_parent_exit};
 use crate::terminal::complain;
+use crate::{child, signals};
 
 /// Variables that give a process of this program its role. Each has the id of the parent, which set it.
 const HOLDER: &str = "SYNOD_LOCK_HOLDER_FOR";
@@ -38,7 +40,7 @@ not get SYNOD_KV_PASSWORD.
 If the store is unreachable for so long that the lease may expire, the command gets SIGTERM and then SIGKILL. On Linux, \
 that goes for all processes that it has started, and the lock is held until they have ended: leave daemons to a \
 service manager. If `synod lock` is killed, they are killed too; if it is suspended, it keeps the lock. Its child \
-`lock-holder` sees to that, so never kill both at once.
+`lock-holder` sees to that, so never kill or stop both.
 
 The exit status is the command's (127 if it is not found), or 1 if the lock could not be acquired or was lost.";
 
@@ -71,6 +73,11 @@ fn code(status: ExitStatus) -> i32 {
 
 fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> ToolError {
     move |error| ToolError::Io { what: what.into(), error }
+}
+
+/// Handles SIGINT, SIGTERM, `more`, and SIGHUP unless the command is to ignore it.
+fn watch_signals(more: i32) -> io::Result<Signals> {
+    if ignores(SIGHUP) { signals::watch(&[more]) } else { signals::watch(&[more, SIGHUP]) }
 }
 
 /// This program with the same arguments and variables, in another role. Its name is not `synod`, so that `killall synod`

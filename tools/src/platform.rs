@@ -43,3 +43,10 @@ pub(crate) fn name_process(name: &str) -> io::Result<()> {
     rustix::thread::set_name(&std::ffi::CString::new(name)?)?;
     Ok(())
 }
+
+/// Whether this process ignores a signal, as one under `nohup` does. False where the system does not tell.
+pub(crate) fn ignores(signal: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
+}

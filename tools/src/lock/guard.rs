@@ -5,13 +5,13 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::ExitStatus;
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, waitpid};
-use signal_hook::consts::{SIGCHLD, SIGHUP};
+use signal_hook::consts::{SIGCHLD, SIGINT};
 use signal_hook::iterator::Signals;
+use signal_hook::low_level::emulate_default_handler;
 
-use super::{Args, HOLDER, in_role, io_error};
+use super::{Args, HOLDER, in_role, io_error, watch_signals};
 use crate::error::ToolError;
 use crate::platform::{adopt_orphans, children};
-use crate::signals;
 
 /// Returns the exit code.
 pub(super) fn run(args: &Args) -> Result<i32, ToolError> {
@@ -23,7 +23,7 @@ pub(super) fn run(args: &Args) -> Result<i32, ToolError> {
 }
 
 fn guard() -> io::Result<ExitStatus> {
-    let mut signals = signals::watch(&[SIGCHLD, SIGHUP])?;
+    let mut signals = watch_signals(SIGCHLD)?;
     adopt_orphans()?;
     // A shell that runs `exec synod lock` may leave children of its own.
     let others = children().unwrap_or_default();
@@ -38,14 +38,22 @@ fn guard() -> io::Result<ExitStatus> {
 }
 
 fn wait_for(holder: Pid, signals: &mut Signals) -> io::Result<ExitStatus> {
+    let mut is_interrupted = false;
     loop {
         match waitpid(Some(holder), WaitOptions::NOHANG | WaitOptions::UNTRACED)? {
             // Its lease would expire while the command runs.
             Some((_, status)) if status.stopped() => kill_process(holder, Signal::CONT)?,
-            Some((_, status)) => return Ok(ExitStatus::from_raw(status.as_raw())),
+            Some((_, status)) => {
+                if is_interrupted && status.exit_status() == Some(128 + SIGINT) {
+                    // A shell stops its script only for a child that has died of the signal.
+                    emulate_default_handler(SIGINT)?;
+                }
+                return Ok(ExitStatus::from_raw(status.as_raw()));
+            }
             None => {}
         }
         for signal in signals.wait().filter(|signal| *signal != SIGCHLD) {
+            is_interrupted |= signal == SIGINT;
             let _ = kill_process_group(holder, Signal::from_named_raw(signal).unwrap_or(Signal::TERM));
         }
     }

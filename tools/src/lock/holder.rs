@@ -1,5 +1,6 @@
 //! The process that holds the lock until all of the command's processes have ended.
 
+use std::fs::File;
 use std::io::IsTerminal;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::ExitStatus;
@@ -8,14 +9,13 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpid, getppid, kill_process, kill_process_group, wait};
-use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM, SIGUSR1};
+use signal_hook::consts::{SIGCHLD, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use synod_kv::{HeldLock, LockClient};
 
-use super::{Args, HOLDER, LAUNCHER, code, follow_parent, in_role, io_error};
+use super::{Args, HOLDER, LAUNCHER, code, follow_parent, in_role, io_error, watch_signals};
 use crate::error::ToolError;
 use crate::platform::{adopt_orphans, children, name_process};
-use crate::signals;
 use crate::terminal::complain;
 use crate::waiting::report_wait;
 
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) fn run(args: &Args) -> Result<i32, ToolError> {
     let cannot_start = || io_error(format!("cannot start {:?}", args.command[0]));
     name_process(NAME).map_err(cannot_start())?;
-    let mut signals = signals::watch(&[SIGHUP, SIGUSR1]).map_err(cannot_start())?;
+    let mut signals = watch_signals(SIGUSR1).map_err(cannot_start())?;
     follow_parent(HOLDER, KILL_COMMAND).and_then(|()| adopt_orphans()).map_err(cannot_start())?;
     let lease = Duration::from_secs(args.lease);
     let failed = |error: &dyn std::fmt::Display| ToolError::Failed(error.to_string());
@@ -56,7 +56,7 @@ pub(super) fn run(args: &Args) -> Result<i32, ToolError> {
     let mut launcher = in_role(LAUNCHER).map_err(cannot_start())?;
     let job = getpgid(getppid()).map_err(|error| cannot_start()(error.into()))?;
     // On a terminal, the command joins the user's job, to get the terminal's input and signals.
-    if std::io::stdin().is_terminal() {
+    if std::io::stdin().is_terminal() || File::open("/dev/tty").is_ok() {
         launcher.process_group(job.as_raw_pid());
     }
     let child = launcher.env("SYNOD_LOCK_TOKEN", held.token().to_string()).spawn().map_err(cannot_start())?;

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -161,6 +161,16 @@ fn a_command_does_not_outlive_its_lock_whichever_process_is_killed_or_stopped() 
     assert!(!is_running(job.command) && !is_running(job.grandchild));
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("was killed"), "{output:?}");
+
+    let mut job = Job::start(&store, Stdio::null());
+    for pid in [Pid::from_child(&job.guard), job.command, job.grandchild] {
+        let _ = kill_process(pid, Signal::INT);
+    }
+    assert_eq!(job.guard.wait().unwrap().signal(), Some(Signal::INT.as_raw()), "a script that calls it must stop");
+
+    let hangs_up = store.lock(&[], &["sh", "-c", "kill -HUP $$ $PPID; echo alive"]);
+    let mut nohup = Command::new("nohup");
+    assert_eq!(nohup.arg(SYNOD).args(hangs_up.get_args()).stdin(Stdio::null()).output().unwrap().stdout, b"alive\n");
 
     // On a terminal, the command is in the job of `synod lock`, which a shell signals as a whole.
     let terminal = fs::File::open("/dev/ptmx").unwrap();
