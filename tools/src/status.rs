@@ -202,10 +202,12 @@ impl LogStatus {
 fn out_of_space_messages(logs: &Logs) -> Vec<String> {
     let nodes: BTreeSet<NodeId> = logs.keys().map(|(node, _)| *node).collect();
     let of_node = |node: NodeId| {
-        let mut logs = logs.range((node, 0)..(node, catalog_group(0)));
-        let (group, (_, seconds)) = logs.find_map(|((_, group), log)| Some((group, log.refuses?)))?;
-        let time = time_text(Duration::from_secs(seconds));
-        Some(format!("node {node} has rejected proposals of group {group} for {time}"))
+        let logs = logs.range((node, 0)..(node, catalog_group(0)));
+        let refusing = logs.filter_map(|((_, group), log)| Some((*group, log.refuses?.1)));
+        let (groups, seconds): (Vec<GroupId>, Vec<u64>) = refusing.unzip();
+        let time = time_text(Duration::from_secs(seconds.into_iter().max()?));
+        let plural = if groups.len() == 1 { "" } else { "s" };
+        Some(format!("node {node} has rejected proposals of group{plural} {} for {time}", placement::named(&groups)))
     };
     nodes.into_iter().filter_map(of_node).collect()
 }
@@ -396,7 +398,7 @@ mod tests {
     fn a_node_without_room_says_since_when() {
         let full = LogStatus { refuses: Some((Overload::Disk, 31)), ..LogStatus::default() };
         let logs = Logs::from([((1, 1), LogStatus::default()), ((2, 1), full), ((2, 2), full)]);
-        assert_eq!(out_of_space_messages(&logs), ["node 2 has rejected proposals of group 1 for 31 s"]);
+        assert_eq!(out_of_space_messages(&logs), ["node 2 has rejected proposals of groups 1, 2 for 31 s"]);
     }
 
     #[test]

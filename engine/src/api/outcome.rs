@@ -143,8 +143,9 @@ impl std::fmt::Display for Overload {
             Self::Group => "the group's queue is full: keep fewer entries in flight",
             Self::Memory => "the shard's memory for proposals is full: keep fewer entries in flight, or raise buffer_mib",
             Self::Log => {
-                "the log has no room for the entry within wal_mib_max: `synod status` names what holds its entries, and \
-                 the command that frees them. Trim unneeded entries (`synod trim`), or raise the limit"
+                "the log has no room for the entry within wal_mib_max. `synod status` names what holds a full log, and the \
+                 command that frees it; if it names nothing, the entry is larger than the room that is left. Trim unneeded \
+                 entries (`synod trim`), or raise the limit"
             }
             Self::Index => {
                 "the log's index has reached twice index_mib: `synod status` names what holds its entries. Trim them, \

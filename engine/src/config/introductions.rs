@@ -87,7 +87,9 @@ pub enum RegisterError {
     )]
     TooMany,
     /// The registration could not be persisted, so nothing has changed.
-    #[error("the registration cannot be stored ({0}): nothing has changed")]
+    #[error(
+        "the registration cannot be stored ({0}): nothing has changed. Free disk space if it is full, and try again"
+    )]
     NotKept(String),
     /// No response arrived.
     #[error("the outcome of the registration is unknown: it is safe to retry")]

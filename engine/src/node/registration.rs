@@ -3,8 +3,9 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender, TrySendError};
 use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 
 use super::{DNS_TIMEOUT, Node, Shared, spawn};
 use crate::api::outcome::{NodeId, Overload, Rejection};
@@ -19,6 +20,8 @@ pub(crate) type RegisterReply = Box<dyn FnOnce(RegisterOutcome) + Send>;
 
 /// The capacity of the registration thread's queue.
 const QUEUE_MAX: usize = 64;
+/// How often registrations that could not be stored are tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A message to the registration thread.
 pub(crate) enum RegistrarMessage {
@@ -84,12 +87,31 @@ impl Node {
         let reports = Arc::clone(&self.handle.reports);
         shared.remove_unregistered(&shared.introduced.now(), &dialers);
         self.threads.push(spawn("synod-introducer", move || {
-            while let Ok(next) = queue.recv() {
+            // Peers send their registrations only once, and a full disk may have room later.
+            let mut unstored = Vec::new();
+            let mut tried = Instant::now();
+            loop {
+                let wait =
+                    if unstored.is_empty() { Duration::MAX } else { RETRY_INTERVAL.saturating_sub(tried.elapsed()) };
+                let next = match queue.recv_timeout(wait) {
+                    Ok(next) => next,
+                    Err(RecvTimeoutError::Timeout) => RegistrarMessage::Gossip(Vec::new()),
+                    Err(RecvTimeoutError::Disconnected) => return,
+                };
                 match next {
                     RegistrarMessage::Register { member, witness, reply } => {
                         reply(shared.introduce(member, witness, &senders, &dialers));
                     }
-                    RegistrarMessage::Gossip(list) => shared.merge_gossip(&list, &senders, &dialers),
+                    RegistrarMessage::Gossip(mut list) => {
+                        list.retain(|registration| !unstored.contains(registration));
+                        unstored.extend_from_slice(&list);
+                        tried = Instant::now();
+                        match shared.merge_gossip(&unstored, &senders, &dialers) {
+                            Ok(()) => unstored.clear(),
+                            Err(_) if list.is_empty() => {}
+                            Err(error) => tracing::error!(error, "cannot store a peer's node registrations: retrying"),
+                        }
+                    }
                     RegistrarMessage::Query(query, reply) => reply(match query {
                         StatusQuery::Peers => LogReply::Peers { peers: shared.peer_infos() },
                         StatusQuery::Health { lone_write } => {
@@ -158,12 +180,17 @@ impl Shared {
     }
 
     /// Merges the registrations gossiped by a peer.
-    fn merge_gossip(self: &Arc<Self>, list: &[NodeRegistration], senders: &[MailSender], dialers: &Dialers) {
-        match self.introduced.change(|known| known.merge(list)) {
-            Ok(change) if change.has_changed => self.update_members(senders, dialers),
-            Ok(_) => {}
-            Err(error) => tracing::error!(%error, "cannot persist the node registrations received from a peer"),
+    fn merge_gossip(
+        self: &Arc<Self>,
+        list: &[NodeRegistration],
+        senders: &[MailSender],
+        dialers: &Dialers,
+    ) -> Result<(), String> {
+        let change = self.introduced.change(|known| known.merge(list)).map_err(|error| error.to_string())?;
+        if change.has_changed {
+            self.update_members(senders, dialers);
         }
+        Ok(())
     }
 
     /// Updates the members: adds the registered nodes, and removes the unregistered ones.

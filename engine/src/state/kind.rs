@@ -169,14 +169,18 @@ pub(crate) fn is_command(client: u64) -> bool {
     !matches!(tag(client), ..0xc0 | EXCLUSIVE | CONDITIONAL | SHARED_REQUESTS)
 }
 
-/// Whether a batch ends the retention of entries, and so may use the reserve of a full disk.
+/// Whether a batch lets a replica give up entries, and so may use the reserve of a full disk.
 pub(crate) fn releases_entries(client: u64) -> bool {
     // A leader aborts a large entry with `EXPIRE`.
     if tag(client) == TRUNCATE || client == KEEP || client == EXPIRE {
         return true;
     }
-    let is_backup_command = (BACKUP..0xff).contains(&tag(client));
-    is_backup_command && BatchKind::of(KindFields { client, sequence: 0 }).passes_full_wal()
+    match BatchKind::of(KindFields { client, sequence: 0 }) {
+        // In a group's own log, it begins a move.
+        BatchKind::Catalog(CatalogCommand::Piece(_)) => true,
+        kind @ BatchKind::Backup(_) => kind.passes_full_wal(),
+        _ => false,
+    }
 }
 
 pub(crate) fn is_session(client: u64) -> bool {

@@ -18,6 +18,8 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_move_that_does_not_fit_is_refused_with_the_figures shows MovesOnTheirWayAreFree,
     a_plan_gives_no_node_more_than_it_has_room_for,
     a_full_leader_hands_over_and_gets_the_group_back_after_a_trim shows FullLeadersKeepLeading GroupsReturnToFullNodes,
+    groups_move_off_full_disks shows FullDisksRefuseMoves,
+    the_moves_that_a_small_disk_admits_fit_on_it shows DisksHoldTheirSize,
     leadership_stays_where_all_voters_are_full,
     a_large_entry_is_reserved_whole shows LargeEntriesReserveOnePart,
     a_follower_takes_no_part_of_an_entry_that_it_cannot_hold shows FollowersBeginAnyEntry,
@@ -85,6 +87,33 @@ fn a_move_that_does_not_fit_is_refused_with_the_figures() {
     world.order(to(3, 6)).expect("the trim has made room");
     world.settle();
     world.fill(3, 1);
+}
+
+fn groups_move_off_full_disks() {
+    let mut world = cluster(6, &[(2, &[1, 2, 3])]);
+    world.fill(2, 4);
+    for node in &mut world.shards.nodes[..3] {
+        node.disk.limit_bytes(node.disk.bytes());
+    }
+    world.fill_up(1);
+    assert!((0..3).all(|at| world.shards.shard(at).is_full()));
+    world.place(2, &[4, 5, 6]);
+    world.wait("the move", |world| world.holders(2) == [4, 5, 6]);
+    world.fill(2, 1);
+}
+
+fn the_moves_that_a_small_disk_admits_fit_on_it() {
+    let groups = Vec::from_iter((2..8).map(|group| (group, if group < 5 { &[3][..] } else { &[4] })));
+    let mut world = cluster(5, &groups);
+    world.shards.nodes[4].disk.limit_bytes(14 * MIB as u64);
+    let free = world.shards.nodes[4].disk.free_bytes();
+    world.shards.shard(4).on_free_space(free);
+    (2..8).for_each(|group| world.fill(group, 2));
+    let to_5 = |group| PlacementCommand::Place { group, replicas: Replicas::Nodes(vec![5]), force: false };
+    let outcomes = world.order_all(&Vec::from_iter((2..8).map(to_5)));
+    assert!(outcomes.iter().any(Result::is_ok) && outcomes.iter().any(Result::is_err), "{outcomes:?}");
+    world.settle();
+    assert!(!world.shards.shard(4).is_full());
 }
 
 /// Node 5 has the fewest groups, and the least room.

@@ -76,6 +76,23 @@ fn introduction(Member { node, address }: Member, version: u64) -> NodeRegistrat
 }
 
 #[test]
+fn a_node_stores_a_registration_once_it_can() {
+    let mut cluster = Cluster::start(3, |_| {});
+    // No file can be written under this name, as on a full disk.
+    let obstacle = cluster.configs[2].dir.join("introduced.new");
+    let _ = std::fs::remove_file(&obstacle);
+    std::fs::create_dir(&obstacle).expect("the name is free");
+    let fourth = make_joining(&mut cluster, 4, |_| {});
+    let known = [introduction(fourth, 1)];
+    assert_eq!(cluster.node(1).register_node(fourth, false).wait(), Ok(known[0]));
+    wait_known(&cluster.node(2), &known);
+    commit(&cluster, 1);
+    assert!(matches!(cluster.node(3).register_node(fourth, false).wait(), Err(RegisterError::NotKept(_))));
+    std::fs::remove_dir(&obstacle).expect("it is empty");
+    wait_known(&cluster.node(3), &known);
+}
+
+#[test]
 fn a_running_cluster_grows_by_a_node_that_is_introduced() {
     let mut cluster = Cluster::start(3, |_| {});
     let mut sequence = 0;

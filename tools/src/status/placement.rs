@@ -23,11 +23,12 @@ fn degraded(survey: &Survey) -> Vec<(usize, &GroupLayout)> {
 pub(super) fn problem(survey: &Survey) -> Option<String> {
     let lacking: Vec<_> =
         degraded(survey).into_iter().filter(|(lacking, _)| *lacking > 0).map(|(_, entry)| entry.group).collect();
-    let remedy = "start their nodes, or replace a lost node's replicas with `synod balance --drain NODE`";
+    let remedy =
+        "start their nodes or give them room, or replace a lost node's replicas with `synod balance --drain NODE`";
     (!lacking.is_empty()).then(|| format!("groups that lack copies: {}; {remedy}", named(&lacking)))
 }
 
-fn named(groups: &[GroupId]) -> String {
+pub(super) fn named(groups: &[GroupId]) -> String {
     let (first, more) = groups.split_at(groups.len().min(GROUPS_PER_LINE_MAX));
     if more.is_empty() { list(first) } else { format!("{} and {} more", list(first), more.len()) }
 }

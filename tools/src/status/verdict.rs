@@ -169,9 +169,10 @@ fn check_replica(snapshot: &Snapshot, node: NodeId, info: &GroupInfoV1, voters: 
     if !voters.contains(&node) {
         return Ok(());
     }
-    // Any voter may be the next leader.
-    if log.is_some_and(|log| log.refuses.is_some()) {
-        return Err(Obstacle::NoRoom(node, group));
+    // Any voter may be the next leader. A full one does not count as available below.
+    let is_full = |voter: &&NodeId| snapshot.logs.get(&(**voter, group)).is_some_and(|log| log.refuses.is_some());
+    if let Some(full) = voters.iter().find(is_full) {
+        return Err(Obstacle::NoRoom(*full, group));
     }
     let mut peers = snapshot.peers.get(&node).into_iter().flatten().filter(|peer| voters.contains(&peer.node));
     if let Some((peer, (_, why))) = peers.find_map(|peer| Some((peer.node, peer.away.as_ref()?))) {

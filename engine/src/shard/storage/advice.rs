@@ -5,7 +5,6 @@ use synod_core::Slot;
 use super::Storage;
 use super::account::LiveGroup;
 use super::retention::{TrimBlocker, is_kept};
-use super::wal::pressure::RESERVED_SEGMENTS;
 use crate::api::groups::name_of;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, Overload};
@@ -75,10 +74,10 @@ impl Storage {
         let budget = self.space.budget_until_trimmed(cx, groups, &self.wal) >> 20;
         let limit = self.wal.writer().bytes_max() >> 20;
         let has_windows = groups.user_groups().any(|group| !is_kept(group, cx));
-        let others = if has_windows { " and the other groups' windows" } else { "" };
+        let others = if has_windows { ", for the other groups' windows" } else { "" };
         format!(
             "its groups with `until_trimmed` have used their {budget} of the {limit} MiB of `wal_mib_max` \
-             ({RESERVED_SEGMENTS} segments for compaction{others} take the rest)"
+             (the rest is for the ends of segments{others}, and for compaction)"
         )
     }
 

@@ -184,8 +184,11 @@ impl Wal {
     /// The bytes that the disk has for new replicas. Rounded down to six bits, so that other programs' files seldom change
     /// it.
     pub(crate) fn disk_room(&self) -> u64 {
-        let free = self.ledger.free_bytes.unwrap_or(u64::MAX).saturating_add(self.writer.room_bytes());
-        let room = free.saturating_sub(self.ledger.reserve_bytes + self.margin_bytes());
+        let capacity = self.writer.segment_capacity();
+        let segments = self.ledger.free_bytes.unwrap_or(u64::MAX) / self.writer.segment_bytes();
+        let free = (segments * capacity).saturating_add(self.writer.room_bytes());
+        // The reserve grows with the WAL: by a 32nd, by one segment's values, and to a whole number of segments.
+        let room = free.saturating_sub(self.ledger.reserve_bytes + self.margin_bytes() + 2 * capacity) / 33 * 32;
         room & u64::MAX << room.checked_ilog2().unwrap_or(0).saturating_sub(5)
     }
 
