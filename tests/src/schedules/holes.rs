@@ -181,7 +181,7 @@ fn values_after_a_lost_sector_outlive_their_segment() {
 /// As before, but a start finds node 1's value with a damaged header, behind records that it cannot repair.
 fn a_value_in_a_hole_outlives_its_damaged_header() {
     let mut world =
-        cluster(Setup::default(), |config| (config.groups, config.retain_mib, config.wal_mib_max) = (2, 50, 100));
+        cluster(Setup::default(), |config| (config.groups, config.retain_mib, config.wal_mib_max) = (2, 0, 4));
     world.kill(1);
     fill(&mut world, 1, 1..=LAST);
     stop(&mut world, &[0, 2]);
@@ -189,12 +189,10 @@ fn a_value_in_a_hole_outlives_its_damaged_header() {
     harm_entry(&mut world, 2, Harm::ZeroSector, LOST + 8);
     start(&mut world, &[0, 1]);
     world.run(15_000);
-    world.shard(0).trim(1, 1, 1000 * MS);
-    world.run(5000);
+    churn(&mut world);
     stop(&mut world, &[0]);
     (LOST + 1..LOST + 8).for_each(|index| lose_entry(&mut world, &[0], index));
     harm_entry(&mut world, 0, Harm::HeaderBit, LOST + 8);
-    world.nodes[0].config.retain_mib = 0;
     world.start(0);
     world.run_until(30_000, |world| is_intact(world, 0));
     assert!(is_intact(&world, 0));
