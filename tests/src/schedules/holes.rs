@@ -159,18 +159,24 @@ fn a_hole_is_filled_after_its_segment_has_gone() {
     check_logs(&mut world, 1, 1..=LAST);
 }
 
-/// Node 2 has never had the entries. Node 1 cannot index those after its lost sector, but node 3's replay needs one.
-fn values_after_a_lost_sector_outlive_their_segment() {
+/// Node 2 has never had the entries. Node 1 cannot index those after its lost sector, but node 3, which is down, needs the
+/// one with index `needed` for its replay.
+fn with_unindexed_values(needed: u64) -> Shards {
     let mut world =
         cluster(Setup::default(), |config| (config.groups, config.retain_mib, config.wal_mib_max) = (2, 0, 4));
     world.kill(1);
     fill(&mut world, 1, 1..=LAST);
     stop(&mut world, &[0, 2]);
     harm_entry(&mut world, 0, Harm::ZeroSector, LOST);
-    harm_entry(&mut world, 2, Harm::ZeroSector, LOST + 5);
+    harm_entry(&mut world, 2, Harm::ZeroSector, needed);
     start(&mut world, &[0, 1]);
     world.run(15_000);
     churn(&mut world);
+    world
+}
+
+fn values_after_a_lost_sector_outlive_their_segment() {
+    let mut world = with_unindexed_values(LOST + 5);
     assert!(is_intact(&world, 0));
     restart(&mut world, &[0]);
     world.start(2);
@@ -178,18 +184,9 @@ fn values_after_a_lost_sector_outlive_their_segment() {
     check_logs(&mut world, 1, 1..=LAST);
 }
 
-/// As before, but a start finds node 1's value with a damaged header, behind records that it cannot repair.
+/// A start finds the value with a damaged header, behind records that it cannot repair.
 fn a_value_in_a_hole_outlives_its_damaged_header() {
-    let mut world =
-        cluster(Setup::default(), |config| (config.groups, config.retain_mib, config.wal_mib_max) = (2, 0, 4));
-    world.kill(1);
-    fill(&mut world, 1, 1..=LAST);
-    stop(&mut world, &[0, 2]);
-    harm_entry(&mut world, 0, Harm::ZeroSector, LOST);
-    harm_entry(&mut world, 2, Harm::ZeroSector, LOST + 8);
-    start(&mut world, &[0, 1]);
-    world.run(15_000);
-    churn(&mut world);
+    let mut world = with_unindexed_values(LOST + 8);
     stop(&mut world, &[0]);
     (LOST + 1..LOST + 8).for_each(|index| lose_entry(&mut world, &[0], index));
     harm_entry(&mut world, 0, Harm::HeaderBit, LOST + 8);
