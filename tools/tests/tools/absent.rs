@@ -10,7 +10,7 @@ use synod::Config;
 use synod::config::{Member, new_cluster_id};
 
 use crate::cluster::{TestCluster, input, members};
-use crate::process::{Finished, Running, arg, check, run, run_with_input, temporary};
+use crate::process::{Finished, Running, arg, check, run, run_with_input, temporary, wait_for};
 
 fn cluster_file(dir: &Path, members: Vec<Member>) -> String {
     let path = dir.join("cluster.toml");
@@ -122,7 +122,8 @@ fn a_node_whose_directory_is_removed_gives_up_its_lead_and_ends_with_the_reason(
     let mut cluster = TestCluster::start(3, 1, 1);
     cluster.append_all(1, b"one\n").success();
     let (leader, _) = cluster.leader(1);
-    fs::remove_dir_all(cluster.node_dir(leader)).unwrap();
+    // The running node may create a file meanwhile.
+    wait_for("the removal", || fs::remove_dir_all(cluster.node_dir(leader)).ok());
     let ended = cluster.wait_end(leader);
     ended.check_failure(&["was removed or replaced while the node ran", "put the directory back"]);
     assert_eq!(ended.status.code(), Some(1), "by its own will: {}", ended.status);

@@ -39,12 +39,8 @@ fn fill_and_truncate(cluster: &TestCluster) -> u64 {
     wait_for("a full log", || {
         let mut writer = block_on(impatient.exclusive_writer()).ok()?;
         let error = (0..1000).find_map(|_| block_on(async { writer.append(&entry).await?.await }).err());
-        error
-            .expect("200 MB do not fit")
-            .to_string()
-            .split(' ')
-            .find(|word| ["full,", "wal_mib_max:"].contains(word))
-            .map(drop)
+        let text = error.expect("200 MB do not fit").to_string();
+        ["full,", "wal_mib_max"].iter().any(|word| text.contains(word)).then_some(())
     });
     block_on(async {
         let first_index = log.bounds().await.unwrap().next_index - 1;
