@@ -73,7 +73,7 @@ pub(super) fn run(args: &Args) -> Result<i32, ToolError> {
     })
 }
 
-/// Passes on a signal to this process's group, unless the command has got it too.
+/// Passes on a signal that this process's group has got, unless the command has got it too.
 fn forward(signal: i32, command: Pid, job: Pid) {
     let _ = match getpgid(Some(command)) {
         Ok(group) if group != job && group != getpid() => {

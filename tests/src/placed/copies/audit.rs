@@ -52,7 +52,9 @@ struct Replica {
     incarnation: u64,
     /// The indexes of the entries with an intact record, as of the last look at the disk.
     copies: BTreeSet<u64>,
-    /// Those that it has not voted for. It may have got them since its last report.
+    /// The slot and the origin of each intact value, also below the floor: a replay needs them all.
+    values: BTreeSet<(u64, u64)>,
+    /// The copies that it has not voted for. It may have got them since its last report.
     filled: BTreeSet<u64>,
     /// The slots whose values the replica may be unable to show as chosen: a lost record header hides the proof, or the
     /// replica was down when the others lost theirs.
@@ -73,7 +75,9 @@ struct Log {
     unnoticed: BTreeSet<(NodeId, u64)>,
     /// Whether a record's header was ever lost. Entries after it may be intact although nobody knows their indexes.
     has_gaps: bool,
-    /// And a value was lost everywhere since, so they may stay unknown.
+    /// Whether a value has rotted on all replicas.
+    has_lost_value: bool,
+    /// Both, so the indexes may stay unknown.
     lacks_indexes: bool,
 }
 
@@ -220,6 +224,10 @@ impl Log {
         }
     }
 
+    fn has_value(&self, value: &(u64, u64)) -> bool {
+        self.replicas.iter().any(|(node, replica)| self.holders.contains(node) && replica.values.contains(value))
+    }
+
     /// The entries above the floor of which an assigned replica has a copy.
     fn intact(&self) -> BTreeSet<u64> {
         let replicas = self.replicas.iter().filter(|(node, _)| self.holders.contains(node));
@@ -272,13 +280,15 @@ impl Audit {
     /// Takes note of the copies that a fault has destroyed.
     pub(super) fn on_rot(&mut self, world: &World, at: usize, is_noticed: bool, hides_headers: bool) {
         let node = world.node_at(at);
+        let values_of = |log: &Log| log.replicas.get(&node).map(|replica| replica.values.clone()).unwrap_or_default();
+        let values_before = Vec::from_iter(self.logs.values().map(values_of));
         for (group, index) in self.read_disk(world, at) {
             let log = self.logs.get_mut(&group).expect("the group has a replica");
             if !is_noticed || log.is_moving {
                 log.unnoticed.insert((node, index));
             }
         }
-        for log in self.logs.values_mut() {
+        for (log, values) in self.logs.values_mut().zip(values_before) {
             if let Some(replica) = log.replicas.get_mut(&node).filter(|replica| hides_headers && replica.at == at) {
                 let Unconfirmed { passed, at_end } = unconfirmed_on(&world.shards, at, replica.uid);
                 replica.doubtful.extend(passed.into_iter().chain(at_end));
@@ -290,8 +300,9 @@ impl Audit {
                     replica.doubtful.extend(unconfirmed_on(&world.shards, replica.at, replica.uid).at_end);
                 }
             }
-            log.lacks_indexes |= log.has_gaps && log.intact().len() < log.entries.range(log.floor..).count();
-            // Records without entries are not counted, and a lone replica has no second copy of them.
+            log.has_lost_value |= values.iter().any(|value| !log.has_value(value));
+            log.lacks_indexes |= log.has_gaps && log.has_lost_value;
+            // A lone replica has no second copy of its summaries either.
             log.lacks_indexes |= log.has_gaps && log.replicas.len() < 3;
         }
     }
@@ -352,6 +363,8 @@ impl Audit {
             }
             let records = values.get(&(replica.uid, replica.incarnation)).into_iter().flatten();
             let copies = log.copies_in(records.clone());
+            let values =
+                records.clone().map(|(record, _)| (record.header.numbers[0], record.header.numbers[2])).collect();
             let voted = log.copies_in(records.filter(|(record, _)| record.header.kind == ACCEPT));
             gone.extend(
                 replica.copies.range(log.floor..).filter(|index| !copies.contains(index)).map(|index| (*group, *index)),
@@ -359,6 +372,7 @@ impl Audit {
             let replica = log.replicas.get_mut(&node).expect("it was just found");
             replica.filled = &copies - &voted;
             replica.copies = copies;
+            replica.values = values;
         }
         gone
     }

@@ -70,8 +70,9 @@ impl Run {
 }
 
 fn random_rot_loses_no_intact_entry() {
-    // In the last two, a move waits for a learner that is sent a state, and a group migrates while its hole is filled.
-    for seed in [1, 2, 3, 4, 12_501_197, 12_502_916] {
+    // In the last three, a move waits for a learner that is sent a state, a group migrates while its hole is filled, and
+    // a value below the floor is lost everywhere.
+    for seed in [1, 2, 3, 4, 12_501_197, 12_502_916, 12_560_766] {
         super::run(seed);
     }
 }
