@@ -40,7 +40,7 @@ fn fill_and_truncate(cluster: &TestCluster) -> u64 {
         let mut writer = block_on(impatient.exclusive_writer()).ok()?;
         let error = (0..1000).find_map(|_| block_on(async { writer.append(&entry).await?.await }).err());
         let text = error.expect("200 MB do not fit").to_string();
-        ["full,", "wal_mib_max"].iter().any(|word| text.contains(word)).then_some(())
+        text.split(' ').find(|word| ["full,", "wal_mib_max."].contains(word)).map(drop)
     });
     block_on(async {
         let first_index = log.bounds().await.unwrap().next_index - 1;
