@@ -54,6 +54,11 @@ pub trait SegmentSource {
     /// If the file cannot be read.
     fn read_at(&mut self, generation: u64, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
 
+    /// How many bytes are worth reading at once: a multiple of 4096, up to the default.
+    fn read_ahead_bytes(&self) -> usize {
+        files::WINDOW_BYTES
+    }
+
     /// The file's name, for messages.
     fn name(&self, generation: u64) -> String;
 }

@@ -337,6 +337,11 @@ impl SegmentSource for SimDisk {
         self.read_bytes(generation, offset, buf)
     }
 
+    /// Small, so that the window moves within a small segment, and skips the unused end of one.
+    fn read_ahead_bytes(&self) -> usize {
+        32 << 10
+    }
+
     fn name(&self, generation: u64) -> String {
         segment_name(generation)
     }

@@ -17,7 +17,7 @@ use crate::{
 use super::{RecoverError, SegmentSource};
 
 /// Recovery reads at most this many bytes at once, and holds no more.
-const WINDOW_BYTES: usize = 4 << 20;
+pub(super) const WINDOW_BYTES: usize = 4 << 20;
 const _: () = assert!(FRAME_BYTES_MAX <= WINDOW_BYTES && WINDOW_BYTES.is_multiple_of(PAGE_BYTES));
 
 pub(super) const PAGE: u64 = PAGE_BYTES as u64;
@@ -150,8 +150,8 @@ impl Window {
             have = self.buf.len() - at;
             self.buf.copy_within(at.., 0);
         }
-        // Fill the whole buffer, except for a header page: for most files, nothing else is needed.
-        let want = if offset == 0 { PAGE_BYTES } else { WINDOW_BYTES };
+        // Read ahead, except for a header page: for most files, nothing else is needed.
+        let want = if offset == 0 { PAGE_BYTES } else { source.read_ahead_bytes() };
         let file_rest = file_bytes.saturating_sub(offset).next_multiple_of(PAGE);
         let want = want.min(file_rest as usize).max(bytes);
         self.generation = generation;
