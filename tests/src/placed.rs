@@ -128,11 +128,11 @@ impl World {
         is_done
     }
 
-    /// Gives a stopped shard an empty WAL.
+    /// Gives a stopped shard an empty WAL, with an id that none of its node's WALs has had.
     fn replace_wal(&mut self, at: usize) {
         let shard = (0..at).filter(|other| self.node_at(*other) == self.node_at(at)).count();
         let lost = &mut self.shards.nodes[at];
-        (lost.disk, lost.replica) = (SimDisk::new(1 << 20), lost.replica + 1000 * (shard as u128 + 1));
+        (lost.disk, lost.replica) = (SimDisk::new(1 << 20), lost.replica + (1000 << (12 * shard)));
         lost.moves.renew((shard, lost.config.shards), lost.replica);
     }
 
