@@ -139,6 +139,7 @@ classify!(MembershipError {
     Self::LastVoter(_) | Self::TooMany | Self::Quorum { .. } => ErrorKind::Invalid,
     Self::UnknownNode(_) => ErrorKind::NotFound,
     Self::WouldStop(_) | Self::TooFew { .. } | Self::NotCaughtUp(_) => ErrorKind::Unavailable,
+    Self::NoRoom { .. } => ErrorKind::Overloaded,
     Self::Busy => ErrorKind::Busy,
     Self::Unknown => ErrorKind::OutcomeUnknown,
 } effect: Self::Unknown);

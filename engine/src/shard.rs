@@ -549,7 +549,7 @@ impl Shard {
                 leadership.follow(idx, peer);
             }
             Action::Reconfigured => on_reconfigured(&groups[idx], cx),
-            Action::CaughtUp { learner } => self.promote_learner(idx, learner),
+            Action::CaughtUp { learner, lags } => self.promote_learner(idx, learner, lags),
             Action::RestartTimer => *rearm = true,
         }
     }

@@ -102,6 +102,8 @@ pub enum Action<P> {
     CaughtUp {
         /// The learner that has caught up.
         learner: MemberId,
+        /// Whether it still lacks the last few chosen values.
+        lags: bool,
     },
     /// Restart the group's timer ([`crate::Replica::timer`]), even if its kind has not changed.
     RestartTimer,

@@ -167,7 +167,7 @@ impl World {
                         self.send(me, to, Wire::Message(Message::Learned { slot, through, value }));
                     }
                 }
-                Action::CaughtUp { learner } => self.give_vote(me, learner),
+                Action::CaughtUp { learner, .. } => self.give_vote(me, learner),
                 Action::Elected { .. }
                 | Action::SteppedDown { .. }
                 | Action::Follows { .. }

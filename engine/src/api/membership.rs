@@ -130,6 +130,19 @@ pub enum MembershipError {
     /// The node did not catch up in time. Nothing has changed.
     #[error("node {0} has not caught up in time, or cannot be reached: nothing was changed")]
     NotCaughtUp(NodeId),
+    /// The node has no room for a replica of the group. Nothing has changed.
+    #[error(
+        "the group takes {needed_mib} MiB, and node {node} has room for {free_mib} MiB more, so nothing was changed: trim \
+         logs, raise that node's `wal_mib_max`, or free its disk"
+    )]
+    NoRoom {
+        /// The node.
+        node: NodeId,
+        /// The size of a replica.
+        needed_mib: u64,
+        /// The node's room.
+        free_mib: u64,
+    },
     /// The change was proposed, but its outcome is not known.
     #[error("the change was proposed, but its outcome is unknown: look at the group's voters")]
     Unknown,

@@ -33,6 +33,7 @@ pub(super) fn refusal_like(text: &str) -> Option<Error> {
         Members::Quorum { phase_2: 0, voters: 0 },
         Members::TooFew { voters: 0, needed: 0, reached: 0 },
         Members::NotCaughtUp(0),
+        Members::NoRoom { node: 0, needed_mib: 0, free_mib: 0 },
     ];
     let transfers =
         [Transfer::Witness(0), Transfer::NotReady(0), Transfer::Busy, Transfer::TimedOut, Transfer::Stopping];

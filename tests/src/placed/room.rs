@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use synod::admin::MembershipChange;
 use synod::config::Retention;
-use synod::error::{Overload, ProposeError, Rejection};
+use synod::error::{MembershipError, Overload, ProposeError, Rejection};
 use synod::placement::{PlacementCommand, PlacementError, Replicas, plan};
 use synod::propose::Outcome;
 use synod::{GroupId, NodeId};
@@ -18,6 +19,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_move_that_does_not_fit_is_refused_with_the_figures shows MovesOnTheirWayAreFree,
     a_plan_gives_no_node_more_than_it_has_room_for,
     a_full_leader_hands_over_and_gets_the_group_back_after_a_trim shows FullLeadersKeepLeading GroupsReturnToFullNodes,
+    a_vote_goes_to_no_node_without_room shows VotesGoToFullNodes FullLearnersCatchUp,
     groups_move_off_full_disks shows FullDisksRefuseMoves,
     the_moves_that_a_small_disk_admits_fit_on_it shows DisksHoldTheirSize,
     leadership_stays_where_all_voters_are_full,
@@ -25,11 +27,15 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_follower_takes_no_part_of_an_entry_that_it_cannot_hold shows FollowersBeginAnyEntry,
 };
 
-fn cluster(nodes: usize, groups: &[(GroupId, &[NodeId])]) -> World {
+fn unplaced_cluster(nodes: usize) -> World {
     let setup = Setup { segment_bytes: MIB as u64, part_bytes: 64 << 10, ..Setup::default() };
-    let mut world = World::with(setup, nodes, false, |config| {
+    World::with(setup, nodes, false, |config| {
         (config.keep, config.retain_mib, config.wal_mib_max, config.hold_entries) = (Retention::UntilTrimmed, 2, 26, 0);
-    });
+    })
+}
+
+fn cluster(nodes: usize, groups: &[(GroupId, &[NodeId])]) -> World {
+    let mut world = unplaced_cluster(nodes);
     world.place(1, &[1, 2, 3]);
     for &(group, nodes) in groups {
         world.order(PlacementCommand::Create { group, replicas: Replicas::Nodes(nodes.to_vec()), phase_2: 0 }).unwrap();
@@ -87,6 +93,36 @@ fn a_move_that_does_not_fit_is_refused_with_the_figures() {
     world.order(to(3, 6)).expect("the trim has made room");
     world.settle();
     world.fill(3, 1);
+}
+
+/// A node is a learner of a group that is not placed, and so fills up with it. It has no replica of a placed one.
+fn a_vote_goes_to_no_node_without_room() {
+    for is_placed in [true, false] {
+        let mut world = unplaced_cluster(4);
+        if is_placed {
+            world.place(1, &[1, 2, 3]);
+        }
+        world.settle();
+        let disk = &mut world.shards.nodes[3].disk;
+        disk.limit_bytes(disk.bytes());
+        world.shards.shard(3).on_free_space(0);
+        world.fill(1, 8);
+        let replace = |world: &mut World| {
+            let told = world.shards.change_voters(world.leader(1).unwrap(), MembershipChange::Replace(3, 4), 10_000);
+            world.wait("an outcome", |_| told.lock().unwrap().is_some());
+            told.lock().unwrap().take().unwrap().map(|membership| membership.voters)
+        };
+        let refusal = replace(&mut world);
+        assert!(
+            matches!(refusal, Err(MembershipError::NoRoom { node: 4, needed_mib: 8, .. })),
+            "{is_placed}: {refusal:?}"
+        );
+
+        world.shards.nodes[3].disk.limit_bytes(u64::MAX);
+        world.shards.shard(3).on_free_space(1 << 30);
+        world.run(3000);
+        assert_eq!(replace(&mut world), Ok(vec![1, 2, 4]));
+    }
 }
 
 fn groups_move_off_full_disks() {

@@ -74,6 +74,7 @@ tests! {
     a_move_that_does_not_fit_is_refused_with_the_figures,
     a_plan_gives_no_node_more_than_it_has_room_for,
     a_full_leader_hands_over_and_gets_the_group_back_after_a_trim,
+    a_vote_goes_to_no_node_without_room,
     groups_move_off_full_disks,
     the_moves_that_a_small_disk_admits_fit_on_it,
     leadership_stays_where_all_voters_are_full,

@@ -235,7 +235,7 @@ impl<P: Payload> Replica<P> {
             && from.learner_peer().is_some()
             && requested.0.saturating_add(CAUGHT_UP_SLOTS) > self.log().chosen().0
         {
-            out.push(Action::CaughtUp { learner: from });
+            out.push(Action::CaughtUp { learner: from, lags: requested <= self.log().chosen() });
         }
     }
 

@@ -18,6 +18,11 @@ pub(crate) struct Bytes {
 impl Bytes {
     pub(crate) const UNLIMITED: Self = Self { wal: u64::MAX, disk: u64::MAX };
 
+    /// This size and the `free` one at the first limit that it exceeds, if any.
+    pub(crate) fn excess_over(self, free: Self) -> Option<(u64, u64)> {
+        [(self.wal, free.wal), (self.disk, free.disk)].into_iter().find(|(needed, free)| needed > free)
+    }
+
     /// Combines two sizes, limit by limit.
     pub(crate) fn zip(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
         Self { wal: combine(self.wal, other.wal), disk: combine(self.disk, other.disk) }
@@ -110,7 +115,7 @@ impl RoomMap {
         let Footprint { key, bytes: needed } = *self.groups.get(&group)?;
         let shards = self.free.get(&node)?;
         let free = shards[key.checked_rem(shards.len() as u64)? as usize];
-        (needed.wal > free.wal || needed.disk > free.disk).then_some(Shortage { node, needed, free })
+        needed.excess_over(free).map(|_| Shortage { node, needed, free })
     }
 
     /// Counts a group's new replica on a node.

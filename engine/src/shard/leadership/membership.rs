@@ -8,6 +8,7 @@ use synod_core::replica::VOTERS_MAX;
 use synod_core::{Ballot, Configuration, Quorums, ReplicaId};
 
 use super::{Leadership, report_configuration};
+use crate::api::limits::MIB;
 use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::Rejection;
 use crate::api::placement::Move;
@@ -17,11 +18,16 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
+use crate::shard::peers::peer::Peer;
+use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements;
 
 /// How often to check whether a new voter has caught up.
 pub(super) const POLL_NS: u64 = 500_000_000;
+
+/// A full learner that has caught up shows that within this time.
+const FULL_LEARNER_NS: u64 = 4 * POLL_NS;
 
 /// A membership change in progress.
 pub(crate) struct PendingChange {
@@ -29,6 +35,7 @@ pub(crate) struct PendingChange {
     /// The version of the configuration that the caller has seen.
     pub(super) version: u64,
     pub(super) stage: ChangeStage,
+    pub(super) since_ns: u64,
     pub(super) deadline_ns: u64,
     /// When to next poll the new voter's progress, or repeat the request to the catalog.
     pub(super) poll_ns: u64,
@@ -170,6 +177,28 @@ pub(super) fn check_change(
     }
 }
 
+/// The refusal of a new replica of a group on a peer, if that has reported too little room for it.
+pub(super) fn room_error(group: &Group, peer: &Peer, cx: &Context, storage: &Storage) -> Option<MembershipError> {
+    let free = *peer.room.as_ref()?.shards.get(peer.shard?.shard)?;
+    let (needed, free) = storage.replica_bytes(group, cx).excess_over(free)?;
+    let error = MembershipError::NoRoom { node: peer.node, needed_mib: needed.div_ceil(MIB), free_mib: free / MIB };
+    if cx.config.is_witness(peer.node) { None } else { Some(error) }
+}
+
+/// The refusal of a change whose new voter is too full to catch up.
+fn full_learner_error(
+    group: &Group,
+    pending: &PendingChange,
+    cx: &Context,
+    peers: &Peers,
+    storage: &Storage,
+) -> Option<MembershipError> {
+    let peer = &peers[peers.peer_on(group, pending.change.node()?)?];
+    let is_learner = group.replica.configuration().voter_on(peer.node).is_none();
+    let has_waited = cx.now_ns >= pending.deadline_ns.min(pending.since_ns + FULL_LEARNER_NS);
+    if is_learner && has_waited && peer.lacks_room().is_some() { room_error(group, peer, cx, storage) } else { None }
+}
+
 /// The outcome of a change that was requested from the catalog; `None` until the replica move completes.
 fn move_outcome(
     group: &Group,
@@ -204,6 +233,7 @@ pub(super) fn change_outcome(
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
+    storage: &Storage,
 ) -> Option<MembershipOutcome> {
     let group = &groups[idx];
     let chosen = group.replica.log().chosen();
@@ -234,6 +264,9 @@ pub(super) fn change_outcome(
         // The promotion of a new replica has overtaken the change.
         ChangeStage::Waiting if current.version != pending.version => {
             Some(Err(MembershipError::VersionConflict { version: current.version }))
+        }
+        ChangeStage::Waiting if let Some(error) = full_learner_error(group, pending, cx, peers, storage) => {
+            Some(Err(error))
         }
         ChangeStage::Waiting if is_late => Some(Err(timeout_error(group, pending.change, cx, peers))),
         _ if is_late => Some(Err(MembershipError::Unknown)),

@@ -9,7 +9,7 @@ use super::Wakeup;
 use super::announcements::{IDLE_TICKS, LINGERING_PER_TICK, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
 use super::elections::{ElectionState, QUORUM_RECHECK_NS, QuorumCheck};
 use super::heartbeats::HEARTBEAT_NS;
-use super::membership::{ChangeStage, POLL_NS, PendingChange, change_outcome, check_change};
+use super::membership::{ChangeStage, POLL_NS, PendingChange, change_outcome, check_change, room_error};
 use super::transfer::evacuation::TRANSFER_TIMEOUT_NS;
 use super::transfer::room::yields_leadership;
 use super::transfer::shutdown::OnLeft;
@@ -291,13 +291,16 @@ impl Shard {
 
     /// Promotes a learner that has caught up with this leader. It replaces its node's previous replica, which no longer
     /// exists.
-    pub(crate) fn promote_learner(&mut self, idx: GroupIdx, learner: MemberId) {
+    pub(crate) fn promote_learner(&mut self, idx: GroupIdx, learner: MemberId, lags: bool) {
         let Some(node_idx) = learner.learner_peer() else { return };
         let Some(peer) = self.peers.counterpart(&self.groups[idx], node_idx) else { return };
         if !self.peers.is_current_incarnation(&self.groups[idx], peer) {
             return;
         }
-        self.propose_change(idx, Some(peer));
+        // Without room it would never get the rest.
+        if !lags || self.peers[peer].lacks_room().is_none() {
+            self.propose_change(idx, Some(peer));
+        }
         let node = self.peers[peer].node;
         let replica = self.peers.replica_of(&self.groups[idx], peer);
         let group = &self.groups[idx];
@@ -331,7 +334,8 @@ impl Shard {
         match checked.and_then(|()| self.first_stage(idx, change)) {
             Err(error) => self.clients.send_response(reply, Err(error), &mut self.cx),
             Ok(stage) => {
-                let pending = PendingChange { change, version, stage, deadline_ns, poll_ns: 0, reply };
+                let pending =
+                    PendingChange { change, version, stage, since_ns: self.cx.now_ns, deadline_ns, poll_ns: 0, reply };
                 self.leadership.changes.insert(idx, pending);
                 // These changes add no voter that would have to catch up first.
                 if let MembershipChange::Remove(_) | MembershipChange::Quorum(_) = change {
@@ -367,6 +371,11 @@ impl Shard {
                     }
                 }
             }
+        }
+        let new_peer =
+            change.node().filter(|node| !assignment.wants(*node)).and_then(|node| self.peers.peer_on(group, node));
+        if let Some(error) = new_peer.and_then(|peer| room_error(group, &self.peers[peer], &self.cx, &self.storage)) {
+            return Err(error);
         }
         // A catalog on another shard ignores a request for an ineligible node, which then times out.
         let catalog = self.groups.catalog_of(id).into_iter();
@@ -438,7 +447,8 @@ impl Shard {
             self.propose_change(idx, None);
             self.poll_new_voter(idx);
             if let Entry::Occupied(mut pending) = self.leadership.changes.entry(idx)
-                && let Some(outcome) = change_outcome(idx, pending.get_mut(), &self.cx, &self.groups, &self.peers)
+                && let Some(outcome) =
+                    change_outcome(idx, pending.get_mut(), &self.cx, &self.groups, &self.peers, &self.storage)
             {
                 self.clients.send_response(pending.remove().reply, outcome, &mut self.cx);
             }

@@ -89,12 +89,10 @@ pub(crate) fn send_holdings(group: &Group, peer: PeerIdx, peers: &mut Peers) {
     }
 }
 
-/// Asks the other replicas for their holdings. That needs neither a leader nor room.
-pub(super) fn request_holdings(group: &Group, peers: &mut Peers) {
-    for peer in peers.replica_peers(group) {
-        if peers[peer].is_up() && peers[peer].greeting.knows_holes {
-            peers.send_records(peer, wanted_record(group.ids.uid, std::iter::empty()));
-        }
+/// Asks a peer for its holdings. That needs neither a leader nor room.
+pub(crate) fn request_holdings(group: &Group, peer: PeerIdx, peers: &mut Peers) {
+    if peers[peer].is_up() && peers[peer].greeting.knows_holes {
+        peers.send_records(peer, wanted_record(group.ids.uid, std::iter::empty()));
     }
 }
 

@@ -136,7 +136,7 @@ impl PageQueue {
 }
 
 fn grant_pages(wal: &Wal) -> Option<Grant> {
-    wal.grant(Purpose::Requests, || CHUNK_BYTES as u64)
+    wal.grant(Purpose::Requests, || 0)
 }
 
 /// The first index whose slot a restart would replay without the oldest segment.

@@ -243,7 +243,9 @@ impl Shard {
                 }
                 // A leader would tell what the voters need, but a full disk may have no room for an election.
                 TrimBlocker::Voter if self.storage.wal.is_disk_full() && self.groups[*idx].role.has_machine() => {
-                    request_holdings(&self.groups[*idx], &mut self.peers);
+                    for peer in self.peers.replica_peers(&self.groups[*idx]) {
+                        request_holdings(&self.groups[*idx], peer, &mut self.peers);
+                    }
                     retaining.push(*idx);
                 }
                 TrimBlocker::Unchosen => self.rewrite_unchosen(*idx, oldest.generation),

@@ -21,7 +21,6 @@ use crate::api::placement::{
 };
 use crate::api::reads::ReadError;
 use crate::codec::wire::Malformed;
-use crate::codec::wire::holes::wanted_record;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::protocol::log_requests::check_reader_name;
 use crate::protocol::texts::ALREADY_MOVING;
@@ -35,7 +34,7 @@ use crate::shard::context::events::Event;
 use crate::shard::group::move_pacer::MovePacer;
 use crate::shard::group::{GroupKind, ReplicaPlacement};
 use crate::shard::peers::peer::Peer;
-use crate::shard::storage::copies::leaving_nodes;
+use crate::shard::storage::copies::{leaving_nodes, request_holdings};
 use crate::shard::storage::cursor_sharing;
 use crate::shard::storage::pins::PINS_MAX;
 use crate::state::catalog::CatalogCommand;
@@ -657,8 +656,8 @@ impl Shard {
         // A stale catalog does not show who leaves. Node 0 never reports, so it counts as having everything.
         let leaving = if is_current { leaving_nodes(group, cx, peers) } else { vec![0] };
         let Some(needed) = storage.repairs.needed_copy(group, &leaving, cx) else { return true };
-        if let Some(peer) = peers.peer_on(group, needed.node).filter(|peer| peers[*peer].greeting.knows_holes) {
-            peers.send_records(peer, wanted_record(group.ids.uid, std::iter::empty()));
+        if let Some(peer) = peers.peer_on(group, needed.node) {
+            request_holdings(group, peer, peers);
         }
         false
     }

@@ -30,10 +30,10 @@ impl Pressure {
 
 impl Wal {
     pub(crate) fn pressure(&self) -> Pressure {
-        match self.writer.out_of_space() {
-            Some(_) => Pressure::Full,
-            None => Pressure::of(self.writer.bytes_live(), self.writer.bytes_max()).max(self.index_pressure()),
+        if self.is_full() {
+            return Pressure::Full;
         }
+        Pressure::of(self.writer.bytes_live(), self.writer.bytes_max()).max(self.index_pressure())
     }
 
     pub(crate) fn index_pressure(&self) -> Pressure {
