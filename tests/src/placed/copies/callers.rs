@@ -70,9 +70,9 @@ impl Run {
 }
 
 fn random_rot_loses_no_intact_entry() {
-    // In the last four, a move waits for a learner that is sent a state, a group migrates while its hole is filled, a
-    // value below the floor is lost everywhere, and a lone replica loses the start of its log.
-    for seed in [1, 2, 3, 4, 12_501_197, 12_502_916, 12_560_766, 12_580_590] {
+    // In the last five, a move waits for a learner that is sent a state, a group migrates while its hole is filled, a
+    // value below the floor is lost everywhere, and twice a lone replica loses the start of its log.
+    for seed in [1, 2, 3, 4, 12_501_197, 12_502_916, 12_560_766, 12_580_590, 12_620_427] {
         super::run(seed);
     }
 }

@@ -215,11 +215,11 @@ impl History {
                     span.confirm(&mut self.candidates);
                     span.advance(&self.candidates)
                 };
+                // Copies may be anywhere in the WAL, also before the visible record of their base.
                 let has_copies = start.base.is_some() || slot == Slot::ZERO || self.has_migrated;
-                let is_among_copies = |gap: &Gap| has_copies && start.first < gap.end();
                 let may_be_hidden = !start.is_partial
                     && span.missing(&self.candidates) <= hidden_max
-                    && gaps.iter().any(|gap| is_among_values(&gap) || is_among_copies(gap));
+                    && (has_copies || gaps.iter().any(|gap| is_among_values(&gap)));
                 if span.is_inconsistent() || !(span.is_done() || may_be_hidden || has_hole) {
                     break;
                 }

@@ -35,9 +35,10 @@ impl Shard {
         for (uid, mut damage) in found {
             let idx = groups.find_uid(uid).expect("the group was recovered");
             let group = &mut groups[idx];
-            // A start that looks intact may be a peer's. It is not if this replica has had the value before it; otherwise
+            // A start that looks intact may be a peer's. It is not if this replica has had values before it; otherwise
             // only another replica's log can tell.
-            let had_earlier = damage.candidates.get(&group.retention.reclaimed_to).is_some_and(|value| value.is_chosen);
+            let had_earlier =
+                damage.candidates.range(..=group.retention.reclaimed_to).any(|(_, value)| value.is_chosen);
             let may_be_lost = |start| start == LostStart::Likely || had_earlier || !other_voters(group, cx).is_empty();
             let has_lost_start =
                 damage.start.take().is_some_and(may_be_lost) && policy_covers(group, group.log_start(), window, cx);
