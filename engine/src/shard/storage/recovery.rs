@@ -484,6 +484,10 @@ impl RecoveredGroup {
                 if !self.arriving {
                     self.reclaimed_to = slot;
                 }
+                // Compaction may have copied the slots in between, and writes no base where a summary stays.
+                for anchor in self.anchors.iter().filter(|anchor| anchor.slot < slot) {
+                    self.copies.bases.entry(anchor.slot).or_insert(*anchor);
+                }
                 self.indexes.clear();
                 self.anchors.clear();
                 self.holes = Holes::default();
