@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod::config::Retention;
 use synod::placement::{PlacementCommand, Replicas, plan};
 use synod::simulation::DIRECTORIES;
-use synod::{Config, GroupId, NodeId};
+use synod::{Config, GroupId, NodeId, ReadError};
 
 use super::{Counts, SHARDS_MAX, STEP_MS, World};
 use crate::disk::Dice;
@@ -266,8 +266,10 @@ impl Run {
                 }
             }
         }
+        let mut undamaged = BTreeMap::new();
         for &(node, at) in &hosts {
             let before = self.world.shards.nodes[at].disk.clone();
+            undamaged.insert(at, before.clone());
             for record in self.audit.records_of(&self.world, at, group, entry) {
                 harm.apply(&mut self.world.shards.nodes[at].disk, &record, &mut Dice::new(seed));
             }
@@ -292,7 +294,11 @@ impl Run {
         }
         for (node, _) in hosts.into_iter().filter(|_| restarts) {
             for at in self.world.shards_of(node) {
-                self.world.shards.start(at);
+                // The killed start may have listed a new replica in `meta` only. The damage could hide all its records.
+                if self.world.shards.try_start(at).is_err() {
+                    self.world.shards.nodes[at].disk = undamaged.remove(&at).expect("an undamaged WAL starts");
+                    self.world.shards.start(at);
+                }
             }
         }
     }
@@ -362,14 +368,17 @@ impl Run {
 
     /// Compares the entries from an index on that one read returns. Returns the next index.
     fn read(&mut self, node: NodeId, group: GroupId, index: u64) -> u64 {
-        let at = self.world.host(node, group).expect("the node has a replica");
         let deadline = self.world.steps + REPAIR_MS / STEP_MS;
         let read = loop {
+            // A migration may have waited for the repair.
+            self.world.wait("the replica", |world| world.host(node, group).is_some());
+            let at = self.world.host(node, group).expect("it was waited for");
             let (told, tell) = answer();
             self.world.shards.shard(at).read(group, index, tell);
             self.world.wait("a read", |_| told.lock().unwrap().is_some());
             let read = told.lock().unwrap().take().expect("the read has ended");
-            if !read.as_ref().is_err_and(|error| error.to_string().contains("yet")) || self.world.steps > deadline {
+            let is_passing = |error: &ReadError| *error == ReadError::Moving || error.to_string().contains("yet");
+            if !read.as_ref().is_err_and(is_passing) || self.world.steps > deadline {
                 break read;
             }
             self.idle(500);

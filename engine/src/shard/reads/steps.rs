@@ -92,7 +92,7 @@ impl Shard {
         }
         if let Some(repair) = self.storage.repairs.repair_of_slots(idx, slot.0..slot.0 + 1, group) {
             client.set_charge(0);
-            return match self.storage.repairs.damage_error(repair, group, index) {
+            return match self.storage.repairs.damage_error(repair, group, index, &self.cx, &self.peers) {
                 Some(error) => self.clients.send_response(reply, failed(&error.to_string()), &mut self.cx),
                 None => self.storage.repairs.await_repair(ReadPurpose::Part {
                     group: idx,
@@ -423,7 +423,7 @@ impl Shard {
             return;
         }
         if let Some(repair) = storage.repairs.repair_of_entry(idx, request.from_index, group) {
-            let error = match storage.repairs.damage_error(repair, group, request.from_index) {
+            let error = match storage.repairs.damage_error(repair, group, request.from_index, cx, peers) {
                 Some(error) => error,
                 None if cx.stopping => ReadError::Stopping,
                 None if group.frozen => ReadError::Moving,

@@ -101,18 +101,27 @@ impl Repairs {
     }
 
     /// The error for a reader of an entry that the replica lacks; `None` while the reader should wait.
-    pub(crate) fn damage_error(&self, state: RepairState, group: &Group, index: u64) -> Option<ReadError> {
+    pub(crate) fn damage_error(
+        &self,
+        state: RepairState,
+        group: &Group,
+        index: u64,
+        cx: &Context,
+        peers: &Peers,
+    ) -> Option<ReadError> {
         let damage = format!("the WAL record of index {index} in group {} is damaged on this node", group.ids.id);
+        // The search may have failed for other slots of a span, which are trimmed or lost everywhere.
+        let is_elsewhere = || matches!(state_of(&(index..index + 1), group, cx, peers), HoleState::Filling(_));
         let text = match state {
             RepairState::Pending => return None,
-            RepairState::Failed => {
+            RepairState::Failed if !is_elsewhere() => {
                 let intact = self.lacking(group).next_from(index).map_or(index + 1, |lost| lost.end);
                 format!(
                     "{damage}, and {NO_GOOD_COPY}. The next intact entry has index {intact}. Read on from there, or \
                      restore the segment file from a backup"
                 )
             }
-            RepairState::Overdue => {
+            RepairState::Overdue | RepairState::Failed => {
                 format!("{damage}, and no other replica has sent a copy yet: check that all nodes are up")
             }
         };
