@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use synod::{Config, Node};
 
 use crate::error::ToolError;
+use crate::target::has_variables;
 use crate::terminal::{complain, say};
 
 const EXAMPLES: &str = "\
@@ -62,9 +63,9 @@ Two full nodes and a witness tolerate the loss of any one of the three.";
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The node's config file
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    /// The node's config file [default: the SYNOD_* variables of `synod start`]
+    #[arg(long, value_name = "FILE", required = !has_variables())]
+    config: Option<PathBuf>,
     /// Replace a permanently lost data directory, which must never be used again
     #[arg(long)]
     replace: bool,
@@ -74,7 +75,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    let config = Config::read(&args.config).map_err(|error| ToolError::in_file(&args.config, error))?;
+    let config = match &args.config {
+        Some(file) => Config::read(file).map_err(|error| ToolError::in_file(file, error))?,
+        None => Config::from_env(None).map_err(ToolError::Config)?,
+    };
     let outcome = if args.replace {
         Node::init_replacement(&config)?;
         "initialized as a replacement"

@@ -33,6 +33,8 @@ other members:
   one is connected to a node with this id    wait until that node is gone
   otherwise                                  wait, and log the missing members
 
+A sole member has nobody to ask, so it exits. Run `synod init` with the same variables before its first start.
+
 docs/deployment.md has files for Docker Compose and Kubernetes.";
 
 /// Run one node from SYNOD_* variables, and initialize its data directory if empty

@@ -46,13 +46,17 @@ pub(crate) enum Answer {
 pub(crate) enum Undecided {
     /// A peer that has not responded may know this node.
     Unanswered,
+    /// The config lists no other member, although the cluster may have grown since.
+    Alone,
     /// Too few peers are running to make a replacement node a voter. Until enough are, the old volume may be needed.
     NoMajority,
 }
 
 /// Decides from the other members' responses how this node enters the cluster; `None` stands for no response.
 pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
-    if answers.contains(&Some(Answer::KnowsNode)) {
+    if answers.is_empty() {
+        Err(Undecided::Alone)
+    } else if answers.contains(&Some(Answer::KnowsNode)) {
         let running = answers.iter().flatten().filter(|answer| **answer != Answer::Empty).count();
         if 2 * running > answers.len() + 1 { Ok(Origin::Replacement) } else { Err(Undecided::NoMajority) }
     } else if answers.contains(&None) {

@@ -63,8 +63,8 @@ impl Bootstrap {
     /// any point.
     ///
     /// # Errors
-    /// When the config is invalid or disagrees with the running cluster, the port is in use, or `dir` is missing,
-    /// read-only, in memory, or holds other files.
+    /// When the config is invalid, lists no other member or disagrees with the running cluster; the port is in use; or
+    /// `dir` is missing, read-only, in memory, or holds other files.
     pub fn run(self, config: &Config, on_wait: impl FnMut(&str)) -> Result<Option<Origin>, StartError> {
         self.run_until(config, Deadline(None), on_wait).map(|outcome| outcome.expect("there is no deadline"))
     }
@@ -138,7 +138,7 @@ impl Bootstrap {
 
 /// Why a round of inquiries initializes no data directory.
 enum Obstacle {
-    /// This node's config disagrees with the running cluster.
+    /// This node's config disagrees with the running cluster, or lists no peer.
     Conflict(String),
     /// Another process runs as this node.
     Twin(String),
@@ -146,22 +146,28 @@ enum Obstacle {
 }
 
 /// Explains an undecided round. `silent` names the members that did not respond, and `empty` those with empty volumes.
-fn reason_to_wait(undecided: Undecided, silent: &[String], empty: &[String]) -> String {
+fn obstacle(undecided: Undecided, silent: &[String], empty: &[String]) -> Obstacle {
     match undecided {
+        Undecided::Alone => Obstacle::Conflict(
+            "the volume is empty, and `members` has no other node to ask whether this one is new. To create a cluster, \
+             run `synod init` (`Node::init`) once. If the node has lost its volume, list the cluster's other nodes in \
+             `members`"
+                .into(),
+        ),
         Undecided::Unanswered => {
-            format!(
+            Obstacle::Undecided(format!(
                 "the volume is empty, and all members must respond to tell whether this node is new: waiting for \
                  {}",
                 silent.join(", ")
-            )
+            ))
         }
         Undecided::NoMajority => {
             let missing: String = silent.iter().chain(empty).map(|member| format!("; waiting for {member}")).collect();
-            format!(
+            Obstacle::Undecided(format!(
                 "this node's volume is lost, and replacing it takes a majority of running members{missing}. Remove a \
                  member that is gone for good with `synod member forget`. If no majority is left, \
                  restore a lost volume, or see `synod help repair`"
-            )
+            ))
         }
     }
 }
@@ -316,8 +322,7 @@ impl<'a> Survey<'a> {
             }
             answers.push(answer.ok().map(|(answer, _)| answer));
         }
-        let origin =
-            decide(&answers).map_err(|undecided| Obstacle::Undecided(reason_to_wait(undecided, &silent, &empty)))?;
+        let origin = decide(&answers).map_err(|undecided| obstacle(undecided, &silent, &empty))?;
         Ok((origin, first_shards))
     }
 

@@ -92,6 +92,22 @@ fn nodes_with_tls_found_a_cluster_unless_it_is_declared_to_exist() {
 }
 
 #[test]
+fn a_sole_member_creates_a_cluster_only_by_an_explicit_command() {
+    let cluster = TestCluster::prepare(1, 1, 1, |_| {});
+    empty_volume(&cluster, 1);
+    start(&cluster, 1, &[]).finish_refused().check_failure(&["no other node to ask", "`synod init`"]);
+    assert_eq!(fs::read_dir(cluster.node_dir(1)).unwrap().count(), 0);
+
+    let config = synod::Config::read(&cluster.config_file(1)).unwrap();
+    let members = format!("1={}", config.members[0].address);
+    let variables = [("CLUSTER", &*config.cluster), ("MEMBERS", &members), ("NODE", "1"), ("DIR", arg(&config.dir))];
+    let variables = variables.map(|(key, value)| (format!("SYNOD_{key}"), value));
+    let init = Command::new(SYNOD).arg("init").envs(variables).env("SYNOD_ALLOW_TMPFS", "true").output().unwrap();
+    assert!(init.status.success(), "{init:?}");
+    start(&cluster, 1, &[]).wait_stdout("is ready");
+}
+
+#[test]
 fn a_volume_that_cannot_be_used_is_refused_and_left_alone() {
     let cluster = TestCluster::prepare(3, 1, 1, |_| {});
     let (dir, refused) = (cluster.node_dir(1), |words| start(&cluster, 1, &[]).finish_refused().check_failure(words));

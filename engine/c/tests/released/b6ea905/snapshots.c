@@ -77,6 +77,7 @@ int main(int argc, char **argv) {
     OK(synod_config_new(NULL, &config));
     for (int i = 0; i < 12; i += 2) OK(synod_config_set(config, keys[i], keys[i + 1]));
     MUST(!mkdir("data", 0700));
+    OK(synod_node_init(config, SYNOD_ORIGIN_NEW)); // The changelog's step for a sole member.
     OK(synod_node_init_auto(config, 0));
     OK(synod_node_start(config, &options, &node));
     sem_wait(&ready);

@@ -33,6 +33,7 @@ int main(int argc, char **argv) try {
     synod::Options options;
     options.open_machine = [](uint64_t) { return std::make_unique<Text>(); };
     std::filesystem::create_directory("data");
+    synod::Handle::init_node(config, SYNOD_ORIGIN_NEW); // The changelog's step for a sole member.
     synod::Handle::init_node_auto(config, 1min);
     auto node = synod::Handle::start_node(config, options);
 
