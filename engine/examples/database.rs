@@ -18,19 +18,22 @@ use tokio::net::{TcpListener, TcpStream};
 type Result<T> = std::result::Result<T, MachineError>;
 const VALUES: TableDefinition<&str, &str> = TableDefinition::new("values");
 const APPLIED: TableDefinition<(), u64> = TableDefinition::new("applied");
+const UID: TableDefinition<(), u128> = TableDefinition::new("uid");
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One group's state machine: a redb file with the group's keys, and the index of the last entry applied to it.
-struct Keys(Database, u64);
+/// One group's state machine: a redb file with the group's keys, the index of the last entry applied to it, and the
+/// group's uid.
+struct Keys(Database, u64, Option<u128>);
 
 impl Keys {
     fn open(path: &Path) -> Result<Self> {
         let database = Database::create(path)?;
         let write = database.begin_write()?;
         let applied = write.open_table(APPLIED)?.get(())?.map_or(0, |index| index.value());
+        let uid = write.open_table(UID)?.get(())?.map(|uid| uid.value());
         write.open_table(VALUES)?;
         write.commit()?;
-        Ok(Self(database, applied))
+        Ok(Self(database, applied, uid))
     }
 
     /// Commits the applied index atomically with the entries' effects, so that a restart resumes at the right entry.
@@ -49,6 +52,17 @@ impl Keys {
 impl StateMachine for Keys {
     fn durable_index(&self) -> u64 {
         self.1
+    }
+
+    fn stored_uid(&self) -> Option<u128> {
+        self.2
+    }
+
+    fn store_uid(&mut self, uid: u128) -> Result<()> {
+        let write = self.0.begin_write()?;
+        write.open_table(UID)?.insert((), uid)?;
+        self.2 = Some(uid);
+        Ok(write.commit()?)
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<()> {

@@ -10,7 +10,7 @@ pub(crate) mod export;
 pub(crate) mod files;
 pub(crate) mod format;
 mod layout;
-mod manifest;
+pub(crate) mod manifest;
 pub(crate) mod packs;
 pub(crate) mod reading;
 pub(crate) mod scrub;

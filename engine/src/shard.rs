@@ -278,7 +278,7 @@ impl Shard {
     fn reconcile_groups(&mut self) {
         self.reconcile_catalogs();
         self.reconcile_replicas();
-        self.catalog.openings.discard_unclaimed(&self.cx);
+        self.catalog.discard_unclaimed_machines(&self.cx);
     }
 
     #[inline(never)]

@@ -51,6 +51,7 @@ use crate::codec::wire::kind;
 pub use crate::config::introductions::Introductions;
 use crate::config::uids::Origin;
 use crate::config::{Config, Member};
+use crate::data_dir::machines::MachinesFile;
 use crate::data_dir::meta::{MigratedGroup, MigrationUpdate, apply_migration_update, places, renew_migrated_groups};
 use crate::data_dir::seen::PeerWatermarks;
 pub use crate::log_store::failing::FailingStore;
@@ -226,6 +227,7 @@ pub struct SimMoves {
     /// The number of attempts to persist an update.
     updates: Arc<AtomicU64>,
     shard_table: Arc<ShardTable>,
+    machines_file: Arc<MachinesFile>,
 }
 
 impl SimMoves {
@@ -238,6 +240,7 @@ impl SimMoves {
             rules: Arc::default(),
             updates: Arc::default(),
             shard_table,
+            machines_file: Arc::default(),
         }
     }
 

@@ -79,6 +79,24 @@ pub trait StateMachine: std::any::Any + Send {
     /// node. The index may fall inside a batch: the replay then begins with the rest of that batch.
     fn durable_index(&self) -> u64;
 
+    /// The uid that [`StateMachine::store_uid`] has stored. A node refuses data with another group's uid. Without a uid,
+    /// it refuses data only in a data directory that has never run this state machine.
+    fn stored_uid(&self) -> Option<u128> {
+        None
+    }
+
+    /// Ties an on-disk state machine's data to its group: durably stores the group's uid, which no other group of any
+    /// cluster has. It is no part of a checkpoint, so `restore` leaves it as it is. Called right after the factory, on
+    /// its thread.
+    ///
+    /// # Errors
+    /// An error stops the node. Return one if the storage has data although the durable index is 0: the other replicas
+    /// lack that data.
+    fn store_uid(&mut self, uid: u128) -> Result<(), MachineError> {
+        let _ = uid;
+        Ok(())
+    }
+
     /// Applies a batch.
     ///
     /// # Errors
@@ -177,9 +195,9 @@ pub trait StateMachine: std::any::Any + Send {
     }
 
     /// Called when the group is dropped or its replica leaves this node. An on-disk state machine must durably delete
-    /// its data, because a later group may reuse the number. The method must be idempotent and tolerate partly deleted
-    /// data. If a new group's state machine may have an earlier group's data, the method is also called on that
-    /// instance, which is then replaced by a fresh one.
+    /// its data and its uid, because a later group may reuse the number. The method must be idempotent and tolerate
+    /// partly deleted data. If a new group's state machine may have data that an earlier group has left on this node, the
+    /// method is also called on that instance, which is then replaced by a fresh one.
     fn dropped(&mut self) {}
 
     /// Whether a batch with the durable index inside it is replayed whole, and this state machine skips the entries

@@ -1,9 +1,37 @@
-//! A one-shot channel from a thread to a task, in a single allocation.
+//! A one-shot channel from a thread to a task, in a single allocation, and the waker of a thread that blocks.
 
 use std::any::Any;
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
+
+/// Runs a future that needs no executor's services.
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let waker = unparks_this_thread();
+    let mut future = std::pin::pin!(future);
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(value) => return value,
+            Poll::Pending => std::thread::park(),
+        }
+    }
+}
+
+pub(crate) fn unparks_this_thread() -> Waker {
+    struct Unpark(std::thread::Thread);
+    impl std::task::Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    fn create() -> Waker {
+        Waker::from(Arc::new(Unpark(std::thread::current())))
+    }
+    thread_local! {
+        static WAKER: Waker = create();
+    }
+    WAKER.try_with(Waker::clone).unwrap_or_else(|_| create())
+}
 
 struct Shared<T> {
     /// Until `is_final`, holds the fallback for a dropped sender.

@@ -141,6 +141,16 @@ impl StateMachine for Router {
         at.checked_sub(1).map_or(self.durable_at_start, |at| self.ends[at])
     }
 
+    fn stored_uid(&self) -> Option<u128> {
+        let uids = self.machines.values().filter_map(|routed| routed.machine.stored_uid());
+        // Data of several groups is no group's.
+        uids.reduce(|one, other| if one == other { one } else { 0 })
+    }
+
+    fn store_uid(&mut self, uid: u128) -> Result<(), MachineError> {
+        self.machines.values_mut().try_for_each(|routed| routed.machine.store_uid(uid))
+    }
+
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
         let mut run: Option<Run<'_>> = None;
         let mut index = batch.first_index;

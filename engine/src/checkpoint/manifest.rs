@@ -15,7 +15,7 @@ use crate::state::sessions::NUMBER_MAX;
 /// Sorted by path, so a directory comes before its contents.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    pub(super) entries: Vec<Entry>,
+    pub(crate) entries: Vec<Entry>,
 }
 
 /// Prefixes an error with `path`.
@@ -25,7 +25,7 @@ pub(super) fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
 
 impl Manifest {
     /// Lists a directory recursively.
-    pub(super) fn of(root: &Path) -> io::Result<Self> {
+    pub(crate) fn of(root: &Path) -> io::Result<Self> {
         let mut entries = Vec::new();
         let mut prefixes = vec![String::new()];
         while let Some(prefix) = prefixes.pop() {

@@ -2,6 +2,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod download;
+mod import;
 mod merged;
 pub(crate) mod pipeline;
 mod query;

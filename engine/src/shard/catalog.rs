@@ -12,6 +12,7 @@ mod expected_restores;
 pub(crate) mod handle_commands;
 mod initial_members;
 pub(crate) mod lookups;
+pub(crate) mod machines;
 pub(crate) mod migration;
 pub(crate) mod openings;
 pub(crate) mod placement;

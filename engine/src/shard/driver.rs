@@ -21,8 +21,9 @@ use synod_wal::ops::DiskOp;
 
 use super::Shard;
 use super::apply::delivery::{ApplyScheduler, ahead_of_history};
+use super::catalog::machines::Machine;
 use super::catalog::migration::{MetaWriter, MigrationMessage};
-use super::catalog::openings::{Machine, OpenJob};
+use super::catalog::openings::OpenJob;
 use super::clients::sending::SendBudget;
 use super::context::Notice;
 use super::context::events::OnEvent;

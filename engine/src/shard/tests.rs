@@ -114,6 +114,7 @@ fn assembled(groups: u64) -> Shard {
         initial_members: vec![(0, vec![(1, 1), (2, 2), (3, 3)])],
         is_initial_member: true,
         seen: Arc::default(),
+        machines_file: Arc::default(),
         pull_bytes: 1 << 20,
     };
     assemble(&config, &spec, &mut EmptyDir, &mut store, None).unwrap().0

@@ -108,6 +108,7 @@ impl SimShard {
             is_initial_member: !founders.is_empty(),
             initial_members: founders,
             seen: seen_here,
+            machines_file: Arc::clone(&moves.machines_file),
             pull_bytes,
         };
         let store = Store::open(Box::new(files.clone()), config.cluster_id().expect("a checked configuration"));

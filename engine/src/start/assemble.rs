@@ -15,12 +15,13 @@ use crate::api::shard_map::ReplicaIds;
 use crate::api::shard_table::ShardTable;
 use crate::checkpoint::store::Store;
 use crate::config::Config;
+use crate::data_dir::machines::MachinesFile;
 use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
 use crate::data_dir::peers::Genesis;
 use crate::data_dir::seen::PeerWatermarks;
 use crate::data_dir::superblock::Superblock;
 use crate::shard::catalog::dynamic_groups::GroupFactory;
-use crate::shard::catalog::openings::OldData;
+use crate::shard::catalog::machines::{Machines, Opener};
 use crate::shard::catch_up::checkpoints::CheckpointPolicy;
 use crate::shard::catch_up::limit::RateLimit;
 use crate::shard::group::checkpoints::Restored;
@@ -66,6 +67,8 @@ pub(crate) struct ShardSpec {
     pub(crate) is_initial_member: bool,
     /// Tracks the highest WAL sequence number seen from each peer.
     pub(crate) seen: Arc<PeerWatermarks>,
+    /// The groups whose state machines have run on the node.
+    pub(crate) machines_file: Arc<MachinesFile>,
     /// Bytes of a checkpoint to request from a peer at a time.
     pub(crate) pull_bytes: u32,
 }
@@ -267,6 +270,7 @@ impl GroupBuilder<'_> {
             self.delete_absent_data(id, uid, kind)?;
             return Ok(CatalogState::default());
         }
+        let has_records = self.recoverer.group(uid).is_some();
         let (state, mut recovered) =
             self.recoverer.finish(id, uid).map_err(|error| AssembleError::Damaged(error.to_string()))?;
         if let Some(salvager) = &mut self.salvager {
@@ -278,10 +282,11 @@ impl GroupBuilder<'_> {
         let replica = factory.replica(replica_in(factory.replica_id(uid, home), incarnation), genesis, state);
         let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
         let mut machine = match kind {
-            // A crash may have interrupted the deletion of an earlier group's data.
-            GroupKind::Dynamic(_) if is_new => factory.machine(id, OldData::Delete).map_err(AssembleError::Refused)?,
             GroupKind::Static | GroupKind::Dynamic(_) => {
-                factory.machine(id, OldData::Keep).map_err(AssembleError::Refused)?
+                // A crash may have interrupted the deletion of an earlier group's data.
+                let follows_other_groups = is_new && kind != GroupKind::Static;
+                let opener = Opener { id, uid, has_records, follows_other_groups };
+                factory.machines.open(opener).map_err(AssembleError::Refused)?
             }
             GroupKind::Catalog | GroupKind::Vacant => None,
         };
@@ -338,7 +343,7 @@ impl GroupBuilder<'_> {
             _ => self.spec.shard_table.away(id).is_some(),
         };
         if self.recoverer.group(uid).is_some_and(has_data) {
-            self.factory.delete_data(id).map_err(AssembleError::Refused)?;
+            self.factory.machines.delete_remains(id).map_err(AssembleError::Refused)?;
         }
         Ok(())
     }
@@ -350,7 +355,7 @@ fn delete_removed_data(hosted: BTreeSet<GroupId>, groups: &[Group], spec: &Shard
     let present: HashSet<GroupId> = groups.iter().map(|group| group.ids.id).collect();
     let is_removed = |id: &GroupId| !present.contains(id) && spec.shard_table.away(*id).is_none();
     for group in hosted.into_iter().filter(is_removed) {
-        if let Err(reason) = factory.delete_data(group) {
+        if let Err(reason) = factory.machines.delete_remains(group) {
             tracing::warn!(group, reason, "a removed group's data may be left");
         }
     }
@@ -396,6 +401,7 @@ pub(crate) fn assemble(
     let peers: Vec<NodeId> = config.nodes().into_iter().filter(|node| *node != config.node).collect();
     // A witness runs no state machines.
     let machines = if config.is_witness(config.node) { None } else { machines.cloned() };
+    let machines = Machines::new(machines, Arc::clone(&spec.machines_file));
     let factory = GroupFactory { replica_ids: spec.names.clone(), machines, peers: peers.len() };
     let oldest_generation = recovery.segments.first().map_or(0, |oldest| oldest.generation);
     let absent = recoverer.absent(config, &spec.shard_table.roster());

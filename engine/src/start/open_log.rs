@@ -156,18 +156,13 @@ impl Opening<'_> {
         (0..first_shards).filter(here).filter_map(|first| Some((first, self.peers.genesis(first)?))).collect()
     }
 
-    /// Wraps the factory so that it records each state machine in the data directory, and rejects one that is too old
-    /// for the formats used there.
+    /// Wraps the factory so that it rejects a state machine that is too old for the formats in the data directory.
     fn wrap_factory(&self, machines: &MachineFactory) -> MachineFactory {
         let machines = Arc::clone(machines);
         let in_use = self.directory.snapshot().formats;
         let path = self.directory.path().to_owned();
-        let file = Arc::clone(self.directory.machines());
         Arc::new(move |group| {
             let machine = machines(group)?;
-            if machine.is_some() {
-                file.add(group);
-            }
             let known: Vec<Format> =
                 machine.as_ref().map_or_else(Vec::new, |machine| machine.formats().iter().collect());
             match in_use.refusal_by_machine(&path, &known) {
@@ -231,6 +226,7 @@ impl Opening<'_> {
             initial_members: self.founders(shard),
             is_initial_member: self.peers.is_initial_member(),
             seen: Arc::clone(self.seen),
+            machines_file: Arc::clone(self.directory.machines()),
             pull_bytes: PULL_BYTES_MAX,
         };
         let cluster = self.config.cluster_id().expect("validated");

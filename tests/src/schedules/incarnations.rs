@@ -10,10 +10,14 @@ use super::{Schedule, failure_of, schedules};
 use crate::shards::{Setup, Shards};
 use crate::sim::machine::{Kind, Machine};
 
-/// A state machine whose data is from another cluster.
-struct Restored;
+/// Has the data of an earlier cluster with the same id, and so the same uid.
+struct Restored(u128);
 
 impl StateMachine for Restored {
+    fn stored_uid(&self) -> Option<u128> {
+        Some(self.0)
+    }
+
     fn durable_index(&self) -> u64 {
         5
     }
@@ -25,7 +29,8 @@ impl StateMachine for Restored {
 
 fn a_machine_that_is_ahead_of_its_groups_history_stops_its_node() {
     let mut world = Shards::new(Setup::default());
-    world.machines = Some(Arc::new(|_| Ok(Some(Box::new(Restored)))));
+    let uid = Shards::new(Setup::default()).led().shard(0).uid(1).expect("the group exists");
+    world.machines = Some(Arc::new(move |_| Ok(Some(Box::new(Restored(uid))))));
     let failure = failure_of(AssertUnwindSafe(|| world.led().run(2000))).expect_err("a node stops");
     assert!(failure.contains("reports durable index 5, but the group's history ends at index 0"), "{failure}");
 }

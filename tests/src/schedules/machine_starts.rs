@@ -14,6 +14,7 @@ use crate::sim::machine::Kind;
 #[derive(Default)]
 struct Disk {
     entries: Vec<Vec<u8>>,
+    uid: Option<u128>,
     calls: Vec<&'static str>,
 }
 
@@ -25,6 +26,15 @@ impl StateMachine for Stored {
         self.0.lock().unwrap().entries.len() as u64
     }
 
+    fn stored_uid(&self) -> Option<u128> {
+        self.0.lock().unwrap().uid
+    }
+
+    fn store_uid(&mut self, uid: u128) -> Result<(), MachineError> {
+        self.0.lock().unwrap().uid = Some(uid);
+        Ok(())
+    }
+
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
         assert_eq!(batch.first_index, self.durable_index() + 1);
         self.0.lock().unwrap().entries.extend(batch.entries.iter().map(Vec::from));
@@ -34,6 +44,7 @@ impl StateMachine for Stored {
     fn dropped(&mut self) {
         let mut disk = self.0.lock().unwrap();
         disk.entries.clear();
+        disk.uid = None;
         disk.calls.push("dropped");
     }
 }
@@ -92,11 +103,42 @@ fn a_new_groups_machine_is_opened_once_and_holds_up_only_its_own_group() {
     assert_eq!(disk.lock().unwrap().calls, ["open"]);
 }
 
-fn a_new_groups_machine_with_old_data_is_emptied() {
-    let (mut world, disk) = lone(true);
-    disk.lock().unwrap().entries.push(b"old".into());
+fn a_new_groups_machine_keeps_data_that_the_node_did_not_create() {
+    for apply_threads in [false, true] {
+        let (mut world, disk) = lone(apply_threads);
+        disk.lock().unwrap().entries.push(b"old".into());
+        world.nodes[0].may_end = true;
+        world.change_groups(0, 9, true, 3000);
+        world.run(1000);
+        let reason = format!("{:?}", world.nodes[0].ended);
+        assert!(reason.contains("group 9 has data up to index 1"), "{reason}");
+        assert_eq!(disk.lock().unwrap().calls, ["open"]);
+    }
+}
+
+fn a_start_deletes_only_the_data_that_a_dropped_group_has_left() {
+    let (mut world, disk) = lone(false);
     change_group(&mut world, true);
-    assert_eq!(disk.lock().unwrap().calls, ["open", "dropped", "open"]);
+    let submitted = submit(&mut world, 0, 9, b"entry", 3000);
+    outcome(&mut world, &submitted).unwrap();
+    change_group(&mut world, false);
+    world.run(100);
+    disk.lock().unwrap().entries.push(b"the user's".into());
+    world.kill(0);
+    world.start(0);
+    assert_eq!(disk.lock().unwrap().calls, ["open", "dropped"]);
+}
+
+fn a_machine_with_another_groups_uid_is_refused() {
+    let (mut world, disk) = lone(false);
+    change_group(&mut world, true);
+    let submitted = submit(&mut world, 0, 9, b"entry", 3000);
+    outcome(&mut world, &submitted).unwrap();
+    world.kill(0);
+    let uid = disk.lock().unwrap().uid.replace(7);
+    assert!(world.try_start(0).is_err());
+    disk.lock().unwrap().uid = uid;
+    world.start(0);
 }
 
 fn a_machine_whose_replica_goes_during_its_opening_deletes_its_data() {
@@ -152,7 +194,9 @@ fn a_leader_is_ready_once_it_has_applied_all_earlier_entries() {
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_machine_resumes_in_the_middle_of_a_batch shows MachinesAreFedAgain,
     a_new_groups_machine_is_opened_once_and_holds_up_only_its_own_group,
-    a_new_groups_machine_with_old_data_is_emptied,
+    a_new_groups_machine_keeps_data_that_the_node_did_not_create shows ForeignDataIsUsed,
+    a_start_deletes_only_the_data_that_a_dropped_group_has_left shows DeletionsAreForgotten,
+    a_machine_with_another_groups_uid_is_refused shows AnyUidWillDo,
     a_machine_whose_replica_goes_during_its_opening_deletes_its_data shows UnclaimedMachinesKeepTheirData,
     a_leader_is_ready_once_it_has_applied_all_earlier_entries shows LeadersAreReadyAtOnce,
 };

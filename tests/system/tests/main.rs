@@ -15,6 +15,7 @@ mod distant_clients;
 mod embedding;
 mod errors;
 mod events;
+mod existing_data;
 mod file_sets;
 mod formats;
 mod groups;

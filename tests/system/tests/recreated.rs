@@ -115,7 +115,7 @@ fn a_new_cluster_refuses_state_machines_that_have_entries() {
     let mut cluster = Cluster::prepare(1, |_| ());
     let options = Options { machines: Some(Arc::new(|_| Ok(Some(Box::new(Restored))))), ..Options::default() };
     let error = synod::Node::start(cluster.configs[0].clone(), options).err().unwrap().to_string();
-    assert!(error.contains("reports durable index 5"), "{error}");
+    assert!(error.contains("has data up to index 5"), "{error}");
     cluster.start_node(1);
     assert_eq!(cluster.node(1).submit(1, b"first", PATIENCE).wait().unwrap().committed.first_index, 1);
 }

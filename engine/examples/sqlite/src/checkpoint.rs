@@ -48,7 +48,7 @@ pub(crate) fn remove_temp_files(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn temporary(dir: &Path) -> io::Result<tempfile::NamedTempFile> {
+pub(crate) fn temporary(dir: &Path) -> io::Result<tempfile::NamedTempFile> {
     tempfile::Builder::new().prefix(PREFIX).tempfile_in(dir)
 }
 
@@ -95,16 +95,20 @@ impl Checkpoint for View {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         let index = self.index;
         let copy = self.copy()?;
-        // Reopen by path to get a new file offset.
-        let mut file = File::open(copy.path())?;
-        let bytes = file.metadata()?.len();
-        let mut header = Vec::with_capacity(HEADER_BYTES);
-        header.extend_from_slice(MAGIC);
-        [VERSION, index, bytes].iter().for_each(|number| header.extend_from_slice(&number.to_le_bytes()));
-        out.write_all(&header)?;
-        let copied = io::copy(&mut Read::by_ref(&mut file).take(bytes), out)?;
-        if copied == bytes { Ok(()) } else { Err(io::Error::other("the copy is truncated")) }
+        write_file(copy.path(), index, out)
     }
+}
+
+/// Writes a database file that nobody has open as the checkpoint of `index`.
+pub(crate) fn write_file(path: &Path, index: u64, out: &mut dyn Write) -> io::Result<()> {
+    let mut file = File::open(path)?;
+    let bytes = file.metadata()?.len();
+    let mut header = Vec::with_capacity(HEADER_BYTES);
+    header.extend_from_slice(MAGIC);
+    [VERSION, index, bytes].iter().for_each(|number| header.extend_from_slice(&number.to_le_bytes()));
+    out.write_all(&header)?;
+    let copied = io::copy(&mut Read::by_ref(&mut file).take(bytes), out)?;
+    if copied == bytes { Ok(()) } else { Err(io::Error::other("the copy is truncated")) }
 }
 
 fn copy_pages(from: &Connection, to: &mut Connection) -> rusqlite::Result<()> {

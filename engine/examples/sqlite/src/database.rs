@@ -22,7 +22,7 @@ const ERROR_BYTES_MAX: usize = 1024;
 /// Identifies this program's files in SQLite's header: "SYND".
 const APPLICATION_ID: i32 = 0x5359_4e44;
 /// Must be equal on all nodes, because a checkpoint is copied page by page.
-const PAGE_BYTES: u32 = 4096;
+pub(crate) const PAGE_BYTES: u32 = 4096;
 
 /// Why a database cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,9 @@ pub enum DatabaseError {
         error: std::io::Error,
     },
     /// The file belongs to another program.
-    #[error("{path} belongs to another program (application id {found:#x}): use another directory")]
+    #[error(
+        "{path} belongs to another program (application id {found:#x}): move it aside. To replicate it, use the request `import`"
+    )]
     Foreign {
         /// The file.
         path: PathBuf,
@@ -110,19 +112,24 @@ pub(crate) fn open_writer(dir: &Path) -> Result<Connection, DatabaseError> {
         sync(&path.with_extension("sqlite-wal")).map_err(io)?;
         return Ok(connection);
     }
+    initialize(&connection, 0).map_err(sqlite)?;
+    // The directory entries of the new file and directory must also survive a power cut.
+    sync(dir).and_then(|()| dir.parent().filter(|parent| parent.exists()).map_or(Ok(()), sync)).map_err(io)?;
+    Ok(connection)
+}
+
+/// Adds the tables of the replication state.
+pub(crate) fn initialize(connection: &Connection, applied: u64) -> rusqlite::Result<()> {
     // One transaction, so that a crash leaves the file either empty or fully initialized.
     let make = format!(
         "BEGIN IMMEDIATE;
          PRAGMA application_id = {APPLICATION_ID};
          CREATE TABLE synod_state (one INTEGER PRIMARY KEY CHECK (one = 1), applied INTEGER NOT NULL);
          CREATE TABLE synod_outcomes (at INTEGER PRIMARY KEY, changes INTEGER NOT NULL, error TEXT);
-         INSERT INTO synod_state VALUES (1, 0);
+         INSERT INTO synod_state VALUES (1, {applied});
          COMMIT"
     );
-    connection.execute_batch(&make).map_err(sqlite)?;
-    // The directory entries of the new file and directory must also survive a power cut.
-    sync(dir).and_then(|()| dir.parent().filter(|parent| parent.exists()).map_or(Ok(()), sync)).map_err(io)?;
-    Ok(connection)
+    connection.execute_batch(&make)
 }
 
 fn configure(connection: &Connection) -> rusqlite::Result<()> {

@@ -6,7 +6,8 @@
 //!
 //! # Modules
 //! `statement` defines the entry format, and `rules` rejects nondeterministic SQL. `database` opens the file, `machine`
-//! applies entries to it, `checkpoint` copies and restores it, and `content` hashes it. `client` writes and reads.
+//! applies entries to it, `checkpoint` copies and restores it, `content` hashes it, and `import` replicates an existing one.
+//! `client` writes and reads.
 //! `protocol` and `serve` run a node as a process, which `cluster` starts, calls and kills. `sessions` serves legacy
 //! clients.
 //!
@@ -20,6 +21,7 @@ mod client;
 pub mod cluster;
 mod content;
 mod database;
+mod import;
 mod machine;
 #[cfg(test)]
 mod machine_test;

@@ -4,7 +4,7 @@
 //! rejected. An outcome depends only on the entry and the database, not on batching. A node-local error stops the node,
 //! and is never recorded as an outcome.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
@@ -15,6 +15,9 @@ use crate::database::{self, DatabaseError, Outcome};
 use crate::rules::{Guard, Verdict};
 use crate::statement::Transaction;
 
+/// Has the group's uid. It is a file beside the database, since a checkpoint replaces all tables.
+const UID_FILE: &str = "group";
+
 /// An SQLite database as a Synod state machine.
 ///
 /// Run it on an apply thread: each commit waits for the disk, and a statement may be slow.
@@ -23,6 +26,7 @@ pub struct SqliteMachine {
     guard: Guard,
     dir: PathBuf,
     applied: u64,
+    uid: Option<u128>,
 }
 
 /// The result of applying entries in one transaction.
@@ -50,7 +54,12 @@ impl SqliteMachine {
         let sqlite = |error| DatabaseError::Sqlite { path: path.clone(), error };
         let guard = Guard::install(&connection).map_err(sqlite)?;
         let applied = database::applied(&connection).map_err(sqlite)?;
-        Ok(Self { connection, guard, dir: dir.to_owned(), applied })
+        let uid = match std::fs::read_to_string(dir.join(UID_FILE)) {
+            Ok(text) => u128::from_str_radix(text.trim(), 16).ok(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            Err(error) => return Err(DatabaseError::Io { path: dir.join(UID_FILE), error }),
+        };
+        Ok(Self { connection, guard, dir: dir.to_owned(), applied, uid })
     }
 
     /// The index of the last applied entry.
@@ -157,6 +166,20 @@ fn fatal(dir: &Path, error: &rusqlite::Error) -> MachineError {
 impl StateMachine for SqliteMachine {
     fn durable_index(&self) -> u64 {
         self.applied
+    }
+
+    fn stored_uid(&self) -> Option<u128> {
+        self.uid
+    }
+
+    fn store_uid(&mut self, uid: u128) -> Result<(), MachineError> {
+        let mut file = checkpoint::temporary(&self.dir)?;
+        writeln!(file, "{uid:032x}")?;
+        file.as_file().sync_all()?;
+        file.persist(self.dir.join(UID_FILE))?;
+        std::fs::File::open(&self.dir)?.sync_all()?;
+        self.uid = Some(uid);
+        Ok(())
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {

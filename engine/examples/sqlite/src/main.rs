@@ -50,6 +50,7 @@ enum Command {
         {\"submit\":{\"client\":CLIENT,\"sequence\":1,\"transaction\":{\"statements\":[{\"sql\":\"CREATE TABLE t (a)\"}]}}}\n  \
         {\"query\":{\"statement\":{\"sql\":\"SELECT * FROM t WHERE a = ?1\",\"parameters\":[7]},\"fresh\":\"linearizable\"}}\n  \
         {\"content\":{\"fresh\":{\"at_least\":1}}}\n  \
+        {\"import\":\"existing.sqlite\"}\n  \
         \"checkpoint\"\n  \
         \"stop\"\n\n\
         \"fresh\" is the consistency level: \"linearizable\", \"quorum\", {\"at_least\":INDEX} or \"stale\". \

@@ -1,5 +1,7 @@
 //! The requests and replies of a node process: one line of JSON each.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 use synod::Consistency;
 
@@ -71,6 +73,8 @@ pub enum Request {
         #[serde(default)]
         fresh: Fresh,
     },
+    /// Give the empty group the content of this SQLite file, on the node's host. Repeat it after a failure.
+    Import(PathBuf),
     /// Return the node's status.
     Status,
     /// Take a checkpoint now.

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::io::{BufRead, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use synod::error::Rejection;
 use synod::machine::MachineFactory;
 use synod::{Config, Node, Options, RequestId, StateMachine, SubmitError};
 
+use crate::import::import;
 use crate::protocol::{Reply, Request, Status};
 use crate::{Database, ExecuteError, Outcome, SqliteMachine, sessions};
 
@@ -46,6 +47,7 @@ pub fn start(config: Config) -> Result<(Node, Database), Box<dyn Error>> {
 /// If the node fails to start, or the input or output fails.
 pub fn serve(config: Config, input: impl BufRead, mut output: impl Write) -> Result<(), Box<dyn Error>> {
     let number = config.node;
+    let dir = database_dir(&config);
     let (node, database) = start(config)?;
     let mut send = |reply: &Reply| -> Result<(), Box<dyn Error>> {
         let line = serde_json::to_string(reply)?;
@@ -56,7 +58,7 @@ pub fn serve(config: Config, input: impl BufRead, mut output: impl Write) -> Res
     for line in input.lines() {
         let reply = match serde_json::from_str::<Request>(&line?) {
             Ok(Request::Stop) => break,
-            Ok(request) => handle_request(&node, &database, request),
+            Ok(request) => handle_request(&node, &database, &dir, request),
             Err(error) => Reply::Failed(format!("invalid request: {error}")),
         };
         send(&reply)?;
@@ -65,7 +67,7 @@ pub fn serve(config: Config, input: impl BufRead, mut output: impl Write) -> Res
     Ok(())
 }
 
-fn handle_request(node: &Node, database: &Database, request: Request) -> Reply {
+fn handle_request(node: &Node, database: &Database, dir: &Path, request: Request) -> Reply {
     match request {
         Request::NewClient => match node.handle().new_request_id(GROUP, TIMEOUT).wait() {
             Ok(id) => Reply::Client(id.client),
@@ -85,6 +87,10 @@ fn handle_request(node: &Node, database: &Database, request: Request) -> Reply {
         Request::Content { fresh } => match database.content(fresh.into()) {
             Ok(content) => Reply::Content(content),
             Err(error) => query_refused(&error),
+        },
+        Request::Import(file) => match import(&node.handle().open_log(GROUP), &file, dir) {
+            Ok(index) => Reply::Checkpoint(index),
+            Err(error) => Reply::Failed(error.to_string()),
         },
         Request::Status => match node.handle().info(GROUP) {
             Some(info) => Reply::Status(Status {

@@ -277,3 +277,31 @@ fn the_database_comes_back_from_its_archive() {
         insert(&mut new);
     }
 }
+
+#[test]
+fn an_existing_database_is_imported_and_reaches_a_replacement() {
+    let mut nodes = Nodes::start();
+    let file = nodes.dir().join("existing.sqlite");
+    let existing = rusqlite::Connection::open(&file).unwrap();
+    let fill = "PRAGMA page_size = 1024; PRAGMA journal_mode = WAL; CREATE TABLE t (a); INSERT INTO t VALUES (1000)";
+    existing.execute_batch(fill).unwrap();
+    nodes.cluster.leader().unwrap();
+    for node in [2, 3] {
+        assert_eq!(nodes.cluster.request(node, &Request::Import(file.clone())).unwrap(), Reply::Checkpoint(1));
+    }
+    assert!(!nodes.refuses("UPDATE t SET a = a + 1", []));
+    existing.execute_batch("INSERT INTO t VALUES (2)").unwrap();
+    assert!(matches!(nodes.cluster.request(1, &Request::Import(file)).unwrap(), Reply::Failed(_)));
+
+    nodes.cluster.kill(3).unwrap();
+    let config = Config::read(&cluster::config_file(nodes.dir(), 3)).unwrap();
+    for dir in [config.dir.clone(), synod_sqlite::serve::database_dir(&config)] {
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+    synod::Node::init_replacement(&config).unwrap();
+    nodes.cluster.start(&[3]).unwrap();
+    let select = Statement { sql: "SELECT a FROM t".into(), parameters: Vec::new() };
+    for node in NODES {
+        assert_eq!(nodes.cluster.query(node, &select, Fresh::Linearizable).unwrap().rows, [[Value::Integer(1001)]]);
+    }
+}

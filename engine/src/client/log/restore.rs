@@ -16,7 +16,7 @@ use crate::state::requests::RequestKey;
 use crate::state::varint;
 
 /// One piece is in flight, so a large one saves round trips.
-const PIECE_BYTES: usize = 4 << 20;
+pub(super) const PIECE_BYTES: usize = 4 << 20;
 
 /// A group that has [begun](Log::begin) from a backup. Until it is opened, nobody else can read or write it.
 ///

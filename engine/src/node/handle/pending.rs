@@ -5,13 +5,12 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use super::alarms::Alarm;
 use super::nanoseconds;
-use crate::api::oneshot::{Completer, Receiver, oneshot};
+use crate::api::oneshot::{Completer, Receiver, oneshot, unparks_this_thread};
 use crate::api::responses::Response;
 use crate::clock::now_ns;
 use crate::node::mailbox::ShardId;
@@ -47,22 +46,6 @@ pub struct Pending<T> {
 pub(in crate::node) fn pending<T>(lost: T) -> (Completer<T>, Pending<T>) {
     let (completer, answer) = oneshot(lost);
     (completer, Pending { source: Source::Own(answer), shard: None, expiry: None })
-}
-
-fn unparks_this_thread() -> Waker {
-    struct Unpark(std::thread::Thread);
-    impl std::task::Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    fn create() -> Waker {
-        Waker::from(Arc::new(Unpark(std::thread::current())))
-    }
-    thread_local! {
-        static WAKER: Waker = create();
-    }
-    WAKER.try_with(Waker::clone).unwrap_or_else(|_| create())
 }
 
 impl<T> Future for Pending<T> {

@@ -95,8 +95,8 @@ pub(crate) fn ahead_of_history(group: GroupId, durable_index: u64, last_index: u
         "the state machine of group {group} reports durable index {durable_index}, but the group's history ends at \
          index {last_index}, so new entries would be skipped. Its data is from another cluster, or from before a \
          repair, and may be the only copy of the later entries. If a repair has ended the log at damage, repeat it \
-         with --continue-after-damage, and without --end-at-damage. Otherwise move the data aside, or give all replicas \
-         the same data with durable index {last_index}"
+         with --continue-after-damage, and without --end-at-damage. Otherwise move the data aside. To keep its content, \
+         import it into an empty group with `Log::import_state` (docs/embedding.md)"
     )
 }
 

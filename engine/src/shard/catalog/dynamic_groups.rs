@@ -23,11 +23,10 @@ use std::sync::{Arc, Mutex};
 use synod_core::{Configuration, Recovered, Replica, ReplicaId, Slot};
 
 use super::Catalog;
-use super::openings::{Machine, OldData, open};
+use super::machines::{Machine, Machines, Opener};
 use super::receipts::Receipts;
 use crate::api::groups::{DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::limits::{WIDE_WINDOW_BYTES, WINDOW_SLOTS};
-use crate::api::machine::MachineFactory;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::api::shard_map::{ReplicaIds, ShardMap};
 use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
@@ -54,7 +53,7 @@ pub(super) const FINISH_DROP_RETRY_NS: u64 = 500_000_000;
 pub(crate) struct GroupFactory {
     /// This node's replica id in each of the shard's groups.
     pub(crate) replica_ids: ReplicaIds,
-    pub(crate) machines: Option<MachineFactory>,
+    pub(crate) machines: Machines,
     /// The number of other nodes known since startup. Includes forgotten nodes: the core addresses learners by index.
     pub(crate) peers: usize,
 }
@@ -94,22 +93,6 @@ impl GroupFactory {
         let replica = Replica::new(config, Recovered::default());
         let log = LogExtent::default();
         Group::new(ids, GroupKind::Vacant, replica, ApplyState::default(), log, None, Restored::default())
-    }
-
-    /// [Opens](open) a group's state machine on this thread.
-    pub(crate) fn machine(&self, id: GroupId, old_data: OldData) -> Result<Machine, String> {
-        open(self.machines.as_ref(), id, old_data)
-    }
-
-    /// Deletes the data under an id that has no state machine on this node now.
-    ///
-    /// # Errors
-    /// If the user's factory fails.
-    pub(crate) fn delete_data(&self, id: GroupId) -> Result<(), String> {
-        if let Some(mut machine) = self.machine(id, OldData::Keep)? {
-            machine.dropped();
-        }
-        Ok(())
     }
 }
 
@@ -310,17 +293,20 @@ impl DynamicGroups {
 impl Catalog {
     /// The state machine for a new replica. If it is not open yet, the group is reconciled again once it is.
     pub(super) fn claim_machine(&mut self, id: GroupId, slot: Slot, cx: &mut Context) -> Option<Machine> {
-        let factory = &self.dynamic.factory;
-        let replica = factory.replica_id(cx.config.uid_of_group(id, slot), cx.shard_map.home(id));
-        let initial =
-            self.dynamic.initial_members_of(cx.shard_map.catalog(id)).and_then(|members| members.voter_on(cx.node));
-        let old_data = match initial {
-            _ if slot == Slot::ZERO => OldData::Keep,
-            Some(voter) if voter.replica == replica => OldData::DeleteIfSeen,
-            // The state machines' files may be older than this WAL, which then does not know all of their groups.
-            _ => OldData::Delete,
-        };
-        self.openings.claim(factory.machines.as_ref(), id, old_data, cx)
+        let uid = cx.config.uid_of_group(id, slot);
+        let opener = Opener { id, uid, has_records: false, follows_other_groups: slot > Slot::ZERO };
+        self.openings.claim(&self.dynamic.factory.machines, opener, cx)
+    }
+
+    pub(crate) fn discard_unclaimed_machines(&mut self, cx: &Context) {
+        self.openings.discard_unclaimed(&self.dynamic.factory.machines, cx);
+    }
+
+    /// Deletes the data of a replica's state machine.
+    pub(super) fn delete_machine_data(&self, group: &mut Group) {
+        if let Some(machine) = group.delivery.machine_mut() {
+            self.dynamic.factory.machines.delete(group.ids.id, machine);
+        }
     }
 
     /// Takes a state machine from the apply thread that has opened it.

@@ -204,9 +204,7 @@ impl Shard {
         debug_assert!(!self.catalog.migrations.is_migrating(id), "a deletion waits for the migration to end");
         tracing::info!(group = id, uid = format!("{uid:032x}"), "group dropped");
         group.dropping = true;
-        if let Some(machine) = group.delivery.machine_mut() {
-            machine.dropped();
-        }
+        self.catalog.delete_machine_data(group);
         group.forget_cursors(&mut self.cx);
         let has_migrated = group.migration > 0;
         let change = MembershipError::Rejected(Rejection::UnknownGroup);

@@ -118,6 +118,14 @@ impl StateMachine for Watched {
         self.machine.checkpoints_on_demand()
     }
 
+    fn stored_uid(&self) -> Option<u128> {
+        self.machine.stored_uid()
+    }
+
+    fn store_uid(&mut self, uid: u128) -> Result<(), MachineError> {
+        self.machine.store_uid(uid)
+    }
+
     fn passed(&mut self, index: u64) {
         self.machine.passed(index);
     }

@@ -93,6 +93,7 @@ pub(super) const LOG: &[Case<Log>] = cases! { log:
     block_on(log.refusal_reason(b"x")).is_none(),
     block_on(log.fetch_checkpoint()).is_err(),
     block_on(log.begin(BEGINNING)).is_err(),
+    log.import_state("Cargo.toml".as_ref(), 1, |_, _| ()).is_err_and(|error| error.kind() != ErrorKind::Io),
 };
 
 pub(super) const KNOWN_LOG: &[Case<(Log, Bounds)>] = cases! { known:

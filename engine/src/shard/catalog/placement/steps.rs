@@ -538,10 +538,8 @@ impl Shard {
         group.forget_cursors(&mut self.cx);
         // After a WAL reset, the node replays the catalog's past evictions. These must not delete current data.
         let owns_data = group.apply.next_index > 1 || group.kind != GroupKind::Static;
-        if let Some(machine) = group.delivery.machine_mut()
-            && owns_data
-        {
-            machine.dropped();
+        if owns_data {
+            self.catalog.delete_machine_data(group);
         }
         if let GroupKind::Dynamic(slot) = group.kind {
             self.catalog.dynamic.unregister_moved(group, slot);
