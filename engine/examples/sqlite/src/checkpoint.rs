@@ -28,7 +28,7 @@ const MAGIC: &[u8; 8] = b"SYNODSQL";
 const VERSION: u64 = 1;
 const HEADER_BYTES: usize = 32;
 /// The name prefix of temporary files.
-const PREFIX: &str = "checkpoint-";
+const PREFIX: &str = ".synod-temporary-";
 /// Pages copied per backup step.
 const PAGES: i32 = 1024;
 
@@ -87,6 +87,7 @@ impl View {
         if mode != "delete" {
             return Err(io::Error::other(format!("the copy's journal_mode is {mode} instead of delete")));
         }
+        database::record_uid(&to, None).map_err(io::Error::other)?;
         Ok(copy)
     }
 }

@@ -43,12 +43,15 @@ impl Content {
     }
 }
 
-fn quoted(name: &str) -> String {
+pub(crate) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Builds a query for all rows of `table`, in key order.
 fn select_all(view: &Connection, table: &str) -> rusqlite::Result<String> {
+    if table == "synod_outcomes" {
+        return Ok(format!("SELECT rowid, * FROM synod_outcomes WHERE at < {} ORDER BY rowid", database::UID_ROW));
+    }
     let without_rowid: bool =
         view.query_row("SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ?1", [table], |row| {
             row.get(0)

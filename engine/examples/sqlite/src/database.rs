@@ -3,7 +3,7 @@
 //! | table | holds |
 //! |---|---|
 //! | `synod_state` | the index of the last applied entry |
-//! | `synod_outcomes` | the outcomes of the last [`OUTCOMES_KEPT`] entries |
+//! | `synod_outcomes` | the outcomes of the last [`OUTCOMES_KEPT`] entries, and a row with the group's uid |
 //!
 //! Both are written in the same transaction as the entries themselves, so they are equal on all nodes at the same index.
 
@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 
 /// How many entries' outcomes are kept.
 pub const OUTCOMES_KEPT: u64 = 4096;
+/// The key of the uid's row. A table of its own would make nodes of release 0.1.3 reject each change of the schema.
+pub(crate) const UID_ROW: i64 = 1 << 62;
 /// The maximum length of an outcome's error message.
 const ERROR_BYTES_MAX: usize = 1024;
 /// Identifies this program's files in SQLite's header: "SYND".
@@ -166,6 +168,37 @@ pub(crate) fn open_reader(path: &Path) -> rusqlite::Result<Connection> {
 /// The index of the last applied entry.
 pub(crate) fn applied(connection: &Connection) -> rusqlite::Result<u64> {
     connection.query_row("SELECT applied FROM synod_state", [], |row| row.get(0))
+}
+
+/// The uid of the group that the database belongs to.
+pub(crate) fn uid(connection: &Connection) -> rusqlite::Result<Option<u128>> {
+    let text = outcome(connection, UID_ROW as u64)?.and_then(|row| row.error);
+    Ok(text.and_then(|text| u128::from_str_radix(&text, 16).ok()))
+}
+
+pub(crate) fn record_uid(connection: &Connection, uid: Option<u128>) -> rusqlite::Result<()> {
+    match uid {
+        Some(uid) => {
+            connection.execute("REPLACE INTO synod_outcomes VALUES (?1, 0, ?2)", (UID_ROW, format!("{uid:032x}")))
+        }
+        None => connection.execute("DELETE FROM synod_outcomes WHERE at = ?1", [UID_ROW]),
+    }
+    .map(drop)
+}
+
+/// Durably deletes the database, and its directory unless that has other files.
+pub(crate) fn delete(dir: &Path) -> std::io::Result<()> {
+    let file = file_in(dir);
+    // A WAL without its database would be ignored, but a database without its WAL would be at an earlier index.
+    for path in [file.clone(), file.with_extension("sqlite-wal"), file.with_extension("sqlite-shm")] {
+        match std::fs::remove_file(path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    File::open(dir)?.sync_all()?;
+    let _ = std::fs::remove_dir(dir);
+    Ok(())
 }
 
 /// Records the applied index, and deletes old outcomes.

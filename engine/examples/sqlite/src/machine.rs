@@ -4,7 +4,7 @@
 //! rejected. An outcome depends only on the entry and the database, not on batching. A node-local error stops the node,
 //! and is never recorded as an outcome.
 
-use std::io::{Read, Write};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
@@ -14,9 +14,6 @@ use crate::checkpoint;
 use crate::database::{self, DatabaseError, Outcome};
 use crate::rules::{Guard, Verdict};
 use crate::statement::Transaction;
-
-/// Has the group's uid. It is a file beside the database, since a checkpoint replaces all tables.
-const UID_FILE: &str = "group";
 
 /// An SQLite database as a Synod state machine.
 ///
@@ -54,11 +51,7 @@ impl SqliteMachine {
         let sqlite = |error| DatabaseError::Sqlite { path: path.clone(), error };
         let guard = Guard::install(&connection).map_err(sqlite)?;
         let applied = database::applied(&connection).map_err(sqlite)?;
-        let uid = match std::fs::read_to_string(dir.join(UID_FILE)) {
-            Ok(text) => u128::from_str_radix(text.trim(), 16).ok(),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(DatabaseError::Io { path: dir.join(UID_FILE), error }),
-        };
+        let uid = database::uid(&connection).map_err(sqlite)?;
         Ok(Self { connection, guard, dir: dir.to_owned(), applied, uid })
     }
 
@@ -173,11 +166,7 @@ impl StateMachine for SqliteMachine {
     }
 
     fn store_uid(&mut self, uid: u128) -> Result<(), MachineError> {
-        let mut file = checkpoint::temporary(&self.dir)?;
-        writeln!(file, "{uid:032x}")?;
-        file.as_file().sync_all()?;
-        file.persist(self.dir.join(UID_FILE))?;
-        std::fs::File::open(&self.dir)?.sync_all()?;
+        database::record_uid(&self.connection, Some(uid))?;
         self.uid = Some(uid);
         Ok(())
     }
@@ -211,6 +200,7 @@ impl StateMachine for SqliteMachine {
 
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         let received = checkpoint::receive(&self.dir, index, input)?;
+        database::record_uid(&Connection::open(received.path())?, self.uid)?;
         checkpoint::install(&received, &mut self.connection)?;
         self.applied = index;
         Ok(())
@@ -218,10 +208,7 @@ impl StateMachine for SqliteMachine {
 
     /// After a failure, the node refuses to start another group on the data that is left.
     fn dropped(&mut self) {
-        let deleted = std::path::absolute(&self.dir).and_then(|dir| {
-            std::fs::remove_dir_all(&dir)?;
-            dir.parent().map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
-        });
+        let deleted = checkpoint::remove_temp_files(&self.dir).and_then(|()| database::delete(&self.dir));
         if let Err(error) = deleted
             && error.kind() != std::io::ErrorKind::NotFound
         {

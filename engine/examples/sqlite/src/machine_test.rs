@@ -500,11 +500,25 @@ fn a_checkpoint_that_is_none_replaces_nothing() {
 #[test]
 fn what_a_crash_leaves_of_copies_is_removed() {
     let mut fixture = Fixture::with_table();
-    for name in ["checkpoint-abc", "checkpoint-abc-wal"] {
+    for name in [".synod-temporary-abc", ".synod-temporary-abc-wal", "checkpoint-of-the-user"] {
         std::fs::write(fixture.dir.path().join(name), "half").unwrap();
     }
     fixture.restart();
-    assert!(!files(fixture.dir.path()).iter().any(|name| name.starts_with("checkpoint")));
+    assert!(!files(fixture.dir.path()).iter().any(|name| name.starts_with(".synod")));
+    fixture.machine().dropped();
+    assert_eq!(files(fixture.dir.path()), ["checkpoint-of-the-user"]);
+}
+
+#[test]
+fn the_uid_is_in_the_database_but_in_no_checkpoint() {
+    let (mut from, mut to) = (Fixture::with_table(), Fixture::with_table());
+    from.machine().store_uid(1).unwrap();
+    to.machine().store_uid(u128::MAX).unwrap();
+    let mut bytes = Vec::new();
+    from.machine().checkpoint().unwrap().write(&mut bytes).unwrap();
+    to.machine().restore(from.machine().applied(), &mut &*bytes).unwrap();
+    to.restart();
+    assert_eq!(to.machine().stored_uid(), Some(u128::MAX));
 }
 
 #[test]
@@ -513,7 +527,7 @@ fn another_programs_database_is_left_alone() {
     let other = Connection::open(database::file_in(dir.path())).unwrap();
     other.execute_batch("CREATE TABLE theirs (a)").unwrap();
     let error = SqliteMachine::open(dir.path()).map(|_| ()).unwrap_err();
-    assert!(error.to_string().contains("another directory"), "{error}");
+    assert!(error.to_string().contains("another program"), "{error}");
 }
 
 /// An error of this node alone stops it: the entry has no outcome, and the index does not advance.
