@@ -252,6 +252,12 @@ impl SimMoves {
         Self { shard_table: Arc::new(ShardTable::new(config.shard_map(), places).with_roster(roster)), ..self.clone() }
     }
 
+    /// The record without later changes to the list of state machines, for a process that dies in a state machine's call.
+    #[must_use]
+    pub fn with_machines_as_now(&self) -> Self {
+        Self { machines_file: Arc::new(self.machines_file.copy()), ..self.clone() }
+    }
+
     /// Records that the WAL of one of `shards` shards was replaced: all groups on it now have this replica id.
     pub fn renew(&self, (shard, shards): (usize, usize), replica: u128) {
         let mut moved = self.durable.lock().expect("no holder panics");

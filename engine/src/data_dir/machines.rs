@@ -119,6 +119,12 @@ impl MachinesFile {
         }
     }
 
+    /// An independent copy in memory.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn copy(&self) -> Self {
+        Self { state: Mutex::new(State { groups: self.state().groups.clone(), ..State::default() }), ..Self::default() }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no holder panics")
     }

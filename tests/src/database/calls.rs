@@ -286,7 +286,9 @@ impl Calls {
         }
         self.open.retain(|_, call| call.boot == cluster.boot(call.node));
         for (number, call) in &self.open {
-            let due_ns = call.deadline_ns.max(cluster.blocked_until_ns(call.node)).saturating_add(LATE_NS_MAX);
+            let may_fill_hole = call.name == "subscribe" && cluster.has_restored(call.node);
+            let late_ns = if may_fill_hole { REPAIR_NS_MAX } else { LATE_NS_MAX };
+            let due_ns = call.deadline_ns.max(cluster.blocked_until_ns(call.node)).saturating_add(late_ns);
             assert!(cluster.now_ns <= due_ns, "{} misses its timeout: call {number}, {call:?}", call.name);
         }
     }

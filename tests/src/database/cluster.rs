@@ -62,6 +62,8 @@ struct Node {
     /// How often the node has lost its WALs.
     losses: u128,
     has_rotted: bool,
+    /// A replica has skipped entries by a checkpoint, so its log may have a hole.
+    has_restored: bool,
     disk_fault: Option<DiskFault>,
     /// How far the node's clock is ahead.
     skew_ns: u64,
@@ -129,6 +131,7 @@ impl Cluster {
                 volumes: empty_volumes(shards),
                 losses: 0,
                 has_rotted: false,
+                has_restored: false,
                 disk_fault: None,
                 skew_ns: 0,
                 boot: 0,
@@ -167,6 +170,10 @@ impl Cluster {
     /// The unit of a run's durations, which grows with the round trip.
     pub(super) fn failover_ns(&self) -> u64 {
         (self.nodes[0].config.leader_timeout_ms * MS).max(10 * self.round_trip_ns)
+    }
+
+    pub(super) fn has_restored(&self, node: usize) -> bool {
+        self.nodes[node].has_restored
     }
 
     pub(super) fn has_rotted(&self, node: usize) -> bool {
@@ -341,6 +348,7 @@ impl Cluster {
     /// Writes and restores have threads of their own, so later operations overtake them.
     fn run_store_op(&mut self, at: At) {
         let op = self.thread(at).store_ops.pop_front().expect("each event has its operation");
+        self.nodes[at.0].has_restored |= op.is_restore();
         let is_write = op.is_write();
         for done in self.running(at).run_store([op]) {
             let restored = self.shared.lock().hosts[at.0].restored.take();
@@ -411,6 +419,7 @@ impl Cluster {
         self.set_disk_fault(node, None);
         self.nodes[node].boot += 1;
         self.nodes[node].moves = self.nodes[node].moves.started(&self.nodes[node].config);
+        self.shared.lock().hosts[node].moves = Some(self.nodes[node].moves.clone());
         for shard in 0..self.shards() {
             let shard = match self.recover((node, shard)) {
                 Ok(Some(shard)) => shard,
@@ -503,6 +512,9 @@ impl Cluster {
         }
         for (disk, _) in volumes {
             if is_power_cut { disk.crash(&mut self.dice) } else { disk.kill(&mut self.dice) }
+        }
+        if let Some(moves) = self.shared.lock().hosts[node].moves.take() {
+            self.nodes[node].moves = moves;
         }
         self.shared.lock().crash(node);
         self.agenda.retain(|_, (at, _)| at.0 != node);

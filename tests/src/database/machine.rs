@@ -8,6 +8,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use synod::machine::MachineFactory;
+use synod::simulation::SimMoves;
 use synod::{Checkpoint, CommittedBatch, GroupId, MachineError, StateMachine};
 
 use super::features::{Feature, Features};
@@ -41,6 +42,10 @@ pub(super) struct Host {
     pub(super) has_failed: bool,
     /// The process has died within a call. The rest of the turn has no effect.
     pub(super) is_dead: bool,
+    /// The process's durable record of its state machines; after its death, as of then.
+    pub(super) moves: Option<SimMoves>,
+    /// What the state machines with odd ids have stored.
+    uids: BTreeMap<GroupId, u128>,
 }
 
 impl Host {
@@ -170,13 +175,13 @@ impl Database {
 
     /// Ends a node's process. Its tables keep all of their unsynced rows, or none.
     pub(super) fn crash(&mut self, node: usize) {
-        let mut tables = std::mem::take(&mut self.hosts[node]).tables;
+        let Host { mut tables, uids, .. } = std::mem::take(&mut self.hosts[node]);
         tables.retain(|id, _| !self.is_in_memory(*id));
         for table in tables.values_mut() {
             table.synced = [table.synced, table.rows.len()][self.dice.below(2)];
             table.rows.truncate(table.synced);
         }
-        self.hosts[node].tables = tables;
+        self.hosts[node] = Host { tables, uids, ..Host::default() };
     }
 }
 
@@ -209,6 +214,18 @@ impl StateMachine for Machine {
         let database = self.shared.lock();
         let table = database.hosts[self.node].tables.get(&self.id).filter(|_| !self.in_memory);
         table.map_or(0, |table| table.synced as u64)
+    }
+
+    fn stored_uid(&self) -> Option<u128> {
+        self.shared.lock().hosts[self.node].uids.get(&self.id).copied()
+    }
+
+    fn store_uid(&mut self, uid: u128) -> Result<(), MachineError> {
+        let host = &mut self.shared.lock().hosts[self.node];
+        if self.id % 2 == 1 && !self.in_memory && !host.is_dead {
+            host.uids.insert(self.id, uid);
+        }
+        Ok(())
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
@@ -283,6 +300,10 @@ impl StateMachine for Machine {
         tracing::debug!(node = self.node + 1, group = self.id, dies, deletes, "dropped");
         if deletes && !host.is_dead {
             host.tables.remove(&self.id);
+            host.uids.remove(&self.id);
+        }
+        if dies && !host.is_dead {
+            host.moves = host.moves.as_ref().map(SimMoves::with_machines_as_now);
         }
         host.is_dead |= dies;
         host.is_blocked |= blocks;

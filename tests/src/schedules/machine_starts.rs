@@ -141,6 +141,26 @@ fn a_machine_with_another_groups_uid_is_refused() {
     world.start(0);
 }
 
+fn a_machine_that_was_opened_for_a_dropped_group_is_not_its_successors() {
+    let mut world = Shards::new(Setup { apply_threads: true, ..Setup::default() });
+    let last = Arc::<Mutex<Arc<Mutex<Disk>>>>::default();
+    let opened = Arc::clone(&last);
+    world.machines = Some(Arc::new(move |_| {
+        let disk = Arc::default();
+        *opened.lock().unwrap() = Arc::clone(&disk);
+        Ok(Some(Box::new(Stored(disk))))
+    }));
+    let mut world = world.led();
+    world.nodes[2].blocked.push(9);
+    for creates in [true, false, true] {
+        change_group(&mut world, creates);
+        world.run(1000);
+    }
+    world.nodes[2].blocked.clear();
+    world.run(1000);
+    assert_eq!(last.lock().unwrap().lock().unwrap().uid, world.shard(2).uid(9));
+}
+
 fn a_machine_whose_replica_goes_during_its_opening_deletes_its_data() {
     for is_dropped in [true, false] {
         let mut world = Shards::new(Setup { apply_threads: true, ..Setup::default() });
@@ -197,6 +217,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_new_groups_machine_keeps_data_that_the_node_did_not_create shows ForeignDataIsUsed,
     a_start_deletes_only_the_data_that_a_dropped_group_has_left shows DeletionsAreForgotten,
     a_machine_with_another_groups_uid_is_refused shows AnyUidWillDo,
+    a_machine_that_was_opened_for_a_dropped_group_is_not_its_successors shows SuccessorsTakeOverOpenings,
     a_machine_whose_replica_goes_during_its_opening_deletes_its_data shows UnclaimedMachinesKeepTheirData,
     a_leader_is_ready_once_it_has_applied_all_earlier_entries shows LeadersAreReadyAtOnce,
 };

@@ -145,6 +145,7 @@ fn an_imported_state_reaches_every_replica_and_each_later_one() {
     let mut progress = Vec::new();
     cluster.node(1).open_log(1).import_state(&dump, 40, |sent, all| progress.push((sent, all))).unwrap();
     assert_eq!(progress.last(), Some(&(9_000_000, 9_000_000)));
+    assert!(read(&cluster, 3, 1) == expected);
     assert_eq!(cluster.node(3).submit(1, b"new", PATIENCE).wait().unwrap().committed.first_index, 41);
     import(2, &dump).expect("it is a retry");
     assert_eq!(import(2, &other).unwrap_err().kind(), ErrorKind::Conflict);

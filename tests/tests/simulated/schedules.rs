@@ -208,6 +208,7 @@ tests! {
     a_new_groups_machine_keeps_data_that_the_node_did_not_create,
     a_start_deletes_only_the_data_that_a_dropped_group_has_left,
     a_machine_with_another_groups_uid_is_refused,
+    a_machine_that_was_opened_for_a_dropped_group_is_not_its_successors,
     a_machine_whose_replica_goes_during_its_opening_deletes_its_data,
     a_leader_is_ready_once_it_has_applied_all_earlier_entries,
     no_ballot_is_begun_again_after_a_power_cut,

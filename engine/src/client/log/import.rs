@@ -15,7 +15,7 @@ use crate::api::oneshot::block_on;
 use crate::checkpoint::manifest::Manifest;
 use crate::state::varint;
 
-/// How often an upload begins, if leaders keep changing.
+/// How often an upload begins, if leaders keep changing or another caller uploads too.
 const UPLOADS_MAX: usize = 5;
 
 impl Log {
@@ -47,13 +47,19 @@ impl Log {
         let digest = source.read(|_| Ok(()))?;
         // Replicas could keep different uploads. So the group accepts only one content, which the token names.
         let beginning = Beginning { token: digest as u32, first_index: index + 1, has_checkpoint: true };
-        let restore = block_on(self.begin(beginning))?;
+        let restore = block_on(self.begin(beginning)).map_err(|error| match error {
+            LogError::Conflict(reason) => LogError::Conflict(format!(
+                "{reason}. Only an unused group with checkpoints can import, and only one state: drop the group and \
+                 create it again, or for a static group create a new cluster"
+            )),
+            error => error,
+        })?;
         if restore.is_open() {
             return Ok(());
         }
         for attempts_left in (0..UPLOADS_MAX).rev() {
             match source.upload(&restore, digest, &mut on_progress) {
-                Err(error) if attempts_left > 0 && matches!(error.kind(), ErrorKind::Unavailable) => {
+                Err(error) if attempts_left > 0 && error.kind() == ErrorKind::Unavailable => {
                     tracing::warn!(%error, "the upload of the state begins again");
                 }
                 Err(error) => return Err(error),

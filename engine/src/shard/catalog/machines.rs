@@ -120,14 +120,18 @@ fn is_marked_or_empty(machine: &dyn StateMachine, own: OwnData) -> bool {
 }
 
 fn foreign_data(id: GroupId, machine: &dyn StateMachine) -> String {
-    let found = match machine.stored_uid() {
-        Some(uid) => format!("the data of another group or cluster (uid {uid:032x})"),
-        None => format!("data up to index {} that this data directory has not seen", machine.durable_index()),
-    };
-    format!(
-        "the state machine of group {id} has {found}. The data is unchanged: move it aside, and the node takes the \
-         group's state from the other replicas. To replicate an existing database, import it with \
-         `Log::import_state` (docs/embedding.md). If you are sure that the data is this very group's, add the line \
-         `{id}` to the file `machines` in the data directory"
-    )
+    let remedy = "Move that data aside, and the node takes the group's state from the other replicas";
+    match machine.stored_uid() {
+        Some(uid) => {
+            format!(
+                "the state machine of group {id} has the data of another group or cluster (uid {uid:032x}). {remedy}"
+            )
+        }
+        None => format!(
+            "the state machine of group {id} has data up to index {} that this data directory has not seen. {remedy}. \
+             To replicate an existing database, import it with `Log::import_state` (docs/embedding.md). If you are sure \
+             that the data is this very group's, add the line `{id}` to the file `machines` in the data directory",
+            machine.durable_index()
+        ),
+    }
 }

@@ -4,7 +4,7 @@
 //! - A replica starts only with its open state machine. Until then, peers see a node whose catalog lags.
 //! - An id has at most one opening, and no replica meanwhile: the state machines would share their files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::btree_map::{BTreeMap, Entry};
 
 use super::machines::{Machine, Machines, Opener};
 use crate::api::outcome::GroupId;
@@ -32,9 +32,10 @@ pub(crate) struct Openings {
     has_threads: bool,
     /// Jobs that the driver has not taken yet.
     jobs: Vec<OpenJob>,
-    in_flight: BTreeSet<GroupId>,
+    /// The uid for which each id is being opened.
+    in_flight: BTreeMap<GroupId, u128>,
     /// Empty at the end of each turn.
-    opened: BTreeMap<GroupId, Machine>,
+    opened: BTreeMap<GroupId, (u128, Machine)>,
 }
 
 impl Openings {
@@ -51,7 +52,7 @@ impl Openings {
     }
 
     pub(super) fn contains(&self, id: GroupId) -> bool {
-        self.in_flight.contains(&id) || self.opened.contains_key(&id)
+        self.in_flight.contains_key(&id) || self.opened.contains_key(&id)
     }
 
     /// Takes an id's state machine. `None` while an apply thread opens it, and on a fatal error.
@@ -60,21 +61,27 @@ impl Openings {
             return machines.open(opener).map_err(|reason| cx.fail(reason)).ok();
         }
         let id = opener.id;
-        if !self.contains(id) {
-            self.in_flight.insert(id);
+        match self.opened.remove(&id) {
+            Some((uid, machine)) if uid == opener.uid => return Some(machine),
+            // Its group was dropped during the opening.
+            Some((_, Some(mut machine))) => machines.delete(id, &mut *machine),
+            _ => {}
+        }
+        if let Entry::Vacant(entry) = self.in_flight.entry(id) {
+            entry.insert(opener.uid);
             self.jobs.push(OpenJob { machines: machines.clone(), opener });
         }
-        self.opened.remove(&id)
+        None
     }
 
     pub(super) fn finish(&mut self, id: GroupId, machine: Machine) {
-        assert!(self.in_flight.remove(&id), "a job finishes once");
-        self.opened.insert(id, machine);
+        let uid = self.in_flight.remove(&id).expect("a job finishes once");
+        self.opened.insert(id, (uid, machine));
     }
 
     /// Discards the state machines whose groups were dropped, or have left, during the opening.
     pub(crate) fn discard_unclaimed(&mut self, machines: &Machines, cx: &Context) {
-        while let Some((id, machine)) = self.opened.pop_first() {
+        while let Some((id, (_, machine))) = self.opened.pop_first() {
             // A static group's data may be current: a node whose WAL was reset replays past placements.
             let deletes = id > cx.shard_map.groups;
             if deletes && let Some(mut machine) = machine {
