@@ -7,7 +7,7 @@ use synod::MachineError;
 use synod::log::Log;
 
 use crate::content::quoted;
-use crate::{checkpoint, database};
+use crate::{SqliteMachine, checkpoint, database};
 
 /// The index that the imported state counts as.
 const INDEX: u64 = 1;
@@ -39,33 +39,48 @@ fn prepare(file: &Path, dir: &Path) -> Result<tempfile::NamedTempFile, MachineEr
     Ok(state)
 }
 
-/// Fails if the database has something that no entry could have created.
+/// Fails if the database has something that no entry could have created: it could stop the nodes, or make them differ.
 fn check(source: &Connection) -> Result<(), MachineError> {
-    let first = |sql: &str| source.query_row(sql, [], |row| row.get::<_, String>(0)).optional();
-    if first("SELECT name FROM sqlite_schema")?.is_none() {
-        return Err("it has no tables".into());
-    }
-    if first("PRAGMA encoding")?.is_none_or(|encoding| encoding != "UTF-8") {
+    if first(source, "PRAGMA encoding")?.is_none_or(|encoding| encoding != "UTF-8") {
         return Err("its text is not UTF-8: convert it with sqlite3's `.dump`".into());
     }
-    let unsupported = "SELECT name FROM sqlite_schema \
-                       WHERE name LIKE 'synod\\_%' ESCAPE '\\' OR sql LIKE 'CREATE VIRTUAL TABLE%'";
-    if let Some(name) = first(unsupported)? {
-        return Err(format!("drop {name}: virtual tables and names that begin with synod_ are not supported").into());
-    }
+    check_schema(source)?;
     let mut tables = source.prepare("SELECT name FROM pragma_table_list WHERE type = 'table' AND NOT wr")?;
     for table in tables.query_map([], |row| row.get::<_, String>(0))? {
-        let table = table?;
-        // Columns may hide some of these names.
-        for rowid in ["rowid", "_rowid_", "oid"] {
-            if first(&format!("SELECT '' FROM {} WHERE {rowid} = {}", quoted(&table), i64::MAX))?.is_some() {
-                return Err(
-                    format!("{table} has the largest rowid of all, and SQLite would draw the next at random").into()
-                );
-            }
-        }
+        check_rowids(source, &table?)?;
     }
     Ok(())
+}
+
+fn first(source: &Connection, query: &str) -> rusqlite::Result<Option<String>> {
+    source.query_row(query, [], |row| row.get(0)).optional()
+}
+
+/// Creates the schema in an empty state machine, so that the rules for entries judge it.
+fn check_schema(source: &Connection) -> Result<(), MachineError> {
+    let dir = tempfile::tempdir()?;
+    let mut machine = SqliteMachine::open(dir.path())?;
+    let own = "SELECT name, sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY rowid";
+    for object in source.prepare(own)?.query_map([], |row| <(String, String)>::try_from(row))? {
+        let (name, sql) = object?;
+        if let Some(reason) = machine.try_statement(&sql)? {
+            return Err(format!("drop or change {name}, which could not be created here: {reason}").into());
+        }
+    }
+    if machine.applied() == 0 { Err("it has no tables".into()) } else { Ok(()) }
+}
+
+/// After the largest rowid, SQLite picks rowids at random, or reports a full disk.
+fn check_rowids(source: &Connection, table: &str) -> Result<(), MachineError> {
+    let free = "SELECT column1 FROM (VALUES ('rowid'), ('_rowid_'), ('oid')) \
+                WHERE column1 NOT IN (SELECT lower(name) FROM pragma_table_xinfo(?1))";
+    let rowid: Option<String> = source.query_row(free, [table], |row| row.get(0)).optional()?;
+    let rowid = rowid.ok_or_else(|| format!("the columns of {table} hide its rowid: rename one of them"))?;
+    let column = if table == "sqlite_sequence" { "seq" } else { &rowid };
+    match first(source, &format!("SELECT '' FROM {} WHERE {column} >= {}", quoted(table), i64::MAX))? {
+        Some(_) => Err(format!("{table} has the largest rowid of all, after which SQLite is not deterministic").into()),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -82,19 +97,33 @@ mod tests {
     #[test]
     fn a_database_that_could_make_replicas_differ_is_refused() {
         let largest = format!("CREATE TABLE t (rowid); INSERT INTO t (oid) VALUES ({})", i64::MAX);
+        let counted = "CREATE TABLE t (a INTEGER PRIMARY KEY AUTOINCREMENT)";
+        let counted = format!("{counted}; INSERT INTO t VALUES ({}); DELETE FROM t", i64::MAX);
         for (sql, reason) in [
             (&*largest, "largest rowid"),
             ("", "no tables"),
             ("PRAGMA encoding = 'UTF-16'; CREATE TABLE t (a)", "UTF-8"),
-            ("CREATE TABLE Synod_t (a)", "drop Synod_t"),
+            (&*counted, "sqlite_sequence has the largest rowid"),
+            ("CREATE TABLE t (rowid, OID, _rowid_)", "hide its rowid"),
+            ("CREATE TABLE Synod_t (a)", "change Synod_t"),
+            ("CREATE TABLE t (a); CREATE INDEX by_day ON t (date(a))", "change by_day"),
+            ("CREATE TABLE t (a, b AS (date(a)))", "change t"),
+            ("CREATE TABLE t (a REFERENCES synod_state (applied))", "change t"),
+            ("CREATE VIRTUAL TABLE words USING fts5 (a)", "change words"),
         ] {
             assert!(prepared(sql).is_err_and(|error| error.contains(reason)), "{sql}");
         }
     }
 
     #[test]
-    fn statistics_are_left_out() {
-        let bytes = prepared("CREATE TABLE t (a UNIQUE); INSERT INTO t VALUES (1); ANALYZE").unwrap();
+    fn a_usual_schema_is_accepted_without_its_statistics() {
+        let bytes = prepared(
+            "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, a UNIQUE REFERENCES later, at DEFAULT CURRENT_TIMESTAMP);
+             CREATE TABLE later (a PRIMARY KEY) WITHOUT ROWID;
+             CREATE VIEW v AS SELECT a FROM t;
+             CREATE TRIGGER touch AFTER UPDATE ON t BEGIN UPDATE t SET at = datetime('now'); END;
+             INSERT INTO later VALUES (1); INSERT INTO t (a) VALUES (1); ANALYZE",
+        ).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let received = checkpoint::receive(dir.path(), INDEX, &mut &*bytes).unwrap();
         let count = "SELECT count(*) FROM sqlite_schema WHERE name LIKE 'sqlite_stat%'";

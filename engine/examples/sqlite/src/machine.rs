@@ -60,6 +60,13 @@ impl SqliteMachine {
         self.applied
     }
 
+    /// Applies a statement outside any group. Returns the reason if it is rejected.
+    pub(crate) fn try_statement(&mut self, sql: &str) -> rusqlite::Result<Option<String>> {
+        let index = self.applied + 1;
+        self.run_separately([(index, &*Transaction::one(sql, []).encode())].into_iter())?;
+        Ok(database::outcome(&self.connection, index)?.and_then(|outcome| outcome.error))
+    }
+
     /// Simulates a disk that is full after this many pages.
     #[cfg(test)]
     pub(crate) fn limit_pages(&self, pages: u32) {
