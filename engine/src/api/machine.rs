@@ -195,7 +195,7 @@ pub trait StateMachine: std::any::Any + Send {
     }
 
     /// Called when the group is dropped or its replica leaves this node. An on-disk state machine must durably delete
-    /// its data and its uid, because a later group may reuse the number. The method must be idempotent and tolerate
+    /// its data, and last its uid, because a later group may reuse the number. The method must be idempotent and tolerate
     /// partly deleted data. If a new group's state machine may have data that an earlier group has left on this node, the
     /// method is also called on that instance, which is then replaced by a fresh one.
     fn dropped(&mut self) {}
