@@ -277,11 +277,12 @@ impl Run {
             let end = records(&before, self.world.shards.expect(at)).last().map_or(0, |record| record.frame);
             let starts = |world: &mut World| {
                 world.shards_of(node).into_iter().all(|at| world.shards.try_start(at).is_ok())
-                    && world.shards.shard(at).durable_through() >= end
+                    && world.shards.nodes[at].shard.as_ref().is_some_and(|shard| shard.durable_through() >= end)
             };
             if restarts && !starts(&mut self.world) {
                 // The damage may hide a vote.
                 self.world.shards.nodes[at].disk = before;
+                self.world.shards.nodes[at].ended = None;
             }
             if restarts {
                 for at in self.world.shards_of(node) {
