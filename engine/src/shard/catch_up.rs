@@ -52,6 +52,13 @@ pub(crate) struct CatchUp {
     scrub: CheckpointScrub,
 }
 
+impl Group {
+    /// The first index that this replica lacks, or its state machine.
+    fn first_missing_index(&self) -> u64 {
+        if self.role.has_machine() { self.delivery.machine_next } else { self.apply.next_index }
+    }
+}
+
 impl CatchUp {
     /// Without a `rate`, chosen values are fetched as fast as they arrive.
     pub(crate) fn new(policy: CheckpointPolicy, rate: Option<RateLimit>) -> Self {
@@ -83,7 +90,7 @@ impl CatchUp {
     pub(crate) fn is_current(&self, group: &Group) -> bool {
         self.known_chosen(group.idx) <= group.replica.log().chosen()
             && !self.is_fetching(group.idx)
-            && self.missing[group.idx].since_ns == 0
+            && self.missing[group.idx].from < group.first_missing_index()
     }
 
     /// Whether catch-up or checkpoint work is in progress that needs timer ticks.

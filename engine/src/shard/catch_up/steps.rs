@@ -335,8 +335,8 @@ impl Shard {
         if !group.replica.can_install(state.slot) || is_restoring || is_behind {
             return;
         }
-        // The first index that this replica lacks. If this peer has trimmed it, another peer may still have it.
-        let first_missing = if group.role.has_machine() { group.delivery.machine_next } else { group.apply.next_index };
+        // If this peer has trimmed it, another peer may still have it.
+        let first_missing = group.first_missing_index();
         let skips_entries = first_missing < state.next_index && !group.replica.is_witness();
         if skips_entries {
             let node = self.peers[peer].node;
