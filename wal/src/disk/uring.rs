@@ -290,10 +290,16 @@ impl UringDisk {
         } else {
             short_write(result as usize, pending.data.bytes())
         };
-        // A failed sync may have dropped other writes' pages too, so it is never retried.
-        if error.kind() == io::ErrorKind::StorageFull && !is_from_sync && pending.call != WriteCall::Synced {
+        let may_succeed = match error.kind() {
+            // The ring has given up without a fault of the disk.
+            io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted | io::ErrorKind::WriteZero => true,
             // The ring first tries without blocking, and btrfs then fails instead of making space, even for allocated
-            // blocks. Nothing was written, and a blocking call may succeed.
+            // blocks. A write that syncs may have failed in its sync.
+            io::ErrorKind::StorageFull => pending.call != WriteCall::Synced,
+            _ => false,
+        };
+        // A failed sync may have dropped other writes' pages too, so it is never retried.
+        if may_succeed && !is_from_sync {
             return self.write_to(&pending.file, pending.generation, pending.offset, &pending.data);
         }
         Err(self.error(pending.generation, &error))
@@ -447,6 +453,34 @@ mod tests {
             assert_eq!(disk.lone_write().starts_with("blocking"), blocks);
             disk.submit(DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(1), alone: true });
             assert_eq!(disk.pending.is_empty(), blocks, "{set:?} at {speed:?}");
+        }
+    }
+
+    #[test]
+    fn a_write_that_the_ring_gives_up_is_repeated_but_no_failed_sync() {
+        if is_refused() {
+            return;
+        }
+        let directory = tempfile::tempdir().unwrap();
+        let segment_bytes = 8 * PAGE_BYTES as u64;
+        let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
+        let mut disk = UringDisk::new(config).unwrap();
+        execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
+        let failure = |errno: Errno| -errno.raw_os_error();
+        let cases = [
+            (WriteCall::Synced, failure(Errno::AGAIN), false, true),
+            (WriteCall::ThenSync, failure(Errno::INTR), false, true),
+            (WriteCall::ThenSync, 512, false, true),
+            (WriteCall::ThenSync, failure(Errno::AGAIN), true, false),
+            (WriteCall::Synced, failure(Errno::IO), false, false),
+        ];
+        for ((call, result, is_from_sync, is_repeated), number) in cases.into_iter().zip(1..) {
+            let file = disk.open.file(&disk.files, 1).unwrap();
+            let data = page(number);
+            let pending = Pending { ticket: 1, generation: 1, offset: 0, data, call, since: Instant::now(), file };
+            assert_eq!(disk.outcome(&pending, result, is_from_sync).is_ok(), is_repeated, "case {number}");
+            let stored = std::fs::read(directory.path().join(segment_name(1))).unwrap();
+            assert_eq!(stored[..PAGE_BYTES] == [number; PAGE_BYTES], is_repeated, "case {number}");
         }
     }
 
