@@ -1,5 +1,6 @@
 //! Encodes metric families in the Prometheus or OpenMetrics text format.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use prometheus_client::collector::Collector;
@@ -36,6 +37,7 @@ struct Families(Vec<Family>);
 
 impl Collector for Families {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut names = BTreeSet::new();
         for Family { name, help, samples } in &self.0 {
             let kind = match samples.first() {
                 None => continue,
@@ -43,7 +45,13 @@ impl Collector for Families {
                 Some((_, Value::Gauge(_))) => MetricType::Gauge,
                 Some((_, Value::Histogram(_))) => MetricType::Histogram,
             };
-            let mut family = encoder.encode_descriptor(name.trim_end_matches("_total"), help, None, kind)?;
+            // One malformed or repeated family of the embedder's would make Prometheus drop the whole scrape.
+            let name = valid_name(name.trim_end_matches("_total"));
+            if !names.insert(name.clone()) {
+                continue;
+            }
+            let help = help.replace(['\n', '\r'], " ").replace('\\', "/").replace('"', "'");
+            let mut family = encoder.encode_descriptor(&name, &help, None, kind)?;
             for (labels, value) in samples {
                 if labels.is_empty() {
                     encode_value(&mut family, value)?;
@@ -54,6 +62,11 @@ impl Collector for Families {
         }
         Ok(())
     }
+}
+
+fn valid_name(name: &str) -> String {
+    let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != ':', "_");
+    if name.starts_with(|first: char| !first.is_ascii_digit()) { name } else { format!("_{name}") }
 }
 
 fn encode_value(encoder: &mut MetricEncoder<'_>, value: &Value) -> fmt::Result {
@@ -71,6 +84,19 @@ fn encode_value(encoder: &mut MetricEncoder<'_>, value: &Value) -> fmt::Result {
 mod tests {
     use super::*;
     use crate::monitoring::Buckets;
+
+    #[test]
+    fn no_name_or_help_of_an_embedder_makes_a_malformed_line() {
+        let gauge = |name, help| Family { name, help, samples: vec![(Vec::new(), Value::Gauge(1.0))] };
+        for accept in ["text/plain", OPEN_METRICS] {
+            let families =
+                vec![gauge("cache.hit-ratio", "Two\nlines \\."), gauge("cache_hit_ratio", ""), gauge("5xx", "Ok.")];
+            let (_, text) = encode(families, accept);
+            let lines = Vec::from_iter(text.lines().filter(|line| !line.starts_with("# TYPE") && *line != "# EOF"));
+            let help = "# HELP cache_hit_ratio Two lines /.";
+            assert_eq!(lines, [help, "cache_hit_ratio 1.0", "# HELP _5xx Ok.", "_5xx 1.0"]);
+        }
+    }
 
     /// Without that bucket, Prometheus computes no quantile.
     #[test]
