@@ -190,6 +190,9 @@ fn what_may_differ_between_nodes_is_refused() {
         "INSERT INTO t (b) SELECT a FROM (WITH RECURSIVE n(a) AS (SELECT 1 UNION ALL SELECT a + 1 FROM n) SELECT a FROM n)",
         "INSERT INTO t (b) SELECT file FROM pragma_database_list",
         "INSERT INTO t (b) SELECT pageno FROM dbstat",
+        "INSERT INTO t (b) SELECT rootpage FROM sqlite_schema",
+        "INSERT INTO t (b) SELECT name FROM SQLITE_MASTER ORDER BY RootPage",
+        "CREATE TABLE pages AS SELECT * FROM sqlite_schema",
         "INSERT INTO t VALUES (9223372036854775807, 'largest')",
         "UPDATE t SET a = 9223372036854775807",
         "INSERT INTO seq VALUES (9223372036854775807)",
@@ -519,6 +522,9 @@ fn the_uid_is_in_the_database_but_in_no_checkpoint() {
     to.machine().restore(from.machine().applied(), &mut &*bytes).unwrap();
     to.restart();
     assert_eq!(to.machine().stored_uid(), Some(u128::MAX));
+    let mut without = Fixture::with_table();
+    without.machine().restore(from.machine().applied(), &mut &*bytes).unwrap();
+    assert_eq!(without.machine().stored_uid(), None);
 }
 
 #[test]

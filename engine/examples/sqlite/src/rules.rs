@@ -70,6 +70,8 @@ struct Shared {
     armed: AtomicBool,
     /// The statement alters a table.
     alters: AtomicBool,
+    /// The statement drops a table or an index.
+    drops: AtomicBool,
     /// The schema may have changed since the guard was armed.
     defines: AtomicBool,
     reason: Mutex<Option<String>>,
@@ -114,6 +116,7 @@ impl Guard {
         let shared = &*self.shared;
         *shared.reason() = None;
         shared.alters.store(false, Ordering::Relaxed);
+        shared.drops.store(false, Ordering::Relaxed);
         shared.defines.store(false, Ordering::Relaxed);
         shared.armed.store(true, Ordering::Relaxed);
         let result = run();
@@ -221,6 +224,16 @@ impl Shared {
             A::Read { table_name, .. } if is_one_of(NODE_TABLES, table_name) => {
                 Some(format!("{table_name} tells of this node, not of the database"))
             }
+            // A page number depends on how this node has batched its transactions. `DROP` itself needs it.
+            A::Read { table_name: "sqlite_master", column_name: "rootpage" }
+                if context.accessor.is_some() || !self.drops.load(Ordering::Relaxed) =>
+            {
+                Some("sqlite_schema.rootpage tells of this node, not of the database".into())
+            }
+            A::DropTable { table_name } | A::DropIndex { table_name, .. } => {
+                self.drops.store(true, Ordering::Relaxed);
+                reserved(table_name)
+            }
             A::Insert { table_name } | A::Update { table_name, column_name: "seq" }
                 if table_name == "sqlite_sequence" =>
             {
@@ -243,8 +256,6 @@ impl Shared {
             | A::Insert { table_name }
             | A::Update { table_name, .. }
             | A::Delete { table_name }
-            | A::DropTable { table_name }
-            | A::DropIndex { table_name, .. }
             | A::DropTrigger { table_name, .. } => reserved(table_name),
             A::DropView { .. } | A::Reindex { .. } | A::Select => None,
             _ => Some("SQLite asks for something that these rules do not know".into()),
