@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
@@ -108,6 +108,10 @@ fn in_s3(location: &str) -> Opened {
     }
     if bucket.is_empty() || !bucket.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter)) {
         return Err("the bucket's name is invalid".into());
+    }
+    // A bucket with Object Lock refuses an upload without a checksum.
+    if builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
     // An object can have 72 MiB, for which the default of 30 s is too short on a slow link.
     if std::env::var_os("AWS_TIMEOUT").is_none() {
