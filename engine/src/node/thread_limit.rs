@@ -12,8 +12,8 @@ use crate::platform::threads::with_signals_blocked;
 
 pub(crate) const ADVICE: &str = "raise the limit (`ulimit -u`, TasksMax= of a service, or a container's pids limit)";
 /// A shard's own thread, and those for its WAL's files, its superblock, its checkpoints, and glommio or the portable
-/// driver's writes.
-const THREADS_PER_SHARD: usize = 5;
+/// driver's writes. The kernel's worker for the WAL's ring counts against the limit too.
+const THREADS_PER_SHARD: usize = 6;
 /// The listener, the monitoring server and the other helpers, and a few for handshakes.
 const THREADS_PER_NODE: usize = 16;
 const TRIAL_STACK_BYTES: usize = 256 << 10;

@@ -110,7 +110,7 @@ spec:
             periodSeconds: 2
           # One CPU for each shard, and no limit: throttling delays heartbeats.
           resources:
-            requests: {cpu: "1", memory: 1536Mi}
+            requests: {cpu: "1", memory: 1792Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

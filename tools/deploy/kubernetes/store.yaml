@@ -126,7 +126,7 @@ spec:
             periodSeconds: 2
           # One CPU for each shard, and no limit: throttling delays heartbeats.
           resources:
-            requests: {cpu: "1", memory: 2560Mi}
+            requests: {cpu: "1", memory: 2816Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
