@@ -94,4 +94,29 @@ impl Error {
     pub fn may_have_taken_effect(&self) -> bool {
         self.may_have_taken_effect
     }
+
+    /// Whether to repeat the call as it is, after a pause: it has had no effect, and its cause can pass.
+    ///
+    /// A write with a [request id](crate::Handle::submit_once) is also safe to repeat if it
+    /// [may have taken effect](Self::may_have_taken_effect).
+    #[doc(alias("is_transient", "should_retry"))]
+    pub fn is_retryable(&self) -> bool {
+        use ErrorKind::{Busy, Disconnected, Overloaded, Unavailable, Unreachable};
+        !self.may_have_taken_effect && matches!(self.kind, Unreachable | Disconnected | Unavailable | Overloaded | Busy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Error, ErrorKind};
+    use crate::api::outcome::Rejection;
+    use crate::api::submit::SubmitError;
+
+    #[test]
+    fn only_a_call_without_an_effect_and_with_a_passing_cause_is_retryable() {
+        assert!(Error::from(SubmitError::Rejected(Rejection::NotLeader { leader: Some(2) })).is_retryable());
+        assert!(!Error::from(SubmitError::Unknown).is_retryable());
+        assert!(!Error::from(SubmitError::Rejected(Rejection::TooLarge)).is_retryable());
+        assert!(!Error::new(ErrorKind::Disconnected, "it broke").with_effect(true).is_retryable());
+    }
 }
