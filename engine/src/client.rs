@@ -15,6 +15,7 @@ mod contacts;
 mod error;
 pub(crate) mod flow;
 mod incarnation;
+mod known_nodes;
 mod leaders;
 mod listing;
 pub(crate) mod log;
@@ -28,6 +29,7 @@ mod read_stream;
 mod refusals;
 mod retry;
 mod sessions;
+mod stream;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -146,7 +148,7 @@ impl Client {
 
     /// The cluster's nodes in the order in which to try them: those that have failed come last.
     fn candidates(&self) -> Vec<NodeId> {
-        let mut nodes = Vec::from_iter(self.cluster.members.iter().map(|member| member.node));
+        let mut nodes = self.cluster.nodes();
         nodes.sort_by_key(|node| self.failures.get(node));
         nodes
     }
@@ -160,6 +162,7 @@ impl Client {
         run: impl FnOnce(&mut NodeClient) -> Result<R, ClientError>,
     ) -> Result<R, ClientError> {
         self.ahead.abandon();
+        self.cluster.watch_nodes();
         let deadline = self.deadline();
         let lookup_deadline = self.call_deadline.upgrade().map_or(Deadline::after(timeout), |deadline| *deadline);
         let member = self.cluster.find_by(node, lookup_deadline)?;
@@ -330,7 +333,8 @@ mod tests {
     /// A client of the nodes that listen there.
     pub(super) fn client_of(nodes: &[&ServingListener]) -> Client {
         let members = (1..).zip(nodes).map(|(node, of)| Member { node, address: of.local_addr() }).collect();
-        Client::new(Cluster { cluster: "1".repeat(32), groups: 1, shards: 1, members })
+        // These nodes expect only the test's own requests.
+        Connector::from(Cluster { cluster: "1".repeat(32), groups: 1, shards: 1, members }).unwatched().client()
     }
 
     /// A node of release 0.1.2 or earlier, whose reply to a hello has no facts.

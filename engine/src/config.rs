@@ -9,6 +9,7 @@ pub use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardMap;
 
+pub(crate) mod addresses;
 mod as_text;
 mod budgets;
 mod cluster_file;
@@ -226,9 +227,9 @@ pub struct Config {
     #[doc(alias = "udp_heartbeats")]
     #[serde(default)]
     pub udp_lane: bool,
-    /// All nodes of the cluster, including this one. The initial members vote in its groups. A node that is added here
-    /// later, or registered at run time ([`Handle::register_node`](crate::Handle::register_node)), has no vote until a
-    /// membership change gives it one. This list takes precedence over registrations.
+    /// This node, and the nodes that it asks first: it learns of the others from them. For a new cluster, all initial
+    /// members, which vote in its groups. Any other node has no vote until it is
+    /// [added](crate::Handle::change_nodes). An address here counts until its node moves away from it.
     pub members: Vec<Member>,
     /// Mutual TLS with peers and clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -59,8 +59,8 @@
 //! ```
 //!
 //! # When a call fails
-//! Every error has a [`kind`](Error::kind), says whether the write [may have taken effect](Error::may_have_taken_effect),
-//! and converts into [`Error`].
+//! Every error converts into [`Error`], which has a [`kind`](Error::kind), and says whether [to retry](Error::is_retryable)
+//! and whether a write [may have taken effect](Error::may_have_taken_effect).
 //!
 //! # Where to find the rest
 //!
@@ -141,7 +141,9 @@ pub mod admin {
     pub use crate::api::holes::{Hole, HoleState, NeededCopy};
     pub use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
     pub use crate::client::admin::abandon::{GroupSurvey, SurveyedReplica};
+    pub use crate::client::admin::change_nodes::{NodeChange, NodeProgress};
     pub use crate::config::introductions::{NodeRegistration, RegisterOutcome};
+    pub use crate::protocol::group_info::GroupInfo;
     #[doc(inline)]
     pub use crate::protocol::log_requests::Cursor;
     pub use crate::start::{inspect, repair};

@@ -188,6 +188,8 @@ pub struct GroupMetrics {
     pub state: GroupState,
     /// The leader, if known.
     pub leader: Option<NodeId>,
+    /// The leader's epoch, which is Raft's term; 0 if no leader is known.
+    pub term: u64,
     /// The number of slots that this node knows it is behind.
     pub lag: u64,
     /// The first index in the log.

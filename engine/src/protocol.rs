@@ -1,6 +1,7 @@
 //! The messages between clients and nodes, for both ends: `docs/internals/wire_format.md`.
 
 pub(crate) mod bundles;
+pub(crate) mod group_info;
 mod layouts;
 pub mod log_requests;
 pub(crate) mod message;

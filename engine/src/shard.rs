@@ -574,6 +574,7 @@ impl Shard {
                 self.leadership.on_apply_delays(self.peers[peer].node, body, &self.cx, &self.groups)
             }
             wire::registrations::REGISTRATIONS => self.peers.on_registrations(body, &mut self.cx),
+            wire::addresses::ADDRESSES => self.peers.on_addresses(body, &mut self.cx),
             wire::placement::PLACEMENT => self.on_placement(peer, body),
             wire::forwarding::FORWARDING => self.on_forwarding(peer, connection, body),
             _ => Err(wire::Malformed("the kind of frame")),

@@ -633,7 +633,7 @@ impl SimShard {
 
     /// Tells the shard which registrations the node has persisted.
     pub fn introduce(&mut self, known: &Introductions) {
-        self.shard.set_registrations(known.list().to_vec());
+        self.shard.set_registrations(known.clone());
     }
 
     /// This shard's view of a group.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
 use crate::sim::machine::{Kind, Machine, MachineState};
-use synod::admin::{GroupOutcome, MembershipChange, MembershipOutcome, NodeRegistration};
+use synod::admin::{GroupOutcome, MembershipChange, MembershipOutcome};
 use synod::client::protocol::GroupInfoV1;
 use synod::config::Member;
 use synod::error::TransferError;
@@ -220,8 +220,7 @@ impl Node {
 
     /// Whether it accepts connections from a node.
     fn knows(&self, node: u64) -> bool {
-        let configured = self.config.members.iter().any(|member| member.node == node);
-        configured || self.known.list().iter().any(|introduced| introduced.node == node)
+        self.known.members(&self.config).iter().any(|member| member.node == node)
     }
 }
 
@@ -486,11 +485,22 @@ impl Shards {
         self.turn(at);
     }
 
-    /// Merges the registrations that a node has received from its peers.
-    fn hear(&mut self, at: usize, heard: &[NodeRegistration]) {
+    /// Lets a running node write its own entry into the address book.
+    pub fn advertise(&mut self, at: usize) {
         let node = &mut self.nodes[at];
+        node.known.advertise(&node.config);
+        self.follow_introductions(at);
+        self.turn(at);
+    }
+
+    /// Merges the registrations that a node has received from its peers.
+    fn hear(&mut self, at: usize, heard: &Introductions) {
+        let node = &mut self.nodes[at];
+        if *heard == Introductions::default() {
+            return;
+        }
         let before = node.known.clone();
-        node.known.merge(heard);
+        node.known.merge_all(heard);
         if node.known != before {
             self.follow_introductions(at);
         }

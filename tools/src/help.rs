@@ -11,7 +11,7 @@ pub(crate) const WIDTH_MAX: usize = 100;
 const TASKS: [(&str, &[&str]); 7] = [
     ("Run nodes", &["local", "init", "serve", "start"]),
     ("Write and read logs", &["append", "tail", "read", "reader", "log", "trim"]),
-    ("Manage a cluster", &["status", "group", "member", "transfer", "balance"]),
+    ("Manage a cluster", &["status", "node", "group", "member", "transfer", "balance"]),
     ("Back up and recover", &["archive", "export", "import", "repair"]),
     ("Inspect a data directory", &["meta", "wal"]),
     ("Key-value store", &["kv", "lock"]),

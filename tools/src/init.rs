@@ -47,14 +47,10 @@ after it has caught up. Without --replace, they reject an empty data directory w
 To add a node to a running cluster, with a node id that was never used:
   synod init --join --config node-4.toml
   synod serve --config node-4.toml
-  synod member introduce --cluster cluster.toml --node 4 \\
-    --address 127.0.0.1:7004
-  synod member add --cluster cluster.toml --group 1 --node 4
+  synod node add --cluster cluster.toml --node 4 --address 127.0.0.1:7004
 
-Node 4's config lists all members, including itself, and has the same `groups` as the others. The other nodes keep \
-running. (Instead of `introduce`, you can add node 4 to their configs and restart them.) The new node becomes a \
-learner in every group without an explicit placement, and `synod member add` makes it a voter. To move a share of the \
-groups to it instead, see `synod help balance`.
+Node 4's config lists itself and at least one running node, and has the same `groups` as the others. To give the node a \
+share of the groups instead of a vote in all, see `synod help balance`.
 
 A witness is a node that votes but stores no entries. `witnesses = [3]` in every node's config makes node 3 a witness. \
 Two full nodes and a witness tolerate the loss of any one of the three.";

@@ -24,7 +24,7 @@ pub(crate) struct Args {
     /// The node id: a new one, or that of a registered node whose address has changed
     #[arg(long)]
     node: NodeId,
-    /// The node's address, as in its own config. A host name is resolved only once, now
+    /// The node's address, as in its own config.
     #[arg(long, value_name = "HOST:PORT", value_parser = hosts::parse)]
     address: SocketAddr,
     /// The node is a witness; must match its own config

@@ -28,6 +28,7 @@ mod lock;
 mod log;
 mod member;
 mod meta;
+mod node;
 mod output;
 mod placement;
 mod platform;
@@ -95,6 +96,7 @@ enum Command {
     Export(export::Args),
     Import(import::Args),
     Archive(archive::Args),
+    Node(node::Args),
     Member(member::Args),
     Group(group::Args),
     Log(log::Args),
@@ -130,6 +132,7 @@ pub fn main() -> ExitCode {
         Command::Export(args) => export::run(&args),
         Command::Import(args) => import::run(&args),
         Command::Archive(args) => archive::run(&args),
+        Command::Node(args) => node::run(&args),
         Command::Member(args) => member::run(&args),
         Command::Group(args) => group::run(&args),
         Command::Log(args) => log::run(&args),

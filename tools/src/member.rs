@@ -22,16 +22,7 @@ Examples:
   synod member quorum  --cluster demo/cluster.toml --group 1 --phase-2 2
   synod member remove  --cluster demo/cluster.toml --directory 0 --node 3
 
-To add a node to a running cluster:
-  synod init --join --config node-4.toml
-  synod serve --config node-4.toml
-  synod member introduce --cluster demo/cluster.toml --node 4 \\
-    --address 127.0.0.1:7004
-  synod member add --cluster demo/cluster.toml --group 1 --node 4
-
-To remove a node permanently, and keep each group's number of copies:
-  synod balance --cluster demo/cluster.toml --drain 4
-  synod member forget --cluster demo/cluster.toml --node 4
+To add, replace or remove a node in all groups at once, see `synod help node`.
 
 In a group with an explicit placement (`synod help group`), `add` creates a replica on the node, and `remove \
 --fewer-copies` deletes one. `synod balance` then skips that group.
@@ -45,14 +36,13 @@ the old node is permanently lost. Both nodes must be witnesses, or neither. To g
 instead, see `synod help init`.
 
 A catalog is a replicated list of the groups that were created or moved at run time. Flags and some messages call it a \
-`directory`. A cluster has one catalog per initial shard, numbered from 0, each with its own voters. To remove a node \
-permanently, remove its vote from every group and every catalog, then `forget` it. While a catalog has no quorum, its \
+`directory`. A cluster has one catalog per initial shard, numbered from 0, each with its own voters. While a catalog has no quorum, its \
 groups cannot be created, dropped or moved.
 
 `introduce` registers a new node with the nodes in the cluster file. Reaching one node is enough: the others, even \
 those that are down, get the registration from it. Clients discover the new node automatically, but `synod status` \
-lists it only if it is in the cluster file or holds placed groups. You can register a node again at any time, and must \
-do so when its address changes. An entry in a node's own config overrides a registration. At most 1024 nodes can be \
+lists it only if it is in the cluster file or holds placed groups. A node that moves tells the others its new address \
+itself. At most 1024 nodes can be \
 registered or forgotten; `show` lists them.
 
 By default, both electing a leader (phase 1) and committing an entry (phase 2) require a majority of the voters. With \
@@ -65,7 +55,7 @@ A witness votes, but stores no entries. Two full nodes and a witness tolerate th
 only two copies of the data. Every node's config must list the same witnesses (`witnesses = [4]`), and `add` needs \
 --witness for them. A group must have fewer witnesses than its phase-2 quorum.";
 
-/// Show or change a group's voters, and add or remove nodes
+/// Show or change one group's voters; register or forget a node
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {

@@ -31,12 +31,10 @@ its data, but no node can start on it.
      synod repair --config node-2.toml --into new-2.toml --accept-data-loss
      synod serve --config new-2.toml
 
-3. Add the other nodes, with the new `cluster` id and new data directories. Make each node a voter in every group and \
-every catalog (`synod help member` explains catalogs).
+3. Add the other nodes, with the new `cluster` id and new data directories.
      synod init --replace --config new-1.toml
      synod serve --config new-1.toml
-     synod member add --cluster new-cluster.toml --group 1 --node 1
-     synod member add --cluster new-cluster.toml --directory 0 --node 1
+     synod node add --cluster new-cluster.toml --node 1
    Archiving and truncation wait until each lost node is replaced, or
    forgotten with `synod member forget`.
 

@@ -215,6 +215,8 @@ typedef struct synod_group_status {
     // The other voters, if this node leads.
     const struct synod_follower_status *const *followers;
     size_t follower_count;
+    // The leader's epoch, which is Raft's term; 0 if no leader is known.
+    uint64_t term;
 } synod_group_status;
 
 // From synod_new_request_id or synod_remembered_for. This struct never grows.
@@ -310,6 +312,12 @@ typedef struct synod_machine {
     struct synod_error *(*write_snapshot)(void *snapshot, const char *directory);
     // Frees a snapshot, written or not: on any thread, beside the other callbacks, and before `destroy`.
     void (*free_snapshot)(void *snapshot);
+    // For a state on disk: durably stores the group's uid, 16 bytes, beside the data but in no checkpoint. A node then
+    // refuses the data of any other group. It runs right after `open_machine`, on its thread. Return an error if the
+    // storage has data although `durable_index` is 0.
+    struct synod_error *(*store_uid)(void *state, const uint8_t *uid);
+    // Copies those 16 bytes to `uid`, or returns false if there are none.
+    bool (*stored_uid)(void *state, uint8_t *uid);
 } synod_machine;
 
 // Something that has happened at this node.
@@ -343,6 +351,9 @@ typedef struct synod_options {
     // directories. NULL means the node's "dir".
     const char *staging_dir;
 } synod_options;
+
+// Reports how many groups or bytes are done, with a line for an operator. It runs on any thread, but only during its call.
+typedef void (*synod_on_progress)(void *context, uint64_t done, uint64_t total, const char *text);
 
 #ifdef __cplusplus
 extern "C" {
@@ -416,6 +427,33 @@ struct synod_error *synod_metrics(const struct synod_handle *handle, struct syno
 
 // Responds to `entries[position]` of `apply`. In the other callbacks, `position` is 0.
 struct synod_error *synod_respond(struct synod_responder *responder, size_t position, const void *data, size_t size);
+
+// Makes a new, running node at "host:port" a voter of every catalog, and of every group that is not placed. Any node or
+// client takes the call. It waits until the node has caught up, so the timeout must cover the transfer of all data.
+// After any failure, repeat the call: it continues. `on_progress` may be NULL. Blocks.
+struct synod_error *synod_add_node(const struct synod_handle *handle,
+                                   uint64_t node,
+                                   const char *address,
+                                   uint32_t timeout_ms,
+                                   synod_on_progress on_progress,
+                                   void *context);
+
+// Like synod_add_node, but the new node gets the votes and replicas of `old_node`, which may be down, and is then
+// forgotten for good. With the same id for both, waits until the replacement of a lost data directory votes.
+struct synod_error *synod_replace_node(const struct synod_handle *handle,
+                                       uint64_t old_node,
+                                       uint64_t node,
+                                       const char *address,
+                                       uint32_t timeout_ms,
+                                       synod_on_progress on_progress,
+                                       void *context);
+
+// Takes all votes and replicas from a node, which may be down, and forgets it for good. Otherwise like synod_add_node.
+struct synod_error *synod_remove_node(const struct synod_handle *handle,
+                                      uint64_t node,
+                                      uint32_t timeout_ms,
+                                      synod_on_progress on_progress,
+                                      void *context);
 
 // Commits an entry at most once, whichever node leads; sets `index` and `response`. Concurrent calls are batched, and
 // take effect in any order.
@@ -525,6 +563,18 @@ struct synod_error *synod_log_seal(const struct synod_handle *handle,
                                    uint32_t timeout_ms,
                                    struct synod_completion completion);
 
+// Gives an empty group the state of an existing database: `directory` has the files that `restore` takes, as the
+// checkpoint of `index`, which is at least 1. They are only read. Every replica restores them before it serves a read.
+// After any failure, repeat the call with the same files. The timeout is for each step, and `on_progress`, which may be
+// NULL, counts bytes. Blocks until a majority has the state.
+struct synod_error *synod_import_state(const struct synod_handle *handle,
+                                       uint64_t group,
+                                       const char *directory,
+                                       uint64_t index,
+                                       uint32_t timeout_ms,
+                                       synod_on_progress on_progress,
+                                       void *context);
+
 // Subscribes to a group's committed entries from an index on; a log's first index is 1.
 struct synod_error *synod_subscribe(const struct synod_handle *handle,
                                     uint64_t group,
@@ -569,7 +619,7 @@ struct synod_error *synod_transfer_leadership(const struct synod_handle *handle,
                                               uint64_t to,
                                               uint32_t timeout_ms);
 
-// Makes a further node at "host:port" known to the cluster. It has no vote until synod_change_members. Blocks.
+// Makes a further node at "host:port" known to the cluster. It gets no vote: synod_add_node does both. Blocks.
 struct synod_error *synod_register_node(const struct synod_handle *handle,
                                         uint64_t node,
                                         const char *address,
@@ -582,8 +632,8 @@ struct synod_error *synod_members(const struct synod_handle *handle,
                                   uint32_t timeout_ms,
                                   struct synod_result **out);
 
-// Makes a synod_change, if the voters still have `version`. To add or remove a node entirely, change each group and each
-// catalog. A node must lead the group. Blocks.
+// Makes a synod_change, if the voters still have `version`. For all groups at once, see synod_add_node.
+// A node must lead the group. Blocks.
 struct synod_error *synod_change_members(const struct synod_handle *handle,
                                          uint64_t group,
                                          uint64_t version,

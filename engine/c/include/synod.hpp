@@ -6,6 +6,7 @@
 #define SYNOD_HPP
 
 #include <algorithm>
+#include <array>
 #include <chrono>
 #include <cstdio>
 #include <functional>
@@ -204,13 +205,15 @@ private:
 class StateMachine {
 public:
     using Response = std::optional<std::string>;
+    using Uid = std::array<uint8_t, 16>;
     using WriteCheckpoint = std::function<void(const std::string &directory)>;
 
     // The optional methods that a subclass implements; combine them with `|`.
     enum Features : unsigned {
-        Checkpoints = 1,   // restore, and checkpoint or background_checkpoint
-        OnDisk = 2,        // no periodic checkpoints, since durable_index lets the log be trimmed
-        BeforePropose = 4  // before_propose
+        Checkpoints = 1,    // restore, and checkpoint or background_checkpoint
+        OnDisk = 2,         // no periodic checkpoints, since durable_index lets the log be trimmed
+        BeforePropose = 4,  // before_propose
+        StoresUid = 8       // store_uid and stored_uid
     };
 
     explicit StateMachine(unsigned features = 0) : features_(features) {}
@@ -224,6 +227,8 @@ public:
     virtual WriteCheckpoint background_checkpoint() { return nullptr; }
     virtual void restore(uint64_t /*index*/, const std::string & /*directory*/) { throw lacks("restore"); }
     virtual uint64_t durable_index() const noexcept { return 0; }
+    virtual void store_uid(const Uid & /*uid*/) { throw lacks("store_uid"); }
+    virtual std::optional<Uid> stored_uid() const noexcept { return std::nullopt; }
     virtual void dropped() noexcept {}
     virtual Response before_propose(std::string_view /*entry*/) const { return std::nullopt; }
 
@@ -271,6 +276,18 @@ private:
         if (features_ & OnDisk || !(features_ & Checkpoints) || durable_index() > 0)
             table_.durable_index = [](void *state) { return self(state).durable_index(); };
         if (features_ & BeforePropose) table_.before_propose = serve<&StateMachine::before_propose>;
+        if (features_ & StoresUid) {
+            table_.store_uid = [](void *state, const uint8_t *bytes) {
+                Uid uid;
+                std::copy_n(bytes, uid.size(), uid.begin());
+                return detail::guard([&] { self(state).store_uid(uid); });
+            };
+            table_.stored_uid = [](void *state, uint8_t *bytes) {
+                auto uid = self(state).stored_uid();
+                if (uid) std::copy(uid->begin(), uid->end(), bytes);
+                return uid.has_value();
+            };
+        }
         return &table_;
     }
 
@@ -327,12 +344,12 @@ private:
 // A copy of a synod_group_status.
 struct GroupStatus {
     explicit GroupStatus(const synod_group_status &of)
-        : group(of.group), leader(of.leader), first_index(of.first_index), commit_index(of.commit_index),
-          applied_index(of.applied_index), log_bytes(of.log_bytes), state(of.state) {
+        : group(of.group), leader(of.leader), term(of.term), first_index(of.first_index),
+          commit_index(of.commit_index), applied_index(of.applied_index), log_bytes(of.log_bytes), state(of.state) {
         for (size_t i = 0; i < of.follower_count; i++) followers.push_back(*of.followers[i]);
     }
 
-    uint64_t group, leader, first_index, commit_index, applied_index, log_bytes;
+    uint64_t group, leader, term, first_index, commit_index, applied_index, log_bytes;
     uint32_t state;  // A synod_group_state.
     std::vector<synod_follower_status> followers;
 };

@@ -28,7 +28,13 @@ pub enum synod_change {
     SYNOD_REMOVE_VOTER = 3,
 }
 
-fn run<T: Send>(
+/// `address` must be null, or a string.
+pub(crate) unsafe fn member(node: u64, address: *const c_char) -> Fallible<Member> {
+    // SAFETY: see above.
+    Ok(Member { node, address: hosts::parse(unsafe { text(address, "address") }?).map_err(invalid)? })
+}
+
+pub(crate) fn run<T: Send>(
     handle: Option<&synod_handle>,
     timeout_ms: u32,
     at_node: impl FnOnce(&Handle, Duration) -> Fallible<T>,
@@ -137,7 +143,7 @@ pub extern "C" fn synod_transfer_leadership(
     })
 }
 
-/// Makes a further node at "host:port" known to the cluster. It has no vote until synod_change_members. Blocks.
+/// Makes a further node at "host:port" known to the cluster. It gets no vote: synod_add_node does both. Blocks.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn synod_register_node(
     handle: Option<&synod_handle>,
@@ -148,7 +154,7 @@ pub unsafe extern "C" fn synod_register_node(
 ) -> *mut synod_error {
     enter(|| {
         // SAFETY: the caller lends a string.
-        let member = Member { node, address: hosts::parse(unsafe { text(address, "address") }?).map_err(invalid)? };
+        let member = unsafe { member(node, address) }?;
         let at_node = |node: &Handle, timeout| {
             let registered = node.register_node(member, is_witness);
             Ok(registered.wait_timeout(timeout).unwrap_or(Err(RegisterError::Unknown))?)
@@ -180,8 +186,8 @@ pub extern "C" fn synod_members(
     })
 }
 
-/// Makes a synod_change, if the voters still have `version`. To add or remove a node entirely, change each group and each
-/// catalog. A node must lead the group. Blocks.
+/// Makes a synod_change, if the voters still have `version`. For all groups at once, see synod_add_node.
+/// A node must lead the group. Blocks.
 #[unsafe(no_mangle)]
 pub extern "C" fn synod_change_members(
     handle: Option<&synod_handle>,

@@ -13,6 +13,7 @@ pub mod completion;
 pub mod config;
 pub mod handle;
 pub mod machine;
+pub mod nodes;
 pub mod options;
 
 pub mod calls;

@@ -1,7 +1,8 @@
 //! A group as a write-ahead log: writers, bounds, truncation and seals.
 
-use std::ffi::c_void;
+use std::ffi::{c_char, c_void};
 use std::mem::MaybeUninit;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
@@ -11,12 +12,13 @@ use futures_util::FutureExt;
 use synod::log::{Commit, Log, LogError, Writer};
 use tokio::sync::{Notify, mpsc};
 
-use crate::boundary::{bytes, counted, create, enter, lock, may_block, release, required, retain, timeout};
+use crate::boundary::{bytes, counted, create, enter, lock, may_block, release, required, retain, text, timeout};
 use crate::completion::{Callback, synod_completion};
 use crate::error::synod_code::SYNOD_ERROR_OVERLOADED;
-use crate::error::{Fallible, synod_error};
+use crate::error::{Fallible, invalid, synod_error};
 use crate::executor::Executor;
 use crate::handle::{Target, synod_handle};
+use crate::nodes::{Reporter, synod_on_progress};
 use crate::result::{Value, synod_result};
 
 /// Appends entries exactly once, in call order and without gaps, through leader changes. After its first failed commit
@@ -239,4 +241,31 @@ pub extern "C" fn synod_log_seal(
     completion: synod_completion,
 ) -> *mut synod_error {
     call_log(handle, group, timeout_ms, completion, |log| async move { log.seal().await.map(Value::End) })
+}
+
+/// Gives an empty group the state of an existing database: `directory` has the files that `restore` takes, as the
+/// checkpoint of `index`, which is at least 1. They are only read. Every replica restores them before it serves a read.
+/// After any failure, repeat the call with the same files. The timeout is for each step, and `on_progress`, which may be
+/// NULL, counts bytes. Blocks until a majority has the state.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn synod_import_state(
+    handle: Option<&synod_handle>,
+    group: u64,
+    directory: *const c_char,
+    index: u64,
+    timeout_ms: u32,
+    on_progress: synod_on_progress,
+    context: *mut c_void,
+) -> *mut synod_error {
+    enter(|| {
+        let handle = may_block().and(required(handle, "handle"))?;
+        // SAFETY: the caller lends a string, and the callback with its context.
+        let (directory, reporter) = unsafe { (text(directory, "directory")?, Reporter::new(on_progress, context)) };
+        if Path::new(directory).is_file() {
+            return Err(invalid(format_args!("{directory} is a file, and `restore` takes a directory")));
+        }
+        drop(handle.executor.permit()?);
+        let report = |sent, all| reporter.report(sent, all, &format!("{sent} of {all} bytes are sent"));
+        Ok(log_of(handle, group, timeout_ms).import_state(Path::new(directory), index, report)?)
+    })
 }

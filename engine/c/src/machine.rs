@@ -81,6 +81,12 @@ pub struct synod_machine {
         Option<unsafe extern "C-unwind" fn(snapshot: *mut c_void, directory: *const c_char) -> *mut synod_error>,
     /// Frees a snapshot, written or not: on any thread, beside the other callbacks, and before `destroy`.
     free_snapshot: Option<unsafe extern "C-unwind" fn(snapshot: *mut c_void)>,
+    /// For a state on disk: durably stores the group's uid, 16 bytes, beside the data but in no checkpoint. A node then
+    /// refuses the data of any other group. It runs right after `open_machine`, on its thread. Return an error if the
+    /// storage has data although `durable_index` is 0.
+    store_uid: Option<unsafe extern "C-unwind" fn(state: *mut c_void, uid: *const u8) -> *mut synod_error>,
+    /// Copies those 16 bytes to `uid`, or returns false if there are none.
+    stored_uid: Option<unsafe extern "C-unwind" fn(state: *mut c_void, uid: *mut u8) -> bool>,
 }
 
 /// Takes a callback's responses, on its thread and until it returns.
@@ -211,6 +217,9 @@ impl Machine {
         if table.snapshot.is_some() && (table.write_snapshot.is_none() || table.free_snapshot.is_none()) {
             return Err("a synod_machine with `snapshot` needs `write_snapshot` and `free_snapshot`".into());
         }
+        if table.store_uid.is_some() != table.stored_uid.is_some() {
+            return Err("a synod_machine needs both or neither of `store_uid` and `stored_uid`".into());
+        }
         if machine.takes_checkpoints() {
             staging.prepare()?;
         }
@@ -242,6 +251,20 @@ impl StateMachine for Machine {
     fn durable_index(&self) -> u64 {
         // SAFETY: see the invariant.
         self.table.durable_index.map_or(0, |callback| call_back(|| unsafe { callback(self.table.state) }))
+    }
+
+    fn stored_uid(&self) -> Option<u128> {
+        let callback = self.table.stored_uid?;
+        let mut uid = [0; 16];
+        // SAFETY: see the invariant; the bytes outlive the call.
+        call_back(|| unsafe { callback(self.table.state, uid.as_mut_ptr()) }).then(|| u128::from_le_bytes(uid))
+    }
+
+    fn store_uid(&mut self, uid: u128) -> Result<(), MachineError> {
+        let Some(callback) = self.table.store_uid else { return Ok(()) };
+        let uid = uid.to_le_bytes();
+        // SAFETY: see the invariant; the bytes outlive the call.
+        call_back(|| unsafe { synod_error::take(callback(self.table.state, uid.as_ptr())) }).map_err(machine_error)
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {

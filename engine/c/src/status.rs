@@ -55,6 +55,8 @@ pub struct synod_group_status {
     /// The other voters, if this node leads.
     followers: *const *const synod_follower_status,
     follower_count: usize,
+    /// The leader's epoch, which is Raft's term; 0 if no leader is known.
+    term: u64,
 }
 
 /// An array of pointers, so that later releases can add fields to the items.
@@ -116,6 +118,7 @@ fn describe(shard: &ShardMetrics, metrics: &GroupMetrics) -> (synod_group_status
         log_bytes,
         followers,
         follower_count,
+        term: metrics.term,
     };
     (status, list)
 }

@@ -61,6 +61,8 @@ static bool blocks_sigpipe(void) {
 typedef struct {
     synod_machine table;
     long count;
+    bool has_uid;
+    uint8_t uid[16];
 } counter;
 
 static synod_error *apply(void *state, uint64_t first, const synod_bytes *entries, size_t count, synod_responder *to) {
@@ -102,6 +104,22 @@ static synod_error *restore(void *state, uint64_t index, const char *directory) 
 
 static void dropped(void *state) { drops += !!state; }
 
+static atomic_int stored_uids;
+
+static synod_error *store_uid(void *state, const uint8_t *uid) {
+    counter *self = state;
+    memcpy(self->uid, uid, sizeof self->uid);
+    self->has_uid = true;
+    stored_uids++;
+    return NULL;
+}
+
+static bool stored_uid(void *state, uint8_t *uid) {
+    counter *self = state;
+    memcpy(uid, self->uid, sizeof self->uid);
+    return self->has_uid;
+}
+
 static void destroy(void *state) {
     free(state);
     machines--;
@@ -112,7 +130,7 @@ static synod_error *open_machine(void *context, uint64_t group, const synod_mach
     if (group % 2 == 0) return NULL;
     counter *self = calloc(1, sizeof *self);
     self->table = (synod_machine){(size_t)context, self, apply, query, destroy, NULL, checkpoint, restore, dropped, NULL,
-                                  NULL, NULL, NULL};
+                                  NULL, NULL, NULL, store_uid, stored_uid};
     machines++;
     *table = &self->table;
     return NULL;
@@ -432,6 +450,38 @@ static void a_cluster(void) {
     OK(synod_handle_free(node));
 }
 
+static void on_progress(void *is_complete, uint64_t done, uint64_t total, const char *text) {
+    assert(done <= total && *text);
+    *(bool *)is_complete = total > 0 && done == total;
+}
+
+// A counter begins at 5 on one node, and ends up on another.
+static void existing_data_and_new_nodes(void) {
+    synod_handle *first = start(config_of(7, 1, 1), SYNOD_ORIGIN_NEW), *client = open_client(config_of(7, 1, 1));
+    bool is_complete[3] = {0};
+    char address[64];
+    OK(checkpoint(&(counter){.count = 5}, "existing"));
+    FAILS(INVALID, "directory", synod_import_state(first, 1, "existing/count", 5, 0, NULL, NULL));
+    OK(synod_import_state(first, 1, "existing", 5, 0, on_progress, &is_complete[0]));
+
+    synod_handle *second = start(config_of(7, 2, 2), SYNOD_ORIGIN_JOIN);
+    OK(synod_add_node(first, 2, (sprintf(address, "%s:7072", host), address), 0, on_progress, &is_complete[1]));
+    synod_handle *third = start(config_of(7, 3, 3), SYNOD_ORIGIN_JOIN);
+    OK(synod_replace_node(client, 2, 3, (sprintf(address, "%s:7073", host), address), 0, on_progress, &is_complete[2]));
+    FAILS(NOT_FOUND, "no node 9", synod_remove_node(third, 9, 0, NULL, NULL));
+    OK(synod_remove_node(third, 1, 0, NULL, NULL));
+    assert(is_complete[0] && is_complete[1] && is_complete[2] && stored_uids > 0);
+    OK(synod_handle_free(client));
+    OK(synod_handle_free(first));
+    OK(synod_handle_free(second));
+
+    OK(synod_query(third, 1, SYNOD_LINEARIZABLE, "", 0, 0, WAIT));
+    assert(equals(result->response, "5"));
+    OK(synod_status(third, new_result()));
+    assert(result->groups[0]->leader == 3 && result->groups[0]->term > 0);
+    OK(synod_handle_free(third));
+}
+
 static synod_config *with_tls(const char *holder) {
     synod_config *config = config_of(9, 1, 1);
     char file[64];
@@ -465,6 +515,7 @@ int main(int argc, char **argv) {
     configs_and_other_headers();
     state_machines();
     a_cluster();
+    existing_data_and_new_nodes();
     certificates();
     assert(machines == 0 && messages > 0 && !blocks_sigpipe());
     for (int number = 1; number < NSIG; number++)

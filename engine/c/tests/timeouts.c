@@ -74,6 +74,10 @@ static int call(caller *c) {
     ROW(times_out(synod_register_node(c->handle, 2, new_address, false, TIMEOUT_MS)));
     ROW(times_out(synod_members(c->handle, 1, TIMEOUT_MS, &r)));
     ROW(times_out(synod_change_members(c->handle, 1, 0, SYNOD_ADD_VOTER, 2, TIMEOUT_MS)));
+    ROW(times_out(synod_add_node(c->handle, 2, new_address, TIMEOUT_MS, NULL, NULL)));
+    ROW(times_out(synod_replace_node(c->handle, 1, 2, new_address, TIMEOUT_MS, NULL, NULL)));
+    ROW(times_out(synod_remove_node(c->handle, 1, TIMEOUT_MS, NULL, NULL)));
+    ROW(times_out(synod_import_state(c->handle, 2, "prefix/include", 1, TIMEOUT_MS, NULL, NULL)));
     ROW(c->is_client || succeeds(synod_metrics(c->handle, &r)));
     ROW(c->is_client || (synod_error_free(synod_status(c->handle, &r)), true));
     ROW(c->is_client || times_out(synod_node_init_auto(empty_node, TIMEOUT_MS)));

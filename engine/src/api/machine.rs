@@ -85,8 +85,8 @@ pub trait StateMachine: std::any::Any + Send {
         None
     }
 
-    /// Ties an on-disk state machine's data to its group: durably stores the group's uid, which no other group of any
-    /// cluster has. It is no part of a checkpoint, so `restore` leaves it as it is. Called right after the factory, on
+    /// Ties an on-disk state machine's data to its group: durably stores the group's uid, which no other group of its
+    /// cluster has, nor any of a cluster with another id. It is no part of a checkpoint, so `restore` leaves it as it is. Called right after the factory, on
     /// its thread.
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 //! leader if it certainly had no effect, or if it cannot take effect twice.
 
 pub(crate) mod abandon;
+pub(crate) mod change_nodes;
 mod create;
 mod create_hidden;
 mod forget;

@@ -1,34 +1,34 @@
 //! Establishes client connections, with or without TLS.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::ops::Deref;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, poll};
 use synod_transport::Socket;
-use synod_transport::hello::HelloStatus;
-use synod_transport::net::encrypted::TlsStream;
+use synod_transport::hello::{Hello, HelloStatus};
 use synod_transport::net::listen::DialError;
+use synod_transport::net::transport::Transport;
+use synod_transport::tls::Tls;
 
 use super::contacts::{Contacts, Handshake};
 use super::error::lost;
+use super::known_nodes::{KnownNodes, NodeWatch};
 use super::listing::Shape;
 use super::retry::Deadline;
+use super::stream::Stream;
 use super::{CONNECT_TIMEOUT, Client, ClientError, NodeClient, client_hello, member};
 use crate::api::outcome::{GroupId, NodeId};
-use crate::config::{Cluster, ClusterConfig, ConfigError, Member, hosts};
-
-/// The deadline is checked after encrypting and writing this many bytes.
-const TLS_WRITE_BYTES_MAX: usize = 64 << 10;
+use crate::config::{Cluster, ClusterConfig, ConfigError, Member};
 
 /// A [`Cluster`], plus the client's certificate if the cluster uses TLS.
 ///
 /// A connector, its clones and their clients belong to the first cluster that one of them reaches. If all nodes lose
 /// their data and start anew, even with the same id, calls fail with [`ErrorKind::Denied`](crate::ErrorKind::Denied):
 /// create a new connector then.
+///
+/// Once one of its clients has made a call, a thread asks a node for the cluster's nodes each second. So the clients
+/// outlive all nodes of the cluster file, even while they are idle.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -37,16 +37,25 @@ const TLS_WRITE_BYTES_MAX: usize = 64 << 10;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Connector {
     cluster: Cluster,
     contacts: Arc<Contacts>,
+    watch: Arc<NodeWatch>,
+    /// The node on whose behalf it connects, or 0.
+    node: NodeId,
+}
+
+impl std::fmt::Debug for Connector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Connector").field("cluster", &self.cluster).finish_non_exhaustive()
+    }
 }
 
 impl From<Cluster> for Connector {
     /// Without TLS.
     fn from(cluster: Cluster) -> Self {
-        Self { cluster, contacts: Arc::default() }
+        Self { cluster, contacts: Arc::default(), watch: Arc::default(), node: 0 }
     }
 }
 
@@ -65,7 +74,47 @@ impl Connector {
     /// If a TLS file is unreadable or invalid.
     pub fn new(ClusterConfig { cluster, tls }: ClusterConfig) -> Result<Self, ConfigError> {
         let tls = tls.map(|tls| tls.load(cluster.id().unwrap_or(0), None)).transpose()?;
-        Ok(Self { cluster, contacts: Arc::new(Contacts::new(tls)) })
+        Ok(Self { contacts: Arc::new(Contacts::new(tls.map(Arc::new), None)), ..cluster.into() })
+    }
+
+    /// A connector with a node's own certificate and transport.
+    pub(crate) fn of_node(
+        cluster: Cluster,
+        node: NodeId,
+        tls: Option<Arc<Tls>>,
+        transport: Option<Arc<dyn Transport>>,
+    ) -> Self {
+        Self { contacts: Arc::new(Contacts::new(tls, transport)), node, ..cluster.into() }
+    }
+
+    /// A clone that shares what is learned about the nodes, but neither starts the thread for that nor keeps it running.
+    pub(super) fn unwatched(&self) -> Self {
+        Self { watch: Arc::new(NodeWatch::none()), ..self.clone() }
+    }
+
+    pub(super) fn watch_nodes(&self) {
+        self.watch.begin(self);
+    }
+
+    pub(super) fn known_nodes(&self) -> MutexGuard<'_, KnownNodes> {
+        self.contacts.nodes()
+    }
+
+    /// The cluster's nodes as far as they are known: those of the cluster file, then those that it has learned of, without
+    /// the forgotten ones.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.known_nodes().ids(&self.members)
+    }
+
+    /// A node of the cluster file, or one that other nodes have reported.
+    pub(super) fn known(&self, node: NodeId) -> Option<Member> {
+        member(self, node).ok().or_else(|| self.known_nodes().get(node))
+    }
+
+    /// Dials a node at this address from now on.
+    pub(super) fn set_member(&mut self, member: Member) {
+        self.cluster.members.retain(|listed| listed.node != member.node);
+        self.cluster.members.push(member);
     }
 
     /// Reads a cluster file, and the certificates that it names.
@@ -92,14 +141,14 @@ impl Connector {
     pub(super) fn find_by(&mut self, node: NodeId, deadline: Deadline) -> Result<Member, ClientError> {
         member(self, node).or_else(|unknown| {
             let mut client = self.client();
-            let found = self.members.iter().find_map(|other| {
-                let peer = client
-                    .peers(other.node, deadline.share(CONNECT_TIMEOUT))
-                    .ok()?
-                    .into_iter()
-                    .find(|peer| peer.node == node)?;
-                Some(Member { node, address: hosts::parse(&peer.address).ok()? })
-            });
+            for other in self.nodes() {
+                if self.known(node).is_some() {
+                    break;
+                }
+                let peers = client.peers(other, deadline.share(CONNECT_TIMEOUT)).unwrap_or_default();
+                self.known_nodes().learn(&peers);
+            }
+            let found = self.known(node);
             self.cluster.members.extend(found);
             found.ok_or(unknown)
         })
@@ -119,7 +168,7 @@ impl Connector {
         let stream = match socket {
             Socket::Tcp(stream) => Stream::Plain(stream.into()),
             Socket::Tls(stream) => Stream::Tls(stream.into()),
-            Socket::Own(_) => unreachable!("clients have no other transport"),
+            own @ Socket::Own(_) => Stream::Own(own.into()),
         };
         Ok(NodeClient::new(member, stream, Shape::of(&welcome)))
     }
@@ -141,7 +190,7 @@ impl Connector {
         timeout: Duration,
     ) -> Result<Handshake, ClientError> {
         let id = self.id().ok_or_else(|| ClientError::Unknown("valid id".into()))?;
-        let hello = client_hello(id, member.node, group, self.shards);
+        let hello = Hello { node: self.node, ..client_hello(id, member.node, group, self.shards) };
         self.contacts.shake_hands(member, &self.members, &hello, timeout)
     }
 }
@@ -152,45 +201,5 @@ pub(super) fn refusal_in(error: &DialError) -> Option<String> {
         DialError::Refused { reply, .. } if reply.status != HelloStatus::Busy => Some(reply.text.clone()),
         DialError::Handshake { source, .. } if source.is_denial() => Some(source.to_string()),
         _ => None,
-    }
-}
-
-/// A client's connection. Clones share the socket.
-#[derive(Clone)]
-pub(super) enum Stream {
-    Plain(Arc<TcpStream>),
-    Tls(Arc<TlsStream>),
-}
-
-impl Stream {
-    pub(super) fn socket(&self) -> &TcpStream {
-        match self {
-            Self::Plain(stream) => stream,
-            Self::Tls(stream) => stream.socket(),
-        }
-    }
-
-    pub(super) fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Self::Plain(stream) => (&**stream).read(buf),
-            Self::Tls(stream) => stream.read(buf),
-        }
-    }
-
-    /// Writes some of the bytes, and returns their number: 0 if the socket stays full for `wait`. A TLS write that has
-    /// begun cannot be resumed, so it may take until `timeout`.
-    pub(super) fn write(&self, bytes: &[u8], wait: Duration, timeout: Duration) -> io::Result<usize> {
-        if poll(&mut [PollFd::new(self.socket(), PollFlags::OUT)], wait.try_into().ok().as_ref())? == 0 {
-            return Ok(0);
-        }
-        let limit = |timeout: Duration| self.socket().set_write_timeout(Some(timeout.max(Duration::from_millis(1))));
-        match self {
-            Self::Plain(stream) => limit(wait).and_then(|()| (&**stream).write(bytes)),
-            Self::Tls(stream) => {
-                // A stall takes two timeouts: the first ends in a partial write.
-                let piece = &bytes[..bytes.len().min(TLS_WRITE_BYTES_MAX)];
-                limit(timeout / 2).and_then(|()| stream.write_all(piece)).map(|()| piece.len())
-            }
-        }
     }
 }

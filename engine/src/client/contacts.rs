@@ -6,15 +6,17 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use synod_transport::Socket;
 use synod_transport::hello::{Extension, Founders, Hello, HelloReply, HelloStatus};
 use synod_transport::net::listen::{DialError, dial_from, dial_tls};
+use synod_transport::net::transport::Transport;
 use synod_transport::tls::Tls;
 
 use super::error::lost;
+use super::known_nodes::KnownNodes;
 use super::{CONNECT_TIMEOUT, ClientError, lock};
 use crate::api::outcome::NodeId;
 use crate::config::{Member, hosts};
@@ -29,21 +31,28 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) type Handshake = Result<(HelloReply, Socket), DialError>;
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Contacts {
     tls: Option<Arc<Tls>>,
+    /// Only a node's own connector has a custom transport.
+    transport: Option<Arc<dyn Transport>>,
+    nodes: Mutex<KnownNodes>,
     founders: Mutex<Founders>,
     /// A thread waits for the founders.
     is_settling: AtomicBool,
-    /// Where other nodes have seen the nodes whose names lead elsewhere.
+    /// Where the nodes are that have moved, or whose names lead elsewhere.
     seen_at: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// Selects the node to ask for such an address, round-robin.
     lookups: AtomicUsize,
 }
 
 impl Contacts {
-    pub(super) fn new(tls: Option<Tls>) -> Self {
-        Self { tls: tls.map(Arc::new), ..Self::default() }
+    pub(super) fn new(tls: Option<Arc<Tls>>, transport: Option<Arc<dyn Transport>>) -> Self {
+        Self { tls, transport, ..Self::default() }
+    }
+
+    pub(super) fn nodes(&self) -> MutexGuard<'_, KnownNodes> {
+        lock(&self.nodes)
     }
 
     pub(super) fn tls(&self) -> Option<&Tls> {
@@ -61,10 +70,11 @@ impl Contacts {
     ) -> Result<Handshake, ClientError> {
         let seen_at = lock(&self.seen_at).get(&member.node).copied();
         let mut dialled = self.dial(seen_at.unwrap_or(member.address), hello, Extension::default(), timeout);
-        if !has_reached(&dialled) && hosts::is_name(member.address) {
+        if !has_reached(&dialled) {
             lock(&self.seen_at).remove(&member.node);
             let timeout = LOOKUP_TIMEOUT.min(timeout / 2);
-            if let Some(address) = self.look_up(member.node, members, hello, timeout) {
+            let moved = self.nodes().moved(member);
+            if let Some(address) = moved.or_else(|| self.look_up(member, members, hello, timeout)) {
                 let again = self.dial(address, hello, Extension::default(), timeout);
                 if has_reached(&again) {
                     lock(&self.seen_at).insert(member.node, address);
@@ -92,13 +102,17 @@ impl Contacts {
                 tls.reload();
                 dial_tls(tls, at, hello, extension, timeout)
             }
-            None => dial_from(None, at, hello, extension, timeout),
+            None => dial_from(self.transport.as_deref(), at, hello, extension, timeout),
         };
         hosts::dial_each(address, timeout, |_| true, dial)
     }
 
     /// Asks another node where a node is. A restarted container has a new address long before every resolver knows it.
-    fn look_up(&self, node: NodeId, members: &[Member], hello: &Hello, timeout: Duration) -> Option<SocketAddr> {
+    fn look_up(&self, member: Member, members: &[Member], hello: &Hello, timeout: Duration) -> Option<SocketAddr> {
+        let Member { node, address } = member;
+        if !hosts::is_name(address) {
+            return None;
+        }
         let others = Vec::from_iter(members.iter().filter(|other| other.node != node));
         let other = others[self.lookups.fetch_add(1, Ordering::Relaxed).checked_rem(others.len())?];
         let hello = Hello { target_node: other.node, ..hello.clone() };

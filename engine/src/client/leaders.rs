@@ -12,7 +12,6 @@ use super::{CONNECT_TIMEOUT, Client, ClientError, Connector, ErrorKind};
 use crate::api::groups::{GroupError, name_of};
 use crate::api::membership::Membership;
 use crate::api::outcome::{GroupId, NodeId, Overload, Rejection};
-use crate::config::Cluster;
 use crate::protocol::texts::TOO_LARGE;
 use crate::protocol::v1::{GroupInfoV1, RejectionV1, ReplyV1};
 
@@ -159,9 +158,12 @@ impl Search {
         Self { leader, candidates, last: "no node was contacted".into(), ..Self::default() }
     }
 
-    pub(super) fn node(&mut self, cluster: &Cluster) -> NodeId {
-        // The cluster gains members as they are discovered.
-        self.candidates.extend(cluster.members.iter().skip(self.candidates.len()).map(|member| member.node));
+    pub(super) fn node(&mut self, cluster: &Connector) -> NodeId {
+        if self.leader.is_none() {
+            // The cluster gains nodes as they are discovered.
+            let new = Vec::from_iter(cluster.nodes().into_iter().filter(|node| !self.candidates.contains(node)));
+            self.candidates.extend(new);
+        }
         let node = self.leader.unwrap_or(self.candidates[0]);
         self.current = node;
         self.candidates.sort_by_key(|other| *other == node);
@@ -211,7 +213,7 @@ impl Search {
             // A group that was just created is not on every node yet.
             RejectionV1::UnknownGroup => {
                 self.without.insert(node);
-                if 2 * self.without.len() > cluster.members.len() {
+                if 2 * self.without.len() > cluster.members.len().min(self.candidates.len()) {
                     let mut client = cluster.client();
                     client.set_timeout(deadline.left());
                     if client.is_unlisted(group) {

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use synod_transport::frame::{Decoder, append_frame};
 
-use super::connector::Stream;
 use super::error::lost;
 use super::flow::{Depth, PROBE_INTERVAL};
 use super::leaders::LeaderWatch;
 use super::listing::Shape;
 use super::retry::Deadline;
+use super::stream::Stream;
 use super::{ClientError, Connector};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::outcome::GroupId;
@@ -138,7 +138,7 @@ impl NodeClient {
                 Err(error) if error.kind() == Interrupted => {}
                 Err(error) => {
                     // Nothing can follow a partly written frame.
-                    let _ = self.stream.socket().shutdown(std::net::Shutdown::Write);
+                    self.stream.end();
                     let is_stalled = matches!(error.kind(), WouldBlock | TimedOut);
                     return Err(if is_stalled { self.failed("does not answer") } else { self.failed(error) });
                 }
@@ -157,9 +157,9 @@ impl NodeClient {
 
     /// Like [`NodeClient::receive`], but does not block.
     pub(super) fn receive_at_once(&mut self) -> Result<Option<(u64, ReplyV1)>, ClientError> {
-        self.stream.socket().set_nonblocking(true).map_err(|error| self.failed(error))?;
+        self.stream.set_nonblocking(true).map_err(|error| self.failed(error))?;
         let reply = self.receive(Duration::ZERO);
-        self.stream.socket().set_nonblocking(false).map_err(|error| self.failed(error))?;
+        self.stream.set_nonblocking(false).map_err(|error| self.failed(error))?;
         reply
     }
 
@@ -182,8 +182,7 @@ impl NodeClient {
                 Ok(None) => {}
             }
             let wait = self.bounded(self.sliced(left))?.max(Duration::from_millis(1));
-            self.stream.socket().set_read_timeout(Some(wait)).map_err(|error| self.failed(error))?;
-            match self.stream.read(self.decoder.space()) {
+            match self.stream.read(self.decoder.space(), wait) {
                 Ok(0) => return Err(self.failed("closed the connection")),
                 Ok(bytes) => {
                     self.decoder.filled(bytes);

@@ -15,7 +15,11 @@ const WANT: u8 = 51;
 const PULL: u8 = 52;
 /// File data. Numbers: slot, id, offset. Body: the data.
 const CHUNK: u8 = 53;
-pub(crate) const KINDS: std::ops::RangeInclusive<u8> = OFFER..=CHUNK;
+/// The sender is taking a checkpoint, and will offer it.
+const PREPARING: u8 = 54;
+/// The first protocol version with that message.
+pub(crate) const PREPARING_VERSION: u16 = 12;
+pub(crate) const KINDS: std::ops::RangeInclusive<u8> = OFFER..=PREPARING;
 /// The maximum file data per message.
 pub(crate) const PULL_BYTES_MAX: u32 = 256 << 10;
 
@@ -26,6 +30,7 @@ pub(crate) enum CheckpointMessage {
     Want { index: u64 },
     Pull { part: FetchId, offset: u64, bytes: u32 },
     Chunk { part: FetchId, offset: u64, bytes: Vec<u8> },
+    Preparing,
 }
 
 impl CheckpointMessage {
@@ -42,6 +47,7 @@ impl CheckpointMessage {
                 (PULL, [part.slot, part.id, *offset, u64::from(*bytes), 0, 0, 0], Vec::new())
             }
             Self::Chunk { part, offset, bytes } => (CHUNK, [part.slot, part.id, *offset, 0, 0, 0, 0], bytes.clone()),
+            Self::Preparing => (PREPARING, [0; 7], Vec::new()),
         };
         let crc = if body.is_empty() { 0 } else { body_crc(&[&body]) };
         let header = RecordHeader { body_len: body.len() as u32, body_crc: crc, ..plain_header(kind, uid, numbers) };
@@ -77,6 +83,7 @@ impl CheckpointMessage {
                 let [_, _, offset, ..] = header.numbers;
                 Ok(Self::Chunk { part, offset, bytes: body.to_vec() })
             }
+            PREPARING => Ok(Self::Preparing),
             _ => Err(Malformed("a checkpoint message")),
         }
     }
@@ -100,6 +107,7 @@ mod tests {
                 is_extended: false,
             }),
             CheckpointMessage::Want { index: 8 },
+            CheckpointMessage::Preparing,
             CheckpointMessage::Pull { part, offset: 3, bytes: PULL_BYTES_MAX },
             CheckpointMessage::Chunk { part, offset: 3, bytes: b"bytes".to_vec() },
         ] {

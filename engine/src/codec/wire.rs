@@ -23,6 +23,7 @@ use crate::state::payload::{
 };
 use crate::state::ranges::IndexRanges;
 
+pub(crate) mod addresses;
 pub(crate) mod condition;
 pub(crate) mod forwarding;
 pub(crate) mod group_commands;

@@ -7,7 +7,8 @@
 //! - All nodes resolve conflicting registrations in the same way: the higher version wins, then the greater address.
 //! - The list only grows, and an entry is replaced only by one that wins. So the delivery order does not matter, as
 //!   long as the list is not full.
-//! - A node's entry in the config takes precedence over its registration.
+//! - A node's entry in the config takes precedence over its registration. [`Introductions::members`] says when the
+//!   node's own entry in the [address book](super::addresses) counts instead.
 //! - A registration grants no vote: the groups' configurations determine the voters.
 //! - A node is *forgotten* (permanently removed) by a tombstone: a registration with the highest version, which takes
 //!   precedence even over the config.
@@ -16,6 +17,7 @@ use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 
 use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::{NodeId, Rejection};
+use crate::config::addresses::AddressBook;
 use crate::config::hosts;
 use crate::config::{Config, Member};
 
@@ -117,11 +119,19 @@ impl NodeRegistration {
     }
 }
 
-/// All registrations that a node knows: one per registered node, sorted by id.
+/// All that a node knows of the others, beyond its config.
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "the simulator's nodes have them too"))]
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Introductions {
+    /// One per registered node, sorted by id.
     pub(crate) list: Vec<NodeRegistration>,
+    pub(crate) addresses: AddressBook,
+}
+
+impl From<Vec<NodeRegistration>> for Introductions {
+    fn from(list: Vec<NodeRegistration>) -> Self {
+        Self { list, ..Self::default() }
+    }
 }
 
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "the simulator's nodes have them too"))]
@@ -165,7 +175,7 @@ impl Introductions {
             return Err(RegisterError::Plaintext(address));
         }
         let is_there = |of: &Member| of.node != node && canonical(of.address) == address;
-        let other = self.members(config).find(is_there);
+        let other = self.members(config).into_iter().find(is_there);
         if let Some(other) = other {
             return Err(RegisterError::AddressInUse { address, node: other.node });
         }
@@ -200,22 +210,81 @@ impl Introductions {
         }
     }
 
-    pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
-        self.list.binary_search_by_key(&node, |of| of.node).is_ok_and(|at| self.list[at].is_tombstone())
+    /// Merges all that another node knows.
+    pub fn merge_all(&mut self, heard: &Self) {
+        self.merge(&heard.list);
+        let mut addresses = std::mem::take(&mut self.addresses);
+        addresses.merge(&heard.addresses);
+        addresses.retain(|node| !self.is_forgotten(node));
+        self.addresses = addresses;
     }
 
-    /// All members, including this node: the configured ones, then the registered ones, without removed peers.
-    pub(crate) fn members(&self, config: &Config) -> impl Iterator<Item = Member> {
-        let counts = |of: &&NodeRegistration| config.members.iter().all(|member| member.node != of.node);
-        let usable = |of: &&NodeRegistration| config.allows(of.address);
-        let member = |of: &NodeRegistration| Member { node: of.node, address: of.address };
-        let introduced = self.list.iter().filter(counts).filter(usable).map(member);
-        config
-            .members
-            .iter()
-            .copied()
-            .chain(introduced)
-            .filter(|of| of.node == config.node || !self.is_forgotten(of.node))
+    /// Updates this node's own entry in the address book. Call it at the start, and after each merge.
+    pub fn advertise(&mut self, config: &Config) {
+        if !self.is_forgotten(config.node) {
+            self.addresses.advertise(config);
+        }
+    }
+
+    fn registration(&self, node: NodeId) -> Option<&NodeRegistration> {
+        self.list.binary_search_by_key(&node, |of| of.node).ok().map(|at| &self.list[at])
+    }
+
+    pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
+        self.registration(node).is_some_and(NodeRegistration::is_tombstone)
+    }
+
+    /// The nodes that are registered or in the address book, and not forgotten. Each has the address that it gives itself.
+    pub(crate) fn nodes(&self) -> Vec<NodeRegistration> {
+        let mut nodes = self.list.clone();
+        for entry in self.addresses.entries() {
+            let Some(address) = entry.address() else { continue };
+            match nodes.binary_search_by_key(&entry.node, |of| of.node) {
+                // Its loopback address is useless from another host.
+                Ok(at) if hosts::is_loopback(address) && !hosts::is_loopback(nodes[at].address) => {}
+                Ok(at) => nodes[at].address = address,
+                Err(at) => {
+                    nodes.insert(at, NodeRegistration { node: entry.node, address, witness: entry.witness, version: 0 })
+                }
+            }
+        }
+        nodes.retain(|of| !of.is_tombstone());
+        nodes
+    }
+
+    /// All members, including this node: the configured ones, then the others, without forgotten peers. A configured
+    /// address counts until its node has left it.
+    pub fn members(&self, config: &Config) -> Vec<Member> {
+        let mut members = config.members.clone();
+        members.retain(|of| of.node == config.node || !self.is_forgotten(of.node));
+        for member in members.iter_mut().filter(|of| of.node != config.node) {
+            let moved = self.addresses.get(member.node).filter(|entry| entry.has_left(member.address));
+            let address = moved.and_then(|entry| entry.address()).filter(|address| config.allows(*address));
+            member.address = address.unwrap_or(member.address);
+        }
+        for NodeRegistration { node, address, .. } in self.nodes() {
+            let usable = [address].into_iter().chain(self.given_address(node, config)).find(|at| config.allows(*at));
+            if let Some(address) = usable
+                && config.members.iter().all(|member| member.node != node)
+            {
+                members.push(Member { node, address });
+            }
+        }
+        members
+    }
+
+    /// A node's address as an operator gave it. It is newer than the address book if all nodes have moved at once.
+    pub(crate) fn given_address(&self, node: NodeId, config: &Config) -> Option<SocketAddr> {
+        let configured = config.members.iter().find(|member| member.node == node).map(|member| member.address);
+        configured.or_else(|| Some(self.registration(node)?.address))
+    }
+
+    /// Whether a node's registration or its own entry says that it is a witness.
+    pub(crate) fn is_witness(&self, node: NodeId) -> bool {
+        match self.registration(node) {
+            Some(registration) => registration.witness,
+            None => self.addresses.get(node).is_some_and(|entry| entry.witness),
+        }
     }
 
     /// Logs the registrations that this node ignores but other nodes may use.

@@ -1,4 +1,5 @@
-//! The `introduced` file of a data directory: node registrations, which are persisted before they take effect.
+//! The files `introduced` and `addresses` of a data directory: node registrations and the address book, which are
+//! persisted before they take effect.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,8 @@ use std::sync::{Mutex, MutexGuard};
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::codec::wire::registrations;
+use crate::codec::wire::{addresses, registrations};
+use crate::config::addresses::AddressBook;
 use crate::config::introductions::{Introductions, NodeRegistration};
 use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::sealed::{self, Broken};
@@ -15,6 +17,9 @@ use crate::data_dir::sealed::{self, Broken};
 const MAGIC: [u8; 8] = *b"SYNODINT";
 const FORMAT: u32 = 1;
 const REGISTRATIONS_FILE: &str = "introduced";
+const ADDRESSES_MAGIC: [u8; 8] = *b"SYNODADR";
+const ADDRESSES_FORMAT: u32 = 1;
+const ADDRESSES_FILE: &str = "addresses";
 
 #[derive(Archive, Serialize, Deserialize)]
 struct IntroducedV1 {
@@ -43,7 +48,7 @@ impl IntroductionsFile {
     /// Loads the node registrations. A missing file means none; if it was lost, the other nodes resend them.
     pub(crate) fn open(dir: &Path, owner: u128) -> Result<Self, DataDirError> {
         let file = dir.join(REGISTRATIONS_FILE);
-        let known = match sealed::read(&file) {
+        let mut known = match sealed::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Introductions::default(),
             read => {
                 let bytes = read.map_err(io_error(&file))?;
@@ -54,6 +59,9 @@ impl IntroductionsFile {
                 known
             }
         };
+        // A missing or damaged book is no error, since the peers have its content.
+        let stored = sealed::read(&dir.join(ADDRESSES_FILE)).ok().and_then(|bytes| decode_addresses(&bytes));
+        known.addresses = stored.unwrap_or_default();
         Ok(Self { dir: dir.to_owned(), owner, known: Mutex::new(known) })
     }
 
@@ -71,11 +79,15 @@ impl IntroductionsFile {
         let mut next = known.clone();
         let result = change(&mut next);
         let has_changed = next != *known;
-        if has_changed {
-            // The file comes first, so that no peer hears of a registration that a crash would lose.
-            sealed::replace(&self.dir, REGISTRATIONS_FILE, &encode(self.owner, next.list()))?;
-            *known = next;
+        // The files come first, so that no peer hears of a change that a crash would lose. The book may be ahead of
+        // the registrations.
+        if next.addresses != known.addresses {
+            sealed::replace(&self.dir, ADDRESSES_FILE, &encode_addresses(&next.addresses))?;
         }
+        if next.list != known.list {
+            sealed::replace(&self.dir, REGISTRATIONS_FILE, &encode(self.owner, next.list()))?;
+        }
+        *known = next;
         Ok(Change { result, has_changed })
     }
 
@@ -97,7 +109,15 @@ fn decode(bytes: &[u8]) -> Result<(u128, Introductions), Broken> {
     let IntroducedV1 { owner, list } =
         rkyv::from_bytes::<IntroducedV1, Failure>(&archive).map_err(|_| Broken::Damaged)?;
     let list = registrations::decode(&list).map_err(|_| Broken::Damaged)?;
-    Ok((owner, Introductions { list }))
+    Ok((owner, list.into()))
+}
+
+fn decode_addresses(bytes: &[u8]) -> Option<AddressBook> {
+    addresses::decode(&sealed::unseal(ADDRESSES_MAGIC, ADDRESSES_FORMAT, bytes).ok()?).ok()
+}
+
+fn encode_addresses(book: &AddressBook) -> Vec<u8> {
+    sealed::seal(ADDRESSES_MAGIC, ADDRESSES_FORMAT, &addresses::encode(book))
 }
 
 fn encode(owner: u128, list: &[NodeRegistration]) -> Vec<u8> {
@@ -134,6 +154,21 @@ mod tests {
         let again = IntroductionsFile::open(dir.path(), OWNER).unwrap().now();
         assert_eq!(again.list().iter().map(|of| of.node).collect::<Vec<_>>(), [3, 4]);
         assert_eq!(again, introduced.now());
+    }
+
+    #[test]
+    fn format_1_of_the_addresses_has_these_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let introduced = IntroductionsFile::open(dir.path(), OWNER).unwrap();
+        for address in ["127.0.0.1:7001", "db-1.internal:7000"] {
+            let own = Member { node: 1, address: crate::config::hosts::parse(address).unwrap() };
+            introduced.change(|known| known.advertise(&Config::new(7, 1, "", vec![own]))).unwrap();
+        }
+        assert_eq!(
+            fs::read(dir.path().join(ADDRESSES_FILE)).unwrap(),
+            include_bytes!("../../tests/golden/addresses-1.bin")
+        );
+        assert_eq!(IntroductionsFile::open(dir.path(), OWNER).unwrap().now(), introduced.now());
     }
 
     #[test]

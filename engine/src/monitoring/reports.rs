@@ -29,24 +29,32 @@ impl Report {
         self
     }
 
-    /// Adds a gauge to `/metrics`. Its name must be unique on the node.
+    /// Adds a gauge to `/metrics`. In its name, `_` replaces the characters that Prometheus does not allow. If the name
+    /// is taken on this node, the gauge is left out.
     #[must_use]
     pub fn gauge(mut self, name: &'static str, help: &'static str, value: f64) -> Self {
         self.families.push(family(name, help, [plain(Value::Gauge(value))]));
         self
     }
 
-    /// Adds a counter to `/metrics`, which appends `_total` to its name. The name must be unique on the node.
+    /// Like [`Report::gauge`], for a counter. `/metrics` appends `_total` to its name.
     #[must_use]
     pub fn counter(mut self, name: &'static str, help: &'static str, value: u64) -> Self {
         self.families.push(family(name, help, [plain(Value::Counter(value as f64))]));
         self
     }
+
+    fn extend(&mut self, other: &Self) {
+        self.problems.extend_from_slice(&other.problems);
+        self.obstacles.extend_from_slice(&other.obstacles);
+        self.families.extend_from_slice(&other.families);
+    }
 }
 
 impl Metrics {
-    pub(crate) fn with(self, reports: &Reports) -> Self {
-        Self { report: reports.merged(), ..self }
+    pub(crate) fn with(mut self, reports: &Reports) -> Self {
+        self.report.extend(&reports.merged());
+        self
     }
 }
 
@@ -62,9 +70,7 @@ impl Reports {
     pub(crate) fn merged(&self) -> Report {
         let mut all = Report::default();
         for report in self.0.lock().unwrap_or_else(PoisonError::into_inner).values() {
-            all.problems.extend_from_slice(&report.problems);
-            all.obstacles.extend_from_slice(&report.obstacles);
-            all.families.extend_from_slice(&report.families);
+            all.extend(report);
         }
         all
     }

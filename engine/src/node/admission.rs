@@ -10,6 +10,7 @@ use synod_transport::hello::{
 };
 use synod_transport::net::listen::reply;
 use synod_transport::net::socket::Socket;
+use synod_transport::tls::{Access, Principal};
 
 use super::Shared;
 use super::calls::Calls;
@@ -138,9 +139,22 @@ impl Shared {
             }
             None if answered.is_err() => {}
             None if hello.role == Role::Caller => calls.accept(hello.node, stream),
-            None => drop(senders[shard].send(Mail::Client { stream })),
+            None => {
+                let access = self.access_of(hello, &stream);
+                drop(senders[shard].send(Mail::Client { stream, access }));
+            }
         }
         None
+    }
+
+    /// A client's role. A member that calls under its own id may do all, as it could with a peer's messages.
+    fn access_of(&self, hello: &Hello, stream: &Socket) -> Option<Access> {
+        match stream.proof().map(|proof| proof.principal) {
+            // Plaintext connections are unauthenticated, so they get full access.
+            None => Some(Access::Admin),
+            Some(Principal::Node(node)) if node == hello.node => self.address_of(node).map(|_| Access::Admin),
+            Some(principal) => principal.access(),
+        }
     }
 
     /// Counts a rejected connection, and returns whether to log it.
@@ -226,8 +240,7 @@ impl Shared {
             facts: Some(ClusterFacts {
                 groups: self.config.groups as u32,
                 phase_2: self.config.phase_2,
-                dialer_is_witness: self.config.is_witness(node)
-                    || self.introduced.now().list().iter().any(|entry| entry.node == node && entry.witness),
+                dialer_is_witness: self.config.is_witness(node) || self.introduced.now().is_witness(node),
                 founders: self.founders.current(&self.peers),
                 sought_at,
             }),

@@ -290,6 +290,7 @@ impl<'a> Survey<'a> {
             // Registered nodes have probably taken over the votes of the forgotten members.
             let registered = known
                 .members(self.config)
+                .into_iter()
                 .filter(|registered| members.iter().all(|member| member.node != registered.node));
             let is_running =
                 |reply: &HelloReply| self.inquirer.interpret(reply).is_some_and(|answer| answer != Answer::Empty);

@@ -21,6 +21,7 @@ use synod_transport::tls::Proof;
 use crate::api::calls::{Call, RpcError};
 use crate::api::oneshot::Completer;
 use crate::api::outcome::NodeId;
+use crate::client::Connector;
 use crate::platform::threads;
 pub(crate) use in_flight::CallOutcome;
 use in_flight::InFlight;
@@ -44,6 +45,8 @@ pub(crate) type Handler = Arc<dyn Fn(Call) + Send + Sync>;
 pub(crate) trait Network: Send + Sync {
     /// Connects and performs the handshake. Blocks.
     fn dial_for_calls(&self, node: NodeId) -> Result<Socket, RpcError>;
+    /// Connects to the nodes as a client, in this node's name.
+    fn connector(&self) -> Connector;
     /// Whether a node is a member, and its certificate is not revoked.
     fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool;
 }
@@ -89,7 +92,7 @@ impl Calls {
         self.links.lock().expect("no holder panics")
     }
 
-    fn network(&self) -> Option<Arc<dyn Network>> {
+    pub(super) fn network(&self) -> Option<Arc<dyn Network>> {
         self.network.get()?.upgrade()
     }
 

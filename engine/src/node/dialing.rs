@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use super::admission::{FORGOTTEN, PeerHandshake};
 use crate::api::calls::RpcError;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
-use crate::client::client_hello;
+use crate::client::{Connector, client_hello};
 use crate::clock::{now_ns, time_text};
 use crate::config::Member;
 use crate::config::hosts;
@@ -249,13 +249,6 @@ impl Shared {
                 reason,
                 "the configuration of this node is out of date: the line of that member must be `address = \"{now}\"`"
             );
-        } else {
-            tracing::warn!(
-                node,
-                address,
-                reason,
-                "a registered node has changed its address: introduce it again with the address {now}"
-            );
         }
     }
 
@@ -291,7 +284,13 @@ impl Shared {
         pair: Pair,
         senders: &[MailSender],
     ) -> Result<(), DialFailure> {
-        let (peer, stream) = self.dial_shard(node, address, pair, senders)?;
+        let mut dialed = self.dial_shard(node, address, pair, senders);
+        if matches!(dialed, Err(DialFailure::Transient(_) | DialFailure::Refused(_)))
+            && let Some(given) = self.introduced.now().given_address(node, &self.config).filter(|at| *at != address)
+        {
+            dialed = self.dial_shard(node, given, pair, senders);
+        }
+        let (peer, stream) = dialed?;
         let full = |_| DialFailure::Transient("this node is too busy to accept the connection".into());
         senders[pair.own].send(Mail::Peer { node, stream, peer: Box::new(peer) }).map_err(full)
     }
@@ -449,6 +448,21 @@ impl Network for Shared {
             (Err(error @ RpcError::Unreachable(_)), Some(second)) => self.dial_as_caller(node, second).or(Err(error)),
             (dialled, _) => dialled,
         }
+    }
+
+    fn connector(&self) -> Connector {
+        let mut cluster = self.config.cluster();
+        cluster.members = self.members();
+        // Behind NAT, this node cannot reach the address that it advertises.
+        if let Some(mut listen) = self.config.listen
+            && let Some(own) = cluster.members.iter_mut().find(|member| member.node == self.config.node)
+        {
+            if listen.ip().is_unspecified() {
+                listen.set_ip(if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+            }
+            own.address = listen;
+        }
+        Connector::of_node(cluster, self.config.node, self.tls.clone(), self.transport.clone())
     }
 
     fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool {

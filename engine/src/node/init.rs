@@ -24,15 +24,8 @@ impl Node {
     }
 
     /// Creates the data directory of a node that joins an existing cluster, with a node id that the cluster has never
-    /// used. It does not vote until it is added to the groups: see [`Handle::change_membership`]. The running nodes
-    /// accept it once it is registered with one of them ([`Handle::register_node`]). Nodes that list it in the `members` of
-    /// their config need no registration, but read the config only at startup.
-    ///
-    /// [`Handle::change_membership`]: crate::Handle::change_membership
-    /// [`Handle::register_node`]: crate::Handle::register_node
-    ///
-    /// The new node's config lists the seed nodes through which it finds the cluster and learns of other registered
-    /// nodes.
+    /// used. Start the node, and then [add](crate::Handle::change_nodes) it. Its config needs only itself and one
+    /// running node as `members`: it learns of the others from that node.
     ///
     /// # Errors
     /// When the config is invalid or the data directory is not new.

@@ -26,7 +26,7 @@ use crate::api::outcome::{Overload, Rejection};
 use crate::api::responses::Response as CallResponse;
 use crate::api::shard_map::Target;
 use crate::checkpoint::StoreDone;
-use crate::config::introductions::NodeRegistration;
+use crate::config::introductions::Introductions;
 use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
 use crate::protocol::message::Response;
@@ -46,7 +46,7 @@ use crate::shard::requests::producers::LocalShard;
 pub(crate) enum Mail {
     Request(Target, ShardRequest),
     /// The complete list of nodes registered at run time, as persisted by this node.
-    Registrations(Vec<NodeRegistration>),
+    Registrations(Introductions),
     /// A checkpoint store operation has completed.
     Store(Box<StoreDone>),
     /// An apply thread has finished a job.
@@ -74,6 +74,7 @@ pub(crate) enum Mail {
     /// A client's connection, after the handshake.
     Client {
         stream: Socket,
+        access: Option<synod_transport::tls::Access>,
     },
     /// A connection that the embedder serves on the shard's thread.
     Serve {

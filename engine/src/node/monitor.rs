@@ -123,8 +123,15 @@ impl Shared {
                 .map(|disk| [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)).into()),
             certificate: self.tls.as_deref().map(certificates::metrics),
             refused_connections: self.refused.load(Ordering::Relaxed),
-            report: Report::default(),
+            report: self.own_report(),
         }
+    }
+
+    fn own_report(&self) -> Report {
+        if self.shard_table.is_forgotten() {
+            return Report::default().unready("the cluster has forgotten this node: stop it, and delete its directory");
+        }
+        Report::default()
     }
 
     /// Returns the shards' metrics, and the shards that did not respond.

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use super::{DNS_TIMEOUT, Node, Shared, spawn};
 use crate::api::outcome::{NodeId, Overload, Rejection};
-use crate::config::introductions::{Introductions, NodeRegistration, RegisterError, RegisterOutcome};
-use crate::config::{Config, Member, hosts};
+use crate::config::introductions::{Introductions, RegisterError, RegisterOutcome};
+use crate::config::{Member, hosts};
 use crate::node::dialers::{DialerEvent, Dialers};
 use crate::node::mailbox::{Mail, MailSender};
 use crate::protocol::log_requests::LogReply;
@@ -27,8 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum RegistrarMessage {
     /// A caller registers a node, which may be a witness.
     Register { member: Member, witness: bool, reply: RegisterReply },
-    /// A peer gossips all registrations that it knows.
-    Gossip(Vec<NodeRegistration>),
+    /// A peer gossips all registrations or addresses that it knows.
+    Gossip(Introductions),
     /// A status query about this node.
     Query(StatusQuery, Box<dyn FnOnce(LogReply) + Send>),
     /// The node is stopping.
@@ -88,28 +88,29 @@ impl Node {
         shared.remove_unregistered(&shared.introduced.now(), &dialers);
         self.threads.push(spawn("synod-introducer", move || {
             // Peers send their registrations only once, and a full disk may have room later.
-            let mut unstored = Vec::new();
+            let mut unstored: Option<Introductions> = None;
             let mut tried = Instant::now();
             loop {
                 let wait =
-                    if unstored.is_empty() { Duration::MAX } else { RETRY_INTERVAL.saturating_sub(tried.elapsed()) };
+                    if unstored.is_none() { Duration::MAX } else { RETRY_INTERVAL.saturating_sub(tried.elapsed()) };
                 let next = match queue.recv_timeout(wait) {
                     Ok(next) => next,
-                    Err(RecvTimeoutError::Timeout) => RegistrarMessage::Gossip(Vec::new()),
+                    Err(RecvTimeoutError::Timeout) => RegistrarMessage::Gossip(Introductions::default()),
                     Err(RecvTimeoutError::Disconnected) => return,
                 };
                 match next {
                     RegistrarMessage::Register { member, witness, reply } => {
                         reply(shared.introduce(member, witness, &senders, &dialers));
                     }
-                    RegistrarMessage::Gossip(mut list) => {
-                        list.retain(|registration| !unstored.contains(registration));
-                        unstored.extend_from_slice(&list);
+                    RegistrarMessage::Gossip(heard) => {
+                        let is_retry = unstored.is_some();
+                        let pending = unstored.get_or_insert_default();
+                        pending.merge_all(&heard);
                         tried = Instant::now();
-                        match shared.merge_gossip(&unstored, &senders, &dialers) {
-                            Ok(()) => unstored.clear(),
-                            Err(_) if list.is_empty() => {}
-                            Err(error) => tracing::error!(error, "cannot store a peer's node registrations: retrying"),
+                        match shared.merge_gossip(pending, &senders, &dialers) {
+                            Ok(()) => unstored = None,
+                            Err(_) if is_retry => {}
+                            Err(error) => tracing::error!(error, "cannot store the nodes' addresses: retrying"),
                         }
                     }
                     RegistrarMessage::Query(query, reply) => reply(match query {
@@ -133,6 +134,9 @@ impl Shared {
 
     /// Stops dialing and accepting unregistered nodes, and revokes their certificates. Returns those that were members.
     fn remove_unregistered(&self, known: &Introductions, dialers: &Dialers) -> Vec<NodeId> {
+        if known.is_forgotten(self.config.node) {
+            self.shard_table.set_forgotten();
+        }
         let is_gone = |node| node != self.config.node && known.is_forgotten(node);
         for node in known.list().iter().map(|registration| registration.node).filter(|node| is_gone(*node)) {
             for tls in self.tls.iter() {
@@ -179,14 +183,18 @@ impl Shared {
         change.result
     }
 
-    /// Merges the registrations gossiped by a peer.
+    /// Merges a peer's gossip, and updates this node's own entry in the address book.
     fn merge_gossip(
         self: &Arc<Self>,
-        list: &[NodeRegistration],
+        heard: &Introductions,
         senders: &[MailSender],
         dialers: &Dialers,
     ) -> Result<(), String> {
-        let change = self.introduced.change(|known| known.merge(list)).map_err(|error| error.to_string())?;
+        let change = self.introduced.change(|known| {
+            known.merge_all(heard);
+            known.advertise(&self.config);
+        });
+        let change = change.map_err(|error| error.to_string())?;
         if change.has_changed {
             self.update_members(senders, dialers);
         }
@@ -198,25 +206,22 @@ impl Shared {
         let known = self.introduced.now();
         known.warn_of_conflicts(&self.config);
         let forgotten = self.remove_unregistered(&known, dialers);
-        if forgotten.is_empty() {
-            let introduced: Vec<_> = known.list().iter().filter(|registration| !registration.is_tombstone()).collect();
-            tracing::info!(?introduced, "nodes were registered");
-        } else {
+        if !forgotten.is_empty() {
             tracing::info!(nodes = ?forgotten, "nodes are forgotten");
+        }
+        let members = known.members(&self.config);
+        let before = self.members();
+        for Member { node, address } in members.iter().filter(|member| !before.contains(member)) {
+            tracing::info!(node, address = hosts::show(*address), "a node is new, or has a new address");
         }
         for sender in senders.iter() {
             sender.send_wait(Mail::Revoked);
         }
         // A shard must know a peer before it gets a connection to it.
         for sender in senders.iter() {
-            sender.send_wait(Mail::Registrations(known.list().to_vec()));
+            sender.send_wait(Mail::Registrations(known.clone()));
         }
-        *self.members.write().unwrap_or_else(PoisonError::into_inner) = members(&self.config, &known);
+        *self.members.write().unwrap_or_else(PoisonError::into_inner) = members;
         self.start_dialers(dialers, senders);
     }
-}
-
-/// The configured and registered members.
-pub(super) fn members(config: &Config, introduced: &Introductions) -> Vec<Member> {
-    introduced.members(config).collect()
 }

@@ -129,7 +129,7 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     let opening = Opening { config, nodes, directory, peers, seen: &seen[shard], logs: &**logs, machines, shard_table };
     // Recovery opens and restores state machines, which may start threads.
     let (mut assembled, recovery, store) = cpus::unpinned(|| opening.recover_or_renew(shard))?;
-    assembled.set_registrations(introduced.now().list().to_vec());
+    assembled.set_registrations(introduced.now());
     assembled.set_now(now_ns());
     assembled.restore_pins(pins.all());
     assembled.restore_shared_cursors(pins.shared());

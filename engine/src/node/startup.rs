@@ -9,11 +9,12 @@ use super::event_log::{EventLogger, LogDedup};
 use super::handle::Handle;
 use super::listening::listen;
 use super::mailbox::{MailSender, Mailbox, mailbox};
-use super::registration::{Registrar, members};
+use super::registration::{Registrar, RegistrarMessage};
 use super::{
     DNS_TIMEOUT, Node, Options, Shared, StartError, data_dir_watch, memory_limit, presence, spawn, thread_limit,
 };
 use crate::api::shard_table::ShardTable;
+use crate::config::introductions::Introductions;
 use crate::config::{Config, ConfigError, DiskBackend};
 use crate::data_dir::disks;
 use crate::data_dir::founders::LearnedFounders;
@@ -91,6 +92,8 @@ impl Node {
         shared.start_dialers(&node.dialers, &node.senders);
         // No connection is accepted before the shards have recovered.
         node.accept_connections(shared, listener).map_err(failed)?;
+        // This writes the node's own entry into the address book.
+        node.registrar.send(RegistrarMessage::Gossip(Introductions::default()));
         node.start_balancer();
         node.shared.started.store(true, Ordering::Relaxed);
         Ok(node)
@@ -137,7 +140,7 @@ fn open_data_dir(mut config: Config, options: &Options) -> Result<OpenDataDir, S
     config.check_initial_voters(&peers.initial_members())?;
     let introduced = IntroductionsFile::open(&config.dir, directory.incarnation())?;
     introduced.now().warn_of_conflicts(&config);
-    let members = members(&config, &introduced.now());
+    let members = introduced.now().members(&config);
     thread_limit::check(&config, members.len() - 1, options.apply_threads)?;
     if options.machines.is_none() {
         directory.machines().check_bare_node()?;

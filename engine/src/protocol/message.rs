@@ -38,12 +38,15 @@ impl ClientRequest {
         matches!(self, Self::V1(Request::Read { .. } | Request::ReadPart { .. }) | Self::BoundRead { .. })
     }
 
-    pub(crate) fn needs(&self) -> Access {
+    /// The role that the request requires, if a certificate of the cluster is not enough.
+    pub(crate) fn needs(&self) -> Option<Access> {
         match self {
-            Self::V1(request) => request.needs(),
-            Self::Log(request) => request.needs(),
-            Self::Submit(request) => request.needs(),
-            Self::BoundRead { .. } => Access::Read,
+            // A member asks a new node what it is before that node has heard of the member.
+            Self::Log(LogRequest::Layout { count: 0, .. }) => None,
+            Self::V1(request) => Some(request.needs()),
+            Self::Log(request) => Some(request.needs()),
+            Self::Submit(request) => Some(request.needs()),
+            Self::BoundRead { .. } => Some(Access::Read),
         }
     }
 }

@@ -6,6 +6,7 @@
 //! - An apply state is installed only ahead of the replica's commit index.
 //! - Requests, fetches, reads for peers and checkpoint writes in flight are all bounded.
 
+mod checkpoint_source;
 pub(crate) mod checkpoints;
 mod damage;
 pub(crate) mod divergence;

@@ -16,7 +16,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardMap;
 use crate::api::shard_table::ShardTable;
 use crate::config::Config;
-use crate::config::introductions::NodeRegistration;
+use crate::config::introductions::Introductions;
 use crate::metrics::Phases;
 use crate::protocol::message::ClientRequest;
 use crate::shard::context::request_address::RequestAddress;
@@ -31,7 +31,7 @@ use timeouts::Timeouts;
 #[derive(Debug)]
 pub(crate) enum Notice {
     /// A peer sent node registrations that this node has not persisted yet.
-    Registrations(Vec<NodeRegistration>),
+    Registrations(Introductions),
     /// Close this connection: the other end sent invalid data or is not reading.
     Close(u64),
     /// Route a client request through the mailbox, possibly to another shard.

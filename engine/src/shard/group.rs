@@ -273,6 +273,11 @@ impl Group {
         Some(self.replica.configuration().voter(self.replica.leader()?.member())?.node)
     }
 
+    /// The epoch of the leader that this replica knows, or 0.
+    pub(crate) fn term(&self) -> u64 {
+        self.replica.leader().map_or(0, synod_core::Ballot::pack)
+    }
+
     /// Converts a session id between the client's form and the log's. An id from an earlier group with the same number
     /// maps to no existing session.
     pub(crate) fn convert_session_id(&self, kind_fields: Option<KindFields>) -> Option<KindFields> {

@@ -24,6 +24,7 @@ use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::config::Member;
 use crate::config::introductions::{NodeRegistration, RegisterOutcome};
 use crate::monitoring::ShardMetrics;
+use crate::protocol::group_info::GroupInfo;
 use crate::protocol::log_requests::{LogReply, LogRequest};
 use crate::protocol::v1::ReplyV1;
 
@@ -62,6 +63,8 @@ pub(crate) enum ShardRequest {
     Resign { reply: Callback<bool> },
     /// Describe the group, or the shard's groups with ids above `after`.
     Info { after: GroupId, reply: ReplyTo<ReplyV1> },
+    /// Describe the group, for a handle.
+    GroupInfo { reply: Callback<Option<GroupInfo>> },
     /// Get the epoch at which this node accepts proposals for the group, and the prefix of the group's `Proposer` ids.
     Epoch { reply: Callback<Option<(Epoch, u64)>> },
     /// Get the group's membership.

@@ -120,6 +120,9 @@ impl Shard {
                 let infos = self.group_infos(group, after);
                 self.clients.send_response(reply, infos, &mut self.cx);
             }
+            ShardRequest::GroupInfo { reply } => {
+                reply(self.groups.find_group_or_catalog(group).map(|idx| self.group_info_for_handle(idx)));
+            }
             ShardRequest::Epoch { reply } => {
                 let group = self.groups.find(group).map(|idx| &self.groups[idx]);
                 reply(group.and_then(|group| Some((group.epoch()?, group.kind.session_id_prefix()))));

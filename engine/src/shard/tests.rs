@@ -409,7 +409,7 @@ fn a_placed_group_keeps_its_preferred_leader_when_a_node_registers() {
         idx,
         Assignment { version: 1, policy: Policy::Free, stage: Stage::Settled, wanted, leaving: Vec::new() },
     );
-    shard.set_registrations(vec![introduction(4, 10, false)]);
+    shard.set_registrations(vec![introduction(4, 10, false)].into());
     assert_eq!(shard.leadership.preferred(idx), 3);
 }
 
@@ -423,7 +423,7 @@ fn a_registered_node_is_appended_to_the_peers() {
     // Nodes 1 and 3 are in the config, which takes precedence.
     let list =
         [introduction(1, 7, true), introduction(0xfff, 8, true), introduction(3, 9, true), introduction(4, 10, false)];
-    shard.set_registrations(list.into());
+    shard.set_registrations(Vec::from(list).into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4]);
     let witnesses = |shard: &Shard| shard.cx.config.witnesses.clone();
     assert_eq!(witnesses(&shard), [0xfff]);
@@ -440,7 +440,7 @@ fn a_registered_node_is_appended_to_the_peers() {
     );
     // Nodes may change their role, but keep their position in the peer list.
     let list = [introduction(5, 11, false), introduction(4, 12, true), introduction(0xfff, 8, false)];
-    shard.set_registrations(list.into());
+    shard.set_registrations(Vec::from(list).into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4, 5]);
     assert_eq!(witnesses(&shard), [4]);
     let address = |node| shard.cx.config.members.iter().find(|member| member.node == node).unwrap().address;
@@ -450,8 +450,9 @@ fn a_registered_node_is_appended_to_the_peers() {
 #[test]
 fn the_maximum_number_of_registered_nodes_become_peers() {
     let mut shard = started();
-    shard
-        .set_registrations((4..4 + INTRODUCED_MAX as u64).map(|node| introduction(node, node as u16, false)).collect());
+    shard.set_registrations(
+        (4..4 + INTRODUCED_MAX as u64).map(|node| introduction(node, node as u16, false)).collect::<Vec<_>>().into(),
+    );
     assert_eq!(shard.peers.len(), 2 + INTRODUCED_MAX);
     shard.cx.started = true;
     shard.cx.now_ns += QUORUM_LOST_NS + 1;
@@ -484,7 +485,7 @@ fn only_new_registrations_from_a_peer_reach_the_driver() {
         format!("{notices:?}")
     };
     let known = [introduction(4, 7, false)];
-    assert!(receive(&encode(&known)).starts_with("[Registrations([NodeRegistration { node: 4"));
+    assert!(receive(&encode(&known)).contains("list: [NodeRegistration { node: 4"));
     assert_eq!(receive(&encode(&known)), "[]", "it is known now");
     assert_eq!(receive(&[1; 39]), "[Close(2)]");
 }

@@ -14,7 +14,7 @@ use crate::api::machine::MachineFactory;
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreDone, StoreOp};
 use crate::config::Config;
-use crate::config::introductions::NodeRegistration;
+use crate::config::introductions::Introductions;
 use crate::data_dir::meta::{groups_on, named_on};
 use crate::data_dir::seen::PeerWatermarks;
 use crate::shard::context::Notice;
@@ -66,7 +66,7 @@ struct Outputs {
     datagrams: Vec<SimDatagram>,
     closed: Vec<u64>,
     passes: Vec<(usize, SimPass)>,
-    registrations: Vec<NodeRegistration>,
+    registrations: Introductions,
 }
 
 impl SimShard {
@@ -268,7 +268,7 @@ impl SimShard {
             }
             Output::Notice(Notice::Close(connection)) => outputs.closed.push(connection),
             Output::Migration(to, message) => outputs.passes.push((to, SimPass(message))),
-            Output::Notice(Notice::Registrations(list)) => outputs.registrations.extend(list),
+            Output::Notice(Notice::Registrations(heard)) => outputs.registrations.merge_all(&heard),
             Output::Notice(Notice::Forward(RequestAddress { connection, .. }, ..) | Notice::Receive(connection)) => {
                 panic!("connection {connection} is no client's")
             }
@@ -311,7 +311,7 @@ impl SimShard {
     }
 
     /// Takes the node registrations that peers have reported.
-    pub fn take_heard(&mut self) -> Vec<NodeRegistration> {
+    pub fn take_heard(&mut self) -> Introductions {
         std::mem::take(&mut self.outputs().registrations)
     }
 }

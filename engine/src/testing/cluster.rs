@@ -7,18 +7,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use synod_core::replica::VOTERS_MAX;
+
+use crate::api::error::Error;
 use crate::api::groups::catalog_group;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::config::{Config, ConfigError, Member};
+use crate::client::admin::change_nodes::NodeChange;
+use crate::config::{Config, ConfigError};
+use crate::data_dir::bootstrap::Origin;
 use crate::node::handle::Handle;
 use crate::node::{Node, Options, StartError, new_cluster_id};
 use crate::simulation::member;
 use crate::simulation::memory_logs::MemoryLogs;
 use crate::simulation::pipes::Network;
 
-/// Each node has a dozen threads, and a connection to each other node.
-const NODES_MAX: u64 = 64;
-/// How long a new cluster may take to elect its first leaders, on a busy host.
+/// The most `members` in a config.
+const NODES_MAX: u64 = VOTERS_MAX as u64;
+/// How long a new cluster may take to elect its first leaders, or a new node to catch up, on a busy host.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_PAUSE: Duration = Duration::from_millis(2);
 
@@ -47,9 +52,18 @@ pub struct TestCluster {
 #[derive(Default)]
 struct Host {
     logs: Arc<MemoryLogs>,
-    is_initialized: bool,
+    /// The highest of the nodes that its config lists.
+    last_member: NodeId,
+    /// How its next start creates its data directory, if it has none.
+    origin: Option<Origin>,
     is_cut_off: bool,
     process: Option<Process>,
+}
+
+impl Host {
+    fn new(last_member: NodeId, origin: Origin) -> Self {
+        Self { last_member, origin: Some(origin), ..Self::default() }
+    }
 }
 
 struct Process {
@@ -72,7 +86,7 @@ impl TestCluster {
     /// [`Config::node`] identifies the node.
     ///
     /// # Errors
-    /// If `nodes` is not between 1 and 64, the options have a transport, or a node fails to start.
+    /// If `nodes` is not between 1 and 15, the options have a transport, or a node fails to start.
     pub fn start(
         nodes: u64,
         setup: impl Fn(&mut Config) -> Options + Send + Sync + 'static,
@@ -85,7 +99,7 @@ impl TestCluster {
             id,
             setup: Box::new(setup),
             network: Arc::default(),
-            hosts: (0..nodes).map(|_| Host::default()).collect(),
+            hosts: (0..nodes).map(|_| Host::new(nodes, Origin::Founder)).collect(),
             failure: Arc::default(),
             directory: TemporaryDirectory::create(id)?,
         };
@@ -150,6 +164,77 @@ impl TestCluster {
         self.start_node(node).map(drop)
     }
 
+    /// Starts a node with the next id, and waits until it [votes](NodeChange::Add). Returns the id.
+    ///
+    /// # Errors
+    /// If the node fails to start, or has not caught up within a minute.
+    pub fn add_node(&mut self) -> Result<NodeId, Error> {
+        let new = self.start_new_node()?;
+        self.change_nodes(NodeChange::Add(member(new))).map(|()| new)
+    }
+
+    /// Like [`TestCluster::add_node`], but the new node takes over from `old`, which is then stopped for good.
+    ///
+    /// # Errors
+    /// As for [`TestCluster::add_node`].
+    #[track_caller]
+    pub fn replace_node(&mut self, old: NodeId) -> Result<NodeId, Error> {
+        self.position(old);
+        let new = self.start_new_node()?;
+        self.change_nodes(NodeChange::Replace(old, member(new)))?;
+        self.shutdown(old);
+        Ok(new)
+    }
+
+    /// [Removes](NodeChange::Remove) a node from the cluster, and stops it for good.
+    ///
+    /// # Errors
+    /// If the others cannot do without it.
+    #[track_caller]
+    pub fn remove_node(&mut self, node: NodeId) -> Result<(), Error> {
+        self.position(node);
+        self.change_nodes(NodeChange::Remove(node))?;
+        self.shutdown(node);
+        Ok(())
+    }
+
+    /// Loses a node's disk: kills the node, deletes its log and checkpoints, and calls `wipe`, in which you delete your
+    /// state machines' own data. Then starts the node as a replacement, and waits until it votes again.
+    ///
+    /// # Errors
+    /// As for [`TestCluster::add_node`].
+    #[track_caller]
+    pub fn wipe(&mut self, node: NodeId, wipe: impl FnOnce()) -> Result<(), Error> {
+        self.kill(node);
+        let dir = self.data_dir(node);
+        fs::remove_dir_all(&dir).map_err(|error| invalid(format!("cannot delete {}: {error}", dir.display())))?;
+        wipe();
+        let last_member = (self.hosts.len() as u64).min(node + NODES_MAX - 1);
+        let host = self.host(node);
+        *host = Host { is_cut_off: host.is_cut_off, ..Host::new(last_member, Origin::Replacement) };
+        self.start_node(node)?;
+        self.change_nodes(NodeChange::Replace(node, member(node)))
+    }
+
+    fn start_new_node(&mut self) -> Result<NodeId, StartError> {
+        let node = self.hosts.len() as u64 + 1;
+        self.hosts.push(Host::new(node, Origin::Joiner));
+        self.start_node(node).map(|_| node)
+    }
+
+    fn change_nodes(&self, change: NodeChange) -> Result<(), Error> {
+        // The oldest node knows most of the others.
+        let mut reachable = self.hosts.iter().filter(|host| !host.is_cut_off).filter_map(|host| host.process.as_ref());
+        let process = reachable.next().ok_or_else(|| invalid("no node is running and connected".into()))?;
+        let outcome = process.node.handle().change_nodes(change, BEGIN_TIMEOUT, |_| ()).wait();
+        self.report_failure();
+        outcome
+    }
+
+    fn data_dir(&self, node: NodeId) -> PathBuf {
+        self.directory.0.join(format!("node-{node}"))
+    }
+
     /// Partitions a node: closes its connections and refuses new ones until [`TestCluster::reconnect`], even across
     /// restarts.
     #[track_caller]
@@ -166,8 +251,9 @@ impl TestCluster {
     }
 
     fn start_node(&mut self, node: NodeId) -> Result<Config, StartError> {
-        let members: Vec<Member> = (1..=self.hosts.len() as u64).map(member).collect();
-        let mut config = Config::new(self.id, node, self.directory.0.join(format!("node-{node}")), members);
+        let last = self.host(node).last_member;
+        let members = (last.saturating_sub(NODES_MAX) + 1..=last).map(member).collect();
+        let mut config = Config::new(self.id, node, self.data_dir(node), members);
         // Keep segments small: they are in memory, and tests run in parallel.
         config.segment_mib = 4;
         config.allow_tmpfs = true;
@@ -191,8 +277,11 @@ impl TestCluster {
 
         let host = &mut self.hosts[node as usize - 1];
         options.log_store.get_or_insert_with(|| Arc::clone(&host.logs) as _);
-        if !std::mem::replace(&mut host.is_initialized, true) {
-            Node::init(&config)?;
+        match host.origin.take() {
+            Some(Origin::Founder) => Node::init(&config)?,
+            Some(Origin::Joiner) => Node::init_joining(&config)?,
+            Some(Origin::Replacement) => Node::init_replacement(&config)?,
+            None => {}
         }
         host.process = Some(Process { node: Node::start(config.clone(), options)?, is_killed });
         Ok(config)

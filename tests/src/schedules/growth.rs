@@ -115,9 +115,37 @@ fn introductions_reach_who_was_away_and_one_of_them_counts() {
     world.agree(&[0, 1, 2, fourth]);
 }
 
+/// Node 4's config lists only node 1, and node 3 is down when it joins.
+fn a_node_that_knows_only_its_seed_learns_of_all_and_needs_the_seed_no_more() {
+    let mut world = Shards::new(Setup::default()).led();
+    let mut told = Vec::new();
+    (0..3).for_each(|at| world.advertise(at));
+    world.run(50);
+    world.kill(2);
+    let fourth = world.join();
+    world.nodes[fourth].config.members.retain(|of| [1, 4].contains(&of.node));
+    world.start(fourth);
+    world.advertise(fourth);
+    world.introduce(0, member(4));
+    let change = world.change_voters(0, MembershipChange::Add(4), 5000);
+    load_until(&mut world, &mut told, "node 4 gets no vote", |_| change.lock().unwrap().is_some());
+    assert_eq!(change.lock().unwrap().clone().unwrap().map(|membership| membership.voters), Ok(vec![1, 2, 3, 4]));
+    for at in [0, 1, fourth] {
+        world.kill(at);
+    }
+    for at in 1..4 {
+        world.start(at);
+    }
+    let before = applied(&world, 1);
+    load_until(&mut world, &mut told, "three of four do not go on", |world| applied(world, fourth) > before + 50);
+    world.run(500);
+    world.agree(&[1, 2, 3]);
+}
+
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_learner_of_an_idle_group_knows_its_leader_and_is_ready shows LearnersMeetNoLeader,
     a_node_that_is_introduced_under_load_becomes_a_voter,
     introductions_reach_who_was_away_and_one_of_them_counts,
+    a_node_that_knows_only_its_seed_learns_of_all_and_needs_the_seed_no_more shows AddressesAreNotPassedOn,
 };

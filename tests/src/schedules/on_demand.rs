@@ -3,7 +3,7 @@
 use synod::Config;
 
 use super::{Schedule, schedules};
-use crate::shards::{Setup, Shards};
+use crate::shards::{Setup, Shards, member};
 use crate::sim::machine::{Kind, SYNC_EVERY};
 
 const ENTRIES: u64 = 15 * SYNC_EVERY as u64;
@@ -29,7 +29,11 @@ fn fill(world: &mut Shards, entries: u64) {
 }
 
 fn checkpoints(world: &Shards) -> [u64; 3] {
-    [0, 1, 2].map(|at| world.info(at).checkpoint_index)
+    checkpoints_at(world, [0, 1, 2])
+}
+
+fn checkpoints_at<const N: usize>(world: &Shards, nodes: [usize; N]) -> [u64; N] {
+    nodes.map(|at| world.info(at).checkpoint_index)
 }
 
 fn a_checkpoint_is_taken_for_a_replica_that_needs_it_and_deleted_afterwards() {
@@ -73,8 +77,35 @@ fn a_checkpoint_stays_while_the_machine_has_not_synced_what_it_covers() {
     assert_eq!(checkpoints(&world), [0; 3]);
 }
 
+/// Both peers' checkpoints take this long. Returns how many of them take one, for a returning voter or a new learner.
+fn peers_that_take_a_checkpoint(is_new: bool, checkpoint_ms: u64) -> usize {
+    let mut world = one_far_behind(false);
+    let lagging = if is_new { world.join() } else { 2 };
+    if is_new {
+        world.introduce(0, member(4));
+    }
+    (0..2).for_each(|at| world.nodes[at].holds_store = true);
+    world.start(lagging);
+    for _ in 0..checkpoint_ms / 100 {
+        world.propose(0);
+        world.run(100);
+    }
+    (0..2).for_each(|at| world.nodes[at].holds_store = false);
+    world.run(3000);
+    assert_eq!(world.machine_index(lagging), world.machine_index(0));
+    checkpoints_at(&world, [0, 1]).iter().filter(|index| **index > 0).count()
+}
+
+fn one_peer_takes_a_slow_checkpoint_and_another_one_that_may_hang() {
+    for is_new in [false, true] {
+        assert_eq!(peers_that_take_a_checkpoint(is_new, 20_000), 1);
+        assert_eq!(peers_that_take_a_checkpoint(is_new, 70_000), 2);
+    }
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_checkpoint_is_taken_for_a_replica_that_needs_it_and_deleted_afterwards,
     a_machine_ahead_of_its_log_gives_a_checkpoint_to_the_only_other_voter shows CheckpointsWaitForTheLog,
     a_checkpoint_stays_while_the_machine_has_not_synced_what_it_covers shows CheckpointsGoBeforeTheMachineSyncs,
+    one_peer_takes_a_slow_checkpoint_and_another_one_that_may_hang shows EveryPeerTakesACheckpoint HungCheckpointsAreAwaited,
 ];

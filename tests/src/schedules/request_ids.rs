@@ -81,6 +81,9 @@ fn request_ids_outlive_the_log_and_come_with_a_checkpoint() {
     assert_eq!(outcome(&mut world, &transferred), Ok(()));
     // Node 3 knows the id, and node 2 the answer.
     check_request(&mut world, 1, (7, 1), 2);
+    check_request(&mut world, 2, (7, 1), 2);
+    // The others fall silent before they have replied.
+    (0..2).for_each(|at| world.cut_off(at));
     assert!(matches!(error_of(&mut world, 2, (7, 1), b"x"), SubmitError::AnswerLost(Some(at)) if at.first_index == 2));
 }
 
@@ -348,7 +351,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_request_that_is_repeated_anywhere_gets_its_first_answer shows RequestIdsAreIgnored,
     an_attempt_in_flight_keeps_others_with_its_id_out shows RequestsInFlightAreOverlooked,
     request_ids_outlive_restarts_and_answers_are_made_again_or_reported_lost,
-    request_ids_outlive_the_log_and_come_with_a_checkpoint,
+    request_ids_outlive_the_log_and_come_with_a_checkpoint shows OnlyTheLeaderHasResponses,
     a_late_retry_is_refused_by_every_leader_and_after_restarts shows ExpiredIdsCountAsNew,
     a_leader_that_has_skipped_the_expiry_refuses_a_late_retry shows StoredStatesHideExpiries,
     an_id_lives_while_it_is_young_or_in_use,

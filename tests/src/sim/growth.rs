@@ -1,10 +1,11 @@
 //! Node registration under faults: one node is missing from the others' configs, and is registered at run time.
 //!
 //! That node is an initial member and a voter, as if it had later been deleted from the configs, so all checks apply to
-//! it. No node connects to it until it is registered.
+//! it. No node connects to it until it is registered. In some plans its own config lists only one other node, and it learns
+//! of the rest from the address book.
 
-use synod::admin::NodeRegistration;
 use synod::config::Member;
+use synod::simulation::Introductions;
 
 use super::plan::MS;
 use super::world::{Event, World};
@@ -26,8 +27,7 @@ impl World {
 
     fn knows(&self, at: usize, other: usize) -> bool {
         let (node, state) = (other as u64 + 1, &self.nodes[at]);
-        state.config.members.iter().any(|member| member.node == node)
-            || state.known.list().iter().any(|introduced| introduced.node == node)
+        state.known.members(&state.config).iter().any(|member| member.node == node)
     }
 
     /// Registers the missing node at a random running node.
@@ -45,6 +45,14 @@ impl World {
         if self.plan.introduce_ns > 0 {
             (1..self.plan.nodes).for_each(|at| self.introduce_to(at));
         }
+        // The only node that it knows may stay down now.
+        if self.plan.knows_only_seed
+            && self.nodes[UNREGISTERED].known.members(&self.nodes[UNREGISTERED].config).len() < self.plan.nodes
+        {
+            for at in 1..self.plan.nodes {
+                self.hear(UNREGISTERED, &self.nodes[at].known.clone());
+            }
+        }
     }
 
     fn introduce_to(&mut self, at: usize) {
@@ -54,10 +62,13 @@ impl World {
     }
 
     /// Merges the registrations that a node has received from its peers.
-    pub(super) fn hear(&mut self, at: usize, heard: &[NodeRegistration]) {
+    pub(super) fn hear(&mut self, at: usize, heard: &Introductions) {
         let state = &mut self.nodes[at];
+        if *heard == Introductions::default() {
+            return;
+        }
         let before = state.known.clone();
-        state.known.merge(heard);
+        state.known.merge_all(heard);
         if state.known != before {
             self.mark("introduction heard");
             self.follow_introductions(at);

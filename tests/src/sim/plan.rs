@@ -182,6 +182,8 @@ plan! {
     drown_ns: u64,
     /// When the first node is registered at the others; 0: their configs list it from the start.
     introduce_ns: u64,
+    /// That node's config lists only one other node, and all nodes advertise their addresses.
+    knows_only_seed: bool,
     /// The retention policy: 1 until trimmed, 2 a window; 0: none.
     keep: u64,
     /// Mean time between graceful shutdowns of one node or of all.
@@ -630,6 +632,7 @@ impl Plan {
         let loses = self.loses_wals();
         if self.nodes > 2 && !loses && self.witnesses == 0 && dice.below(4) == 0 {
             self.introduce_ns = self.safety_ns / pick(&mut dice, &[2, 4, 10]);
+            self.knows_only_seed = self.phase_2 <= 2 && dice.below(2) == 0;
         }
         self
     }

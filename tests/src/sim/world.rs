@@ -180,7 +180,8 @@ impl World {
         let cluster = u128::from(dice.roll()) << 64 | u128::from(dice.roll() | 1);
         let nodes = (0..plan.nodes).map(|at| {
             let named = |of: &usize| *of != UNREGISTERED || at == UNREGISTERED || plan.introduce_ns == 0;
-            let members = (0..plan.nodes).filter(named).map(member).collect();
+            let is_seed = |of: &usize| at != UNREGISTERED || !plan.knows_only_seed || *of <= UNREGISTERED + 1;
+            let members = (0..plan.nodes).filter(named).filter(is_seed).map(member).collect();
             let mut config = Config::new(cluster, at as u64 + 1, "", members);
             config.groups = plan.groups;
             let shards = plan.shards_of(at);
@@ -219,10 +220,14 @@ impl World {
             let own = |shard: usize| if shards == plan.shards { shard as u128 } else { 0 };
             let replica = |shard: usize| ReplicaId(incarnation ^ own(shard)).of_kind(plan.is_witness(at)).0;
             let replicas: Vec<u128> = (0..shards).map(replica).collect();
+            let mut known = Introductions::default();
+            if plan.knows_only_seed {
+                known.advertise(&config);
+            }
             Node {
                 moves: SimMoves::new(&config),
                 config,
-                known: Introductions::default(),
+                known,
                 founders: (0..plan.shards).map(replica).collect(),
                 replicas,
                 logs: vec![LogState::default(); shards],

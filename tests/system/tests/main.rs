@@ -31,6 +31,7 @@ mod limits;
 mod log_store;
 mod monitoring;
 mod moving;
+mod node_changes;
 mod producers;
 mod quorums;
 mod recreated;

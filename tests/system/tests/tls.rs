@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, SystemTime};
 
-use synod::admin::MembershipChange;
+use synod::admin::{MembershipChange, NodeChange};
 use synod::client::protocol::{ReplyV1, Request};
 use synod::client::{AsyncClient, Client, Connector};
 use synod::config::{ClusterConfig, Retention, TlsConfig};
@@ -101,6 +101,20 @@ async fn only_an_admin_may_fence_seal_or_truncate() {
     assert!(denied.iter().all(|error| matches!(error, Some(LogError::Denied(_)))), "{denied:?}");
     assert_eq!(writer.writer().await.unwrap().append(&vec![0; 2 << 20]).await.unwrap().await, Ok(2));
     assert_eq!(admin.exclusive_writer().await.map(|writer| writer.opened_at()), reader.bounds().await);
+}
+
+#[test]
+fn a_member_changes_the_nodes_with_its_own_certificate_but_a_stranger_does_not() {
+    let mut cluster = start(2);
+    let third = crate::node_changes::start_joining(&mut cluster, 1, |config| {
+        config.tls = Some(certify(config, Principal::Node(3)));
+    });
+    let change_at = |node, change| cluster.node(node).change_nodes(change, Duration::from_secs(3), |_| ()).wait();
+    says(change_at(3, NodeChange::Add(third)), "a node's certificate has no role");
+    for (node, change) in [(2, NodeChange::Add(third)), (1, NodeChange::Remove(1))] {
+        cluster.node(node).change_nodes(change, PATIENCE, |_| ()).wait().unwrap();
+    }
+    assert_eq!(cluster.node(2).membership(1).unwrap().voters, [2, 3]);
 }
 
 #[test]

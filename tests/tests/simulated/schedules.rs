@@ -23,6 +23,8 @@ macro_rules! tests {
 tests! {
     a_lease_counts_from_when_heartbeats_were_sent,
     a_lease_read_asks_nobody,
+    a_node_that_knows_only_its_seed_learns_of_all_and_needs_the_seed_no_more,
+    one_peer_takes_a_slow_checkpoint_and_another_one_that_may_hang,
     a_voter_under_a_lease_promise_finds_its_idle_leader_again,
     a_witness_finds_its_idle_leader_again,
     an_idle_group_recovers_after_its_witness_has_promised_a_candidate_that_dies,

@@ -27,6 +27,7 @@ mod log;
 mod member;
 mod memory;
 mod network;
+mod node;
 mod old_log;
 mod operations;
 mod pipe;

@@ -70,7 +70,10 @@ impl Socket {
     }
 
     /// Reads some bytes before the deadline; 0 at the end.
-    pub(super) fn read_by(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
+    ///
+    /// # Errors
+    /// If the connection is broken, or [`io::ErrorKind::TimedOut`].
+    pub fn read_by(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => read_tcp_by(stream, deadline, |mut socket| socket.read(buf)),
             Self::Tls(stream) => {
@@ -99,7 +102,10 @@ impl Socket {
     }
 
     /// Sends all bytes before the deadline.
-    pub(super) fn write_all_by(&self, mut bytes: &[u8], deadline: Instant) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// If the connection is broken, or the deadline passes. Some bytes may have been sent then.
+    pub fn write_all_by(&self, mut bytes: &[u8], deadline: Instant) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => {
                 let mut socket = stream;
@@ -147,7 +153,7 @@ impl Socket {
     }
 
     /// Shuts down both directions. Errors are ignored: they only mean that the connection is already closed.
-    pub(super) fn shutdown(&self) {
+    pub fn shutdown(&self) {
         match self {
             Self::Tcp(stream) => drop(stream.shutdown(Shutdown::Both)),
             Self::Tls(stream) => drop(stream.socket().shutdown(Shutdown::Both)),

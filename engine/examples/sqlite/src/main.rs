@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use synod::Config;
+use synod::{Config, Node};
 use synod_sqlite::{cluster, serve};
 
 mod demo;
@@ -43,6 +43,15 @@ enum Command {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=7))]
         nodes: u64,
     },
+    /// Create the data directory of one node, from a config file of your own
+    Create {
+        /// The node's config file
+        #[arg(long)]
+        config: PathBuf,
+        /// The node joins a running cluster, and does not found one
+        #[arg(long)]
+        join: bool,
+    },
     /// Run one node: reads JSON requests from standard input and writes replies to standard output, one per line
     #[command(after_help = "Requests, one per line:\n  \
         \"status\"\n  \
@@ -51,6 +60,9 @@ enum Command {
         {\"query\":{\"statement\":{\"sql\":\"SELECT * FROM t WHERE a = ?1\",\"parameters\":[7]},\"fresh\":\"linearizable\"}}\n  \
         {\"content\":{\"fresh\":{\"at_least\":1}}}\n  \
         {\"import\":\"existing.sqlite\"}\n  \
+        {\"add\":{\"node\":2,\"address\":\"db-2:7000\"}}\n  \
+        {\"replace\":{\"old\":1,\"new\":{\"node\":3,\"address\":\"db-3:7000\"}}}\n  \
+        {\"remove\":2}\n  \
         \"checkpoint\"\n  \
         \"stop\"\n\n\
         \"fresh\" is the consistency level: \"linearizable\", \"quorum\", {\"at_least\":INDEX} or \"stale\". \
@@ -88,6 +100,8 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
             }
             Ok(())
         }
+        Command::Create { config, join: false } => Ok(Node::init(&Config::read(&config)?)?),
+        Command::Create { config, join: true } => Ok(Node::init_joining(&Config::read(&config)?)?),
         Command::Serve { config } => serve::serve(Config::read(&config)?, io::stdin().lock(), io::stdout().lock()),
     }
 }

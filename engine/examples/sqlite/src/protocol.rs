@@ -75,6 +75,17 @@ pub enum Request {
     },
     /// Give the empty group the content of this SQLite file, on the node's host. Repeat it after a failure.
     Import(PathBuf),
+    /// Makes a running node a voter.
+    Add(synod::Member),
+    /// Gives a node's vote to a running one, and forgets the old node.
+    Replace {
+        /// The node that leaves.
+        old: u64,
+        /// The node that joins.
+        new: synod::Member,
+    },
+    /// Takes a node's vote, and forgets the node.
+    Remove(u64),
     /// Return the node's status.
     Status,
     /// Take a checkpoint now.
@@ -106,6 +117,8 @@ pub struct Status {
 pub enum Reply {
     /// The first line: the node has started.
     Started(u64),
+    /// The node is added, replaced or removed.
+    Changed,
     /// The new client id.
     Client(u128),
     /// The id of the new session.

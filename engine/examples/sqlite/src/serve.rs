@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod::admin::NodeChange;
 use synod::error::Rejection;
 use synod::machine::MachineFactory;
 use synod::{Config, Node, Options, RequestId, StateMachine, SubmitError};
@@ -18,6 +19,8 @@ use crate::{Database, ExecuteError, Outcome, SqliteMachine, sessions};
 pub const GROUP: u64 = 1;
 /// The timeout for each request.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// A new node must fetch the whole database in this time.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The directory of a node's database, next to its data directory.
 pub fn database_dir(config: &Config) -> PathBuf {
@@ -92,6 +95,9 @@ fn handle_request(node: &Node, database: &Database, dir: &Path, request: Request
             Ok(index) => Reply::Checkpoint(index),
             Err(error) => Reply::Failed(error.to_string()),
         },
+        Request::Add(new) => change_nodes(node, NodeChange::Add(new)),
+        Request::Replace { old, new } => change_nodes(node, NodeChange::Replace(old, new)),
+        Request::Remove(old) => change_nodes(node, NodeChange::Remove(old)),
         Request::Status => match node.handle().info(GROUP) {
             Some(info) => Reply::Status(Status {
                 node: node.handle().node(),
@@ -108,6 +114,13 @@ fn handle_request(node: &Node, database: &Database, dir: &Path, request: Request
             Err(error) => Reply::Failed(error.to_string()),
         },
         Request::Stop => Reply::Failed("the node is stopping".into()),
+    }
+}
+
+fn change_nodes(node: &Node, change: NodeChange) -> Reply {
+    match node.handle().change_nodes(change, CHANGE_TIMEOUT, |progress| eprintln!("{progress}")).wait() {
+        Ok(()) => Reply::Changed,
+        Err(error) => Reply::Failed(error.to_string()),
     }
 }
 

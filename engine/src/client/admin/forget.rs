@@ -38,7 +38,6 @@ impl Client {
     /// If the node still has a vote, a replica, or entries that another replica [lacks](Client::accept_loss), or a group
     /// has no leader to confirm that it has none. Nothing has changed then, unless the
     /// [outcome is unknown](ClientError::is_outcome_unknown).
-    #[doc(alias("remove_node", "decommission"))]
     pub fn forget(&mut self, node: NodeId) -> Result<Vec<NodeId>, ClientError> {
         let call = self.begin_call(self.timeout);
         let deadline = *call;

@@ -1,6 +1,6 @@
 //! The connection pool, with the nodes' addresses and recent failures.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,6 @@ use super::connection::{Connection, Purpose};
 use super::{CallError, lock};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::client::{ClientError, Connector};
-use crate::config::{Member, hosts};
 use crate::protocol::log_requests::PeerInfo;
 
 /// Reconnect backoff: for this long after a connection closes, calls fail with its error.
@@ -16,8 +15,6 @@ const REDIAL_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Pool {
     pub(super) connector: Arc<Connector>,
-    /// The members from the cluster file, plus those discovered from nodes.
-    members: Mutex<BTreeMap<NodeId, Member>>,
     /// By node and shard.
     connections: Mutex<HashMap<(NodeId, u64, Purpose), Connection>>,
     /// Each node's last connection failure; cleared by a successful connection.
@@ -26,8 +23,7 @@ pub(super) struct Pool {
 
 impl Pool {
     pub(super) fn new(connector: Connector) -> Self {
-        let members = Mutex::new(connector.members.iter().map(|member| (member.node, *member)).collect());
-        Self { connector: Arc::new(connector), members, connections: Mutex::default(), failures: Arc::default() }
+        Self { connector: Arc::new(connector), connections: Mutex::default(), failures: Arc::default() }
     }
 
     /// The connection to the shard of `group` on a node. It may still be connecting.
@@ -37,7 +33,8 @@ impl Pool {
         if let Some(connection) = connections.get(&key).filter(|connection| !connection.is_closed_for(REDIAL_PAUSE)) {
             return Ok(connection.clone());
         }
-        let member = lock(&self.members).get(&node).copied();
+        self.connector.watch_nodes();
+        let member = self.connector.known(node);
         let member = member.ok_or_else(|| ClientError::Failed(format!("the address of node {node} is not known")))?;
         let failures = Arc::clone(&self.failures);
         let report = move |is_reached| {
@@ -54,7 +51,9 @@ impl Pool {
 
     /// The nodes whose addresses are known.
     pub(super) fn nodes(&self) -> Vec<NodeId> {
-        lock(&self.members).keys().copied().collect()
+        let mut nodes = self.connector.nodes();
+        nodes.sort_unstable();
+        nodes
     }
 
     /// The time of a node's last failure, unless it was reached since.
@@ -64,15 +63,11 @@ impl Pool {
 
     /// Whether a node's address must be discovered: it is not in the cluster file, and no working address is known.
     pub(super) fn lacks_address(&self, node: NodeId) -> bool {
-        !self.is_configured(node) && (!lock(&self.members).contains_key(&node) || self.failed_at(node).is_some())
+        !self.is_configured(node) && (self.connector.known(node).is_none() || self.failed_at(node).is_some())
     }
 
     pub(super) fn learn(&self, peers: &[PeerInfo]) {
-        for PeerInfo { node, address, .. } in peers.iter().filter(|peer| !self.is_configured(peer.node)) {
-            if let Ok(address) = hosts::parse(address) {
-                lock(&self.members).insert(*node, Member { node: *node, address });
-            }
-        }
+        self.connector.known_nodes().learn(peers);
     }
 
     fn is_configured(&self, node: NodeId) -> bool {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::Malformed;
 use super::log_calls::{LogCall, LogOutcome};
 use crate::api::batch::{Batch, Entries};
-use crate::api::limits::ENTRY_BYTES_MAX;
+use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::bytes::Reader;
@@ -63,6 +63,8 @@ pub(crate) enum ForwardMessage {
     Page { indexes: Range<u64> },
     /// Like `ProposeRequests`, with each request's [`since`](ForwardedRequest::since). From protocol version 12.
     ProposeDatedRequests { attempt: u64, epoch: u64, requests: Vec<(ForwardedRequest, Option<u64>)> },
+    /// To a replica: send this request's cached responses, in `RequestsApplied`. From protocol version 12.
+    WantResponses { key: RequestKey, position: CommitPosition, entries: u32 },
 }
 
 /// One of the requests in an attempt.
@@ -247,6 +249,9 @@ impl ForwardMessage {
                 are_requests_of(requests.iter().map(|(request, _)| request), tail)
             }
             Self::Fragment { .. } | Self::Page { .. } => tail.len() == 1,
+            Self::WantResponses { entries, .. } => {
+                tail.is_empty() && (1..=BATCH_ENTRIES_MAX).contains(&(entries as usize))
+            }
             Self::Applied { .. } | Self::Return { .. } | Self::RequestsApplied { .. } | Self::Responses { .. } => true,
             _ => tail.is_empty(),
         }

@@ -56,7 +56,11 @@ fn a_tombstone_outranks_introductions_and_the_config() {
     known.merge(&[1, 3, 4].map(|node| NodeRegistration::tombstone(member(node, 7000 + node as u16), false)));
     known.merge(&[of(4, 7009, 10)]);
     let config = config();
-    assert_eq!(known.members(&config).map(|of| of.node).collect::<Vec<_>>(), [1, 2, 5], "it stays its own member");
+    assert_eq!(
+        known.members(&config).iter().map(|of| of.node).collect::<Vec<_>>(),
+        [1, 2, 5],
+        "it stays its own member"
+    );
     for node in [3, 4] {
         let error = known.introduce(&config, member(node, 7000 + node as u16), false).unwrap_err();
         assert!(error.to_string().contains("was forgotten"), "{error}");
@@ -111,9 +115,43 @@ fn the_configuration_counts_more() {
     assert!(known.list().is_empty(), "there is nothing to remember");
     known.merge(&[of(1, 7011, 3), of(2, 7012, 3), of(4, 7004, 1)]);
     assert_eq!(known.list().len(), 3, "others may need them");
-    assert_eq!(known.members(&config()).collect::<Vec<_>>(), [config().members, vec![member(4, 7004)]].concat());
+    assert_eq!(known.members(&config()), [config().members, vec![member(4, 7004)]].concat());
     // Node 2's address by the config is in use; the one it was introduced at is not.
     assert_eq!(known.introduce(&config(), member(5, 7012), false), Ok(of(5, 7012, 1)));
+}
+
+/// What a node knows after it has started at an address, and heard of `earlier`.
+fn started(own: Member, earlier: &Introductions) -> Introductions {
+    let config = Config::new(7, own.node, "", vec![own]);
+    let mut known = Introductions::default();
+    known.advertise(&config);
+    known.merge_all(earlier);
+    known.advertise(&config);
+    known
+}
+
+#[test]
+fn a_node_is_where_it_says_and_may_have_a_host_name() {
+    let mut known = Introductions::from(vec![of(4, 7004, 1)]);
+    let named = Member { node: 4, address: hosts::parse("four.localhost:7004").unwrap() };
+    for own in [named, member(5, 7005)] {
+        known.merge_all(&started(own, &Introductions::default()));
+    }
+    assert_eq!(known.members(&config())[3..], [named, member(5, 7005)]);
+    assert_eq!(known.given_address(4, &config()), Some(address(7004)));
+    known.merge_all(&vec![NodeRegistration::tombstone(member(5, 7005), false)].into());
+    known.merge_all(&started(member(5, 7005), &Introductions::default()));
+    assert_eq!(known.members(&config())[3..], [named], "a forgotten node stays out");
+}
+
+#[test]
+fn a_configured_address_counts_until_its_node_leaves_it() {
+    let mut known = started(member(1, 7001), &Introductions::default());
+    // Node 2 has its configured address. Node 3 is reached through a proxy. Each move is that of a new data directory.
+    for own in [member(2, 7002), member(3, 9003), member(2, 7022), member(2, 7012), member(3, 9013)] {
+        known.merge_all(&started(own, &known));
+    }
+    assert_eq!(known.members(&config()), [member(1, 7001), member(2, 7012), member(3, 7003)]);
 }
 
 fn any_introduction() -> impl Strategy<Value = NodeRegistration> {

@@ -2,23 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Handle, POLL_PAUSE, Pending, answered, nanoseconds};
+use super::{Handle, POLL_PAUSE, Pending, nanoseconds};
 use crate::api::outcome::{GroupId, NodeId, TransferError};
-use crate::api::shard_map::Target;
-use crate::protocol::v1::{GroupInfoV1, ReplyV1};
-use crate::shard::clients::replies::Callback;
+use crate::protocol::group_info::GroupInfo;
 use crate::shard::request::ShardRequest;
 
 /// # Leaders
 impl Handle {
     /// The group's leader, as far as this node knows.
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
-        self.info(group).and_then(leader_in)
+        leader_in(&self.info(group)?)
     }
 
     /// [`Handle::leader`] for async callers.
     pub async fn leader_async(&self, group: GroupId) -> Option<NodeId> {
-        self.info_async(group).await.and_then(leader_in)
+        leader_in(&self.info_async(group).await?)
     }
 
     /// Waits until this node leads the group and accepts proposals, or knows that another node leads it. Returns the
@@ -49,25 +47,19 @@ impl Handle {
     }
 
     /// A new leader accepts proposals only once its first slot is chosen.
-    fn ready_leader(&self, info: Option<GroupInfoV1>) -> Option<NodeId> {
-        info.filter(|info| info.leader != self.node || info.epoch > 0).and_then(leader_in)
+    fn ready_leader(&self, info: Option<GroupInfo>) -> Option<NodeId> {
+        leader_in(&info.filter(|info| info.leader != self.node || info.epoch > 0)?)
     }
 
     /// This node's view of a group or a catalog ([`catalog_group`](crate::admin::catalog_group)); `None` if the node has
     /// no such group or is stopping.
-    pub fn info(&self, group: GroupId) -> Option<GroupInfoV1> {
+    pub fn info(&self, group: GroupId) -> Option<GroupInfo> {
         self.info_async(group).wait()
     }
 
     /// [`Handle::info`] for async callers.
-    pub fn info_async(&self, group: GroupId) -> Pending<Option<GroupInfoV1>> {
-        let posted = self.request(Target::Group(group), None, |reply| {
-            let reply: Callback<ReplyV1> = Box::new(|answer| {
-                reply(if let ReplyV1::Info { groups, .. } = answer { groups.into_iter().next() } else { None });
-            });
-            ShardRequest::Info { after: 0, reply: reply.into() }
-        });
-        posted.unwrap_or_else(|_| answered(None))
+    pub fn info_async(&self, group: GroupId) -> Pending<Option<GroupInfo>> {
+        self.request_or(group, None, |reply| ShardRequest::GroupInfo { reply })
     }
 
     /// Transfers leadership of a group from this node to another. Once the target has nearly caught up, proposals are
@@ -96,6 +88,6 @@ impl Handle {
     }
 }
 
-fn leader_in(info: GroupInfoV1) -> Option<NodeId> {
+fn leader_in(info: &GroupInfo) -> Option<NodeId> {
     (info.leader > 0).then_some(info.leader)
 }

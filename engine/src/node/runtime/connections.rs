@@ -66,10 +66,9 @@ impl Driver {
         }
     }
 
-    pub(super) fn add_link(self: &Rc<Self>, stream: Socket, peer: Option<(u64, PeerHello)>) {
+    /// `access` is a client's role.
+    pub(super) fn add_link(self: &Rc<Self>, stream: Socket, peer: Option<(u64, PeerHello)>, access: Option<Access>) {
         let proof = stream.proof().cloned();
-        // Plaintext connections are unauthenticated, so they get full access.
-        let access = proof.as_ref().map_or(Some(Access::Admin), |proof| proof.principal.access());
         let connection = match Connection::from_socket(stream) {
             Ok(connection) => connection,
             Err(error) => {

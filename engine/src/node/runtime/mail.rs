@@ -31,9 +31,9 @@ impl Driver {
         match mail {
             Mail::Peer { node, stream, peer } => {
                 tracing::debug!(node, log = format!("{:032x}", peer.log), seen = peer.seen, "a peer is connected");
-                self.add_link(stream, Some((node, *peer)));
+                self.add_link(stream, Some((node, *peer)), None);
             }
-            Mail::Client { stream } => self.add_link(stream, None),
+            Mail::Client { stream, access } => self.add_link(stream, None, access),
             Mail::Serve { stream, serve } => {
                 let driver = Rc::clone(self);
                 self.spawner.spawn(async move {

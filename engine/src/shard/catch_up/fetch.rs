@@ -134,6 +134,11 @@ impl CatchUp {
         self.fetches.contains_key(&idx)
     }
 
+    /// The peer from which a checkpoint is being fetched, unless the fetch has stalled.
+    pub(super) fn fetch_source(&self, idx: GroupIdx) -> Option<PeerIdx> {
+        self.fetches.get(&idx).filter(|fetch| fetch.retries < RETRIES_MAX).map(|fetch| fetch.peer)
+    }
+
     pub(crate) fn cancel_fetch(&mut self, idx: GroupIdx) {
         self.fetches.remove(&idx);
     }
@@ -357,12 +362,14 @@ impl CatchUp {
         if cx.now_ns >= transfers.want_ns && !peers.is_empty() {
             transfers.want_ns = groups.next_sweep_ns(WANT_INTERVAL_NS, cx);
             transfers.want_turn += 1;
+            let want_turn = transfers.want_turn;
             for group in groups.iter().filter(|group| group.checkpoints.needs_fetch) {
                 let sources = sources(group, peers);
-                if let Some(turn) = transfers.want_turn.checked_rem(sources.len()) {
+                if let Some(turn) = want_turn.checked_rem(sources.len()) {
+                    let source = self.ask_checkpoint_source(group, cx, peers).unwrap_or(sources[turn]);
                     // The state machine's next entry is trimmed, or damaged.
                     let index = (group.first_index() - 1).max(group.delivery.machine_next);
-                    send_checkpoint(group, sources[turn], &CheckpointMessage::Want { index }, peers);
+                    send_checkpoint(group, source, &CheckpointMessage::Want { index }, peers);
                 }
             }
         }

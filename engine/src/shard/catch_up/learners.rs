@@ -68,9 +68,10 @@ impl CatchUp {
         peers: &mut Peers,
     ) {
         let from = group.replica.log().chosen().next();
+        let has_source = self.checkpoint_source(group, cx, peers).is_some();
         let redirects = &mut self.learning[group.idx].redirects;
         let is_too_early = redirects.from == from && cx.now_ns < redirects.due_ns;
-        if group.replica.votes() || is_too_early {
+        if group.replica.votes() || is_too_early || has_source {
             return;
         }
         redirects.due_ns = cx.now_ns + cx.timeouts.scaled(STALLED_NS);

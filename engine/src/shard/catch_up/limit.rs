@@ -18,6 +18,7 @@ use synod_core::{MemberId, Message, RecordSeq, Slot, Timer};
 use synod_wal::record::RecordHeader;
 
 use super::CatchUp;
+use super::checkpoint_source::Preparer;
 use super::learners::Redirects;
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::codec::wire::value_chosen;
@@ -122,6 +123,7 @@ pub(crate) struct LearnState {
     /// Consecutive timeouts of catch-up requests.
     pub(super) timeouts: u8,
     pub(super) redirects: Redirects,
+    pub(super) preparer: Option<Preparer>,
     /// The first slot of a request that was sent before the replica asked for it.
     ahead: Option<Slot>,
     /// The group's last record when the replica made its current request.
@@ -414,6 +416,7 @@ impl CatchUp {
         peers: &mut Peers,
     ) {
         let group = &mut groups[idx];
+        let to = self.ask_checkpoint_source(group, cx, peers).map_or(to, |peer| peers.member_id_of(group, peer));
         if self.learning[idx].pacing == Pacing::Queued {
             self.learning[idx].pacing = Pacing::Throttled;
         }

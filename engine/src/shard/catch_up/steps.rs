@@ -4,6 +4,7 @@
 use synod_core::{MemberId, Slot};
 use synod_wal::ops::RecordPlace;
 
+use super::checkpoint_source::announce_checkpoint;
 use super::checkpoints::{checkpoint_failed, extend_peer_retention};
 use super::install::ENTRY_FETCH_TIMEOUT_NS;
 use super::limit::{CatchUpProgress, Pacing, WINDOW_BYTES_MAX};
@@ -50,7 +51,7 @@ impl Shard {
                 .read_disk(vec![start.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
         }
         if !catch_up.demand_checkpoint(idx, peer, checkpoints.slot().0 >= from, cx, groups) {
-            return;
+            return announce_checkpoint(&groups[idx], peer, peers);
         }
         // Do not make a peer restart its fetch with a newer checkpoint while the log still continues from the old one.
         let group = &mut groups[idx];
@@ -72,8 +73,11 @@ impl Shard {
                 let is_recent = groups[idx].checkpoints.newest().is_some_and(|kept| kept.index() >= index);
                 if catch_up.demand_checkpoint(idx, peer, is_recent, cx, groups) {
                     offer_newest(&mut groups[idx], peer, cx, peers);
+                } else {
+                    announce_checkpoint(&groups[idx], peer, peers);
                 }
             }
+            CheckpointMessage::Preparing => catch_up.on_preparing(&groups[idx], peer, cx),
             CheckpointMessage::Pull { part, offset, bytes } => {
                 catch_up.on_pull(idx, peer, Pull { part, offset, bytes }, cx, groups, peers)
             }
@@ -84,6 +88,7 @@ impl Shard {
     fn on_offer(&mut self, idx: GroupIdx, peer: PeerIdx, offer: CheckpointInfo) {
         self.groups[idx].record_offer(self.peers[peer].node, offer.index());
         self.keep_polling(idx, offer.slot());
+        self.catch_up.learning[idx].preparer = None;
         let group = &self.groups[idx];
         let is_behind = group.replica.can_install(offer.slot());
         if is_behind && !group.role.has_machine() {

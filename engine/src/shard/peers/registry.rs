@@ -11,9 +11,10 @@ use super::Peers;
 use super::grants::IssuedGrant;
 use crate::api::outcome::NodeId;
 use crate::codec::wire::Malformed;
+use crate::codec::wire::addresses::{self, ADDRESSES, ADDRESSES_VERSION};
 use crate::codec::wire::registrations::{self, REGISTRATIONS};
 use crate::config::Member;
-use crate::config::introductions::NodeRegistration;
+use crate::config::introductions::{Introductions, NodeRegistration};
 use crate::shard::context::{Context, Notice};
 use crate::state::peer_idx::PeerIdx;
 use bans::Bans;
@@ -23,21 +24,25 @@ use bans::Bans;
 pub(crate) struct NodeRegistry {
     /// The nodes in the config, including this one. Registrations do not override them.
     pub(super) configured: Vec<NodeId>,
-    /// All node registrations that this node has persisted, including tombstones for removed nodes.
-    pub(super) list: Vec<NodeRegistration>,
+    /// All that this node has persisted, including tombstones for removed nodes.
+    pub(super) known: Introductions,
     pub(super) bans: Bans,
 }
 
 impl NodeRegistry {
     pub(super) fn new(node: NodeId, peers: &[NodeId]) -> Self {
-        Self { configured: peers.iter().copied().chain([node]).collect(), list: Vec::new(), bans: Bans::default() }
+        Self {
+            configured: peers.iter().copied().chain([node]).collect(),
+            known: Introductions::default(),
+            bans: Bans::default(),
+        }
     }
 }
 
 impl Peers {
     /// All node registrations, excluding permanently removed nodes.
     pub(crate) fn registrations(&self) -> Vec<NodeRegistration> {
-        self.registry.list.iter().filter(|entry| !entry.is_tombstone()).copied().collect()
+        self.registry.known.list.iter().filter(|entry| !entry.is_tombstone()).copied().collect()
     }
 
     /// Adds a registered node as a member, or updates its address and role.
@@ -58,19 +63,34 @@ impl Peers {
         self.add_node(node, issued_grant);
     }
 
-    /// Sends a peer all node registrations. Shard 0 does this for the whole node.
+    /// Sends a peer all node registrations, and the address book. Shard 0 does this for the whole node.
     pub(super) fn send_registrations(&mut self, peer: PeerIdx) {
-        if self.shard == 0 && !self.registry.list.is_empty() {
-            self.push_wire_frame(peer, REGISTRATIONS, &registrations::encode(&self.registry.list));
+        if self.shard != 0 {
+            return;
         }
+        if !self.registry.known.list.is_empty() {
+            self.push_wire_frame(peer, REGISTRATIONS, &registrations::encode(&self.registry.known.list));
+        }
+        if !self.registry.known.addresses.entries().is_empty() && self[peer].version >= ADDRESSES_VERSION {
+            self.push_wire_frame(peer, ADDRESSES, &addresses::encode(&self.registry.known.addresses));
+        }
+    }
+
+    /// Handles a peer's address book. Like registrations, it takes effect once it is persisted.
+    pub(crate) fn on_addresses(&self, body: &[u8], cx: &mut Context) -> Result<(), Malformed> {
+        let addresses = addresses::decode(body)?;
+        if addresses.entries().iter().any(|entry| self.registry.known.addresses.get(entry.node) != Some(entry)) {
+            cx.notices.push(Notice::Registrations(Introductions { addresses, ..Introductions::default() }));
+        }
+        Ok(())
     }
 
     /// Handles a peer's node registrations. They take effect only after this node has persisted them.
     pub(crate) fn on_registrations(&self, body: &[u8], cx: &mut Context) -> Result<(), Malformed> {
         let received = registrations::decode(body)?;
-        let known = |entry: &NodeRegistration| self.registry.list.contains(entry);
+        let known = |entry: &NodeRegistration| self.registry.known.list.contains(entry);
         if !received.iter().all(known) {
-            cx.notices.push(Notice::Registrations(received));
+            cx.notices.push(Notice::Registrations(received.into()));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use super::{PEER_BROKEN_NS, PEER_LOST_NS, PEER_SILENT_NS};
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, Heartbeat};
-use crate::config::introductions::NodeRegistration;
+use crate::config::introductions::Introductions;
 use crate::marks::{Mark, mark};
 use crate::protocol::log_requests::{AdminReply, retry};
 use crate::shard::Shard;
@@ -71,12 +71,11 @@ impl Shard {
         self.peers.nodes.retired[node_idx].append(&mut self.peers.nodes.peers[node_idx]);
     }
 
-    /// Applies the node's complete, persisted list of registered nodes.
-    pub(crate) fn set_registrations(&mut self, list: Vec<NodeRegistration>) {
-        let configured = |entry: &&NodeRegistration| self.peers.registry.configured.contains(&entry.node);
-        let others: Vec<NodeRegistration> =
-            list.iter().filter(|entry| !configured(entry) && !entry.is_tombstone()).copied().collect();
-        self.peers.registry.list = list;
+    /// Applies all that the node has persisted about the other nodes.
+    pub(crate) fn set_registrations(&mut self, known: Introductions) {
+        let mut others = known.nodes();
+        others.retain(|entry| !self.peers.registry.configured.contains(&entry.node));
+        self.peers.registry.known = known;
         let peers_before = self.peers.len();
         for entry in others {
             self.peers.register_node(entry, &mut self.cx);

@@ -42,7 +42,9 @@ impl Shard {
                 self.clients.reply(address, &ReplyV1::Failed { text: MALFORMED.into() }, &mut self.cx);
                 self.cx.notices.push(Notice::Close(address.connection));
             }
-            Some(decoded) if self.clients.reject_unauthorized(address, decoded.needs(), &mut self.cx) => {}
+            Some(decoded)
+                if let Some(needs) = decoded.needs()
+                    && self.clients.reject_unauthorized(address, needs, &mut self.cx) => {}
             Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
                 self.on_append_part(address, (group, KindFields::from_client(session), total), offset as usize, &bytes);
             }

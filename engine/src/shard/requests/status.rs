@@ -13,6 +13,7 @@ use crate::api::outcome::GroupId;
 use crate::api::outcome::Overload;
 use crate::api::reads::ReadError;
 use crate::monitoring::{FaultTolerance, FollowerMetrics, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
+use crate::protocol::group_info::GroupInfo;
 use crate::protocol::log_requests::{Cursor, LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, WITHOUT_ROOM};
 use crate::protocol::v1::{GroupInfoV1, SHARDS};
 use crate::shard::Shard;
@@ -324,6 +325,7 @@ impl Shard {
                     group: group.ids.id,
                     state,
                     leader,
+                    term: group.term(),
                     lag,
                     first_index: group.visible_first_index(),
                     next_index: group.apply.next_index,
@@ -372,6 +374,11 @@ impl Shard {
             log_bytes_max: self.storage.wal.writer().bytes_max(),
             shard: self.cx.shard as u32,
         }
+    }
+
+    pub(super) fn group_info_for_handle(&self, idx: GroupIdx) -> GroupInfo {
+        let group = &self.groups[idx];
+        GroupInfo::new(self.group_info(idx), group.term(), self.followers(group))
     }
 
     fn is_catching_up(&self, idx: GroupIdx) -> bool {

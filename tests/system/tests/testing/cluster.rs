@@ -61,6 +61,22 @@ fn entries_survive_kills_partitions_and_restarts() {
 }
 
 #[test]
+fn a_state_machine_follows_nodes_that_are_added_wiped_replaced_and_removed() {
+    let mut cluster = TestCluster::start(1, |_| options()).unwrap();
+    let put = |cluster: &TestCluster, node, key| cluster.handle(node).submit(1, &[key], PATIENCE).wait().unwrap();
+    put(&cluster, 1, 1);
+    assert_eq!([cluster.add_node(), cluster.add_node()], [Ok(2), Ok(3)]);
+    cluster.wipe(1, || ()).unwrap();
+    // Node 1 must vote again for this.
+    cluster.kill(2);
+    put(&cluster, 3, 2);
+    assert_eq!(cluster.replace_node(2), Ok(4));
+    cluster.remove_node(1).unwrap();
+    put(&cluster, 4, 3);
+    assert_eq!([3, 4].map(|node| keys(&cluster, node)), [[1, 2, 3]; 2]);
+}
+
+#[test]
 fn the_directory_holds_no_log_and_goes_with_the_cluster() {
     let directory = Arc::new(OnceLock::new());
     let seen = Arc::clone(&directory);
@@ -95,7 +111,7 @@ fn a_node_that_fails_fails_the_test_unless_the_test_expects_it() {
 #[test]
 fn mistakes_get_clear_errors() {
     let error = |started: Result<TestCluster, StartError>| started.err().unwrap().to_string();
-    assert!(error(TestCluster::start(0, |_| options())).contains("between 1 and 64 nodes"));
+    assert!(error(TestCluster::start(0, |_| options())).contains("between 1 and 15 nodes"));
     let network: Arc<synod::simulation::pipes::Network> = Arc::default();
     let with_transport = move |_: &mut _| Options { transport: Some(network.transport(1)), ..options() };
     assert!(error(TestCluster::start(1, with_transport)).contains("do not set `Options::transport`"));

@@ -4,7 +4,7 @@
 //! in each `cases!`.
 
 use futures_util::StreamExt;
-use synod::admin::{GroupSurvey, MembershipChange};
+use synod::admin::{GroupSurvey, MembershipChange, NodeChange};
 use synod::backup::{Claim, Download, Opening, Restore, Source, Survivor, Upload};
 use synod::client::protocol::{MadeGroupV1, Request};
 use synod::client::{Appender, AsyncClient, Client, Connector, ErrorKind, NodeClient};
@@ -71,6 +71,7 @@ pub(super) const HANDLE: &[Case<Handle>] = cases! { node:
     node.migrate_group(2, 0, TIMEOUT).wait() == Err(GroupError::Unknown),
     node.place_replicas(create(), TIMEOUT).wait() == Err(PlacementError::Unknown),
     node.change_membership(1, 0, MembershipChange::Add(2), TIMEOUT).wait() == Err(MembershipError::Unknown),
+    node.change_nodes(NodeChange::Remove(2), TIMEOUT, |_| ()).wait().is_err(),
     node.trim_log(1, 1, TIMEOUT).wait().is_err(),
 };
 
@@ -194,6 +195,7 @@ pub(super) const CLIENT: &[Case<Client>] = cases! { client:
     client.register_node(1, new_node(), false, TIMEOUT).is_err(),
     client.registered_nodes(1, TIMEOUT).is_err(),
     client.forget(3).is_err(),
+    client.change_nodes(NodeChange::Remove(3), TIMEOUT, |_| ()).is_err(),
     client.forgotten(1, TIMEOUT).is_err(),
     client.info(1, TIMEOUT).is_err(),
     client.info(77, TIMEOUT).is_err(),

@@ -9,6 +9,7 @@ use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use synod::admin::GroupInfo;
 use synod::client::protocol::GroupInfoV1;
 use synod::placement::Layout;
 use synod::{GroupId, NodeId};
@@ -95,8 +96,9 @@ pub(super) struct LocalReplica {
     is_witness: bool,
 }
 
-impl From<GroupInfoV1> for LocalReplica {
-    fn from(GroupInfoV1 { leader, epoch, votes, witness, .. }: GroupInfoV1) -> Self {
+impl From<GroupInfo> for LocalReplica {
+    fn from(info: GroupInfo) -> Self {
+        let GroupInfoV1 { leader, epoch, votes, witness, .. } = *info;
         Self { leader: (leader != 0).then_some(leader), epoch, votes, is_witness: witness }
     }
 }

@@ -10,7 +10,7 @@ use crate::shard::peers::Peers;
 impl Peers {
     /// The ids of the forgotten (permanently removed) nodes.
     pub(crate) fn forgotten_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.registry.list.iter().filter(|entry| entry.is_tombstone()).map(|entry| entry.node)
+        self.registry.known.list.iter().filter(|entry| entry.is_tombstone()).map(|entry| entry.node)
     }
 
     /// Whether a node must get no vote and no replica, because it is being removed.
@@ -31,11 +31,12 @@ impl Peers {
         let Some(member) = config.members.iter().find(|member| member.node == node && node != cx.node) else {
             return Err(format!("node {} has no peer {node}", cx.node));
         };
-        let list = &self.registry.list;
+        let list = &self.registry.known.list;
         if list.len() >= INTRODUCED_MAX && list.iter().all(|entry| entry.node != node) {
             return Err(format!("a forgotten node counts as introduced, and {}", RegisterError::TooMany));
         }
-        cx.notices.push(Notice::Registrations(vec![NodeRegistration::tombstone(*member, config.is_witness(node))]));
+        let tombstone = NodeRegistration::tombstone(*member, config.is_witness(node));
+        cx.notices.push(Notice::Registrations(vec![tombstone].into()));
         Ok(retry(format!("node {} has not persisted the removal yet: see its log", cx.node)))
     }
 }

@@ -99,20 +99,18 @@ impl Shard {
             return submitter.fail_all(rejection.into());
         }
         // A witness has no state machine, and so no responses.
-        let local = match idx {
-            Some(idx) if !self.cx.is_witness() => Some(&self.groups[idx]),
-            _ => None,
-        };
+        let local = if self.cx.is_witness() { None } else { idx };
+        if let Machine::Requests(requests) = &mut submitter.machine {
+            self.complete_committed_requests((group, submitter.uid), local, requests);
+        }
+        let local = local.map(|idx| &self.groups[idx]);
         let needs_watchers = || local.is_none_or(|local| is_moving(local, &self.cx, &self.groups));
-        match &mut submitter.machine {
-            Machine::Requests(requests) => self.complete_committed_requests(local, requests),
-            Machine::Session(session) => {
-                let has_watchers = !session.watching.is_empty();
-                session.fail_lost_responses(|kind_fields, since_ns| {
-                    let awaits_watchers = || (has_watchers || needs_watchers()) && now_ns < since_ns + timeout_ns;
-                    local.is_none_or(|local| local.has_passed(kind_fields)) && !awaits_watchers()
-                })
-            }
+        if let Some(session) = submitter.session() {
+            let has_watchers = !session.watching.is_empty();
+            session.fail_lost_responses(|kind_fields, since_ns| {
+                let awaits_watchers = || (has_watchers || needs_watchers()) && now_ns < since_ns + timeout_ns;
+                local.is_none_or(|local| local.has_passed(kind_fields)) && !awaits_watchers()
+            });
         }
         submitter.expire(now_ns);
         if submitter.is_idle() {
@@ -265,7 +263,12 @@ impl Shard {
                 }
                 self.writes.forwarding.on_request_verdicts(RequestVerdicts { group, attempt, verdicts }, now_ns);
             }
-            ForwardMessage::RequestsApplied { requests } => self.on_requests_applied(group, uid, &requests, &tail),
+            ForwardMessage::RequestsApplied { requests } => {
+                self.on_requests_applied(node, group, uid, &requests, &tail)
+            }
+            ForwardMessage::WantResponses { key, position, entries } => {
+                self.on_responses_wanted(connection, (group, uid), same_group, (key, position.with_count(entries)));
+            }
             ForwardMessage::WantPage { indexes } => {
                 if let Some(idx) = same_group {
                     self.on_page_wanted(idx, peer, indexes);

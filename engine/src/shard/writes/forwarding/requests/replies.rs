@@ -7,7 +7,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, Outcome, ProposeError};
 use crate::codec::wire::forwarding::{
-    AppliedRequest, CommitPosition, ForwardMessage, Verdict, append_answers, packed_bytes,
+    AppliedRequest, CommitPosition, ForwardMessage, GroupName, Verdict, append_answers, packed_bytes,
 };
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -62,10 +62,10 @@ impl RequestReply {
 }
 
 /// A request that has taken effect, with its responses unless they are lost.
-struct Applied {
-    key: RequestKey,
-    committed: Committed,
-    responses: Option<RequestResponses>,
+pub(super) struct Applied {
+    pub(super) key: RequestKey,
+    pub(super) committed: Committed,
+    pub(super) responses: Option<RequestResponses>,
 }
 
 impl Writes {
@@ -140,7 +140,7 @@ impl Writes {
         });
         match sender.origin {
             SubmitterOrigin::Here => self.complete_requests(sender, applied.collect(), cx.now_ns),
-            SubmitterOrigin::Peer(connection) => self.queue_applied(sender, connection, applied),
+            SubmitterOrigin::Peer(connection) => self.queue_applied((sender.group, sender.uid), connection, applied),
         }
     }
 
@@ -161,10 +161,10 @@ impl Writes {
     }
 
     /// Queues as many messages as the responses need, so that no request's size concerns another.
-    fn queue_applied(&mut self, sender: Sender, connection: u64, applied: impl Iterator<Item = Applied>) {
+    pub(super) fn queue_applied(&mut self, name: GroupName, connection: u64, applied: impl Iterator<Item = Applied>) {
         let mut queue = |requests, responses: Entries| {
             let message = ForwardMessage::RequestsApplied { requests };
-            self.forwarding.fragments.push(connection, (sender.group, sender.uid), &message, &responses);
+            self.forwarding.fragments.push(connection, name, &message, &responses);
         };
         let mut requests = Vec::new();
         let mut packed = Entries::new();

@@ -5,19 +5,19 @@ use std::ops::Range;
 
 use super::super::serving::{cached_responses, has_applied};
 use super::super::submitter::Route;
-use super::super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin, is_moving};
+use super::super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin, is_moving, replica_peers, send_forwarding_with};
 use super::RequestAttempt;
 use super::deduplication::admit_lone;
-use super::replies::{Occasion, RequestPosition, RequestReply, Sender, verdict_on};
-use super::submitter::{RequestSubmitter, Sending};
+use super::replies::{Applied, Occasion, RequestPosition, RequestReply, Sender, verdict_on};
+use super::submitter::{RequestSubmitter, ResponseSearch, Sending};
 use super::upkeep::serve_page;
 use crate::api::batch::Entries;
 use crate::api::limits::BATCH_BYTES_MAX;
-use crate::api::outcome::{Committed, Epoch, GroupId, Overload, Rejection};
+use crate::api::outcome::{Committed, Epoch, GroupId, NodeId, Overload, Rejection};
 use crate::api::request_id::DATED_IDS_VERSION;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{
-    AppliedRequest, ForwardMessage, ForwardedRequest, GroupName, Obstacle, Verdict, unpack_answers,
+    AppliedRequest, CommitPosition, ForwardMessage, ForwardedRequest, GroupName, Obstacle, Verdict, unpack_answers,
 };
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
@@ -86,17 +86,31 @@ impl Deciding {
 impl Shard {
     /// Completes the committed requests that need not wait for `local`: this node's replica, unless that is a witness.
     pub(in crate::shard::writes) fn complete_committed_requests(
-        &self,
-        local: Option<&Group>,
+        &mut self,
+        (group, uid): (GroupId, u128),
+        local: Option<GroupIdx>,
         submitter: &mut RequestSubmitter,
     ) {
+        let Self { cx, groups, peers, applier, .. } = self;
+        let local = local.map(|idx| &groups[idx]);
         submitter.complete_committed(
             |committed, has_responses| {
                 let Some(local) = local else { return true };
-                has_applied(local, committed, &self.applier)
-                    || has_responses && is_moving(local, &self.cx, &self.groups)
+                has_applied(local, committed, applier) || has_responses && is_moving(local, cx, groups)
             },
-            |committed| cached_responses(local?, committed, &self.cx),
+            |committed| cached_responses(local?, committed, cx),
+            |key, committed| {
+                let position = CommitPosition::of(committed);
+                let message = ForwardMessage::WantResponses { key, position, entries: committed.count };
+                let mut replicas = replica_peers(group, groups, peers);
+                replicas.retain(|peer| peers[*peer].is_up() && peers[*peer].version >= DATED_IDS_VERSION);
+                for peer in &replicas {
+                    send_forwarding_with(*peer, group, uid, &message, &Entries::new(), peers);
+                }
+                let nodes = replicas.into_iter().map(|peer| peers[peer].node).collect();
+                ResponseSearch { nodes, until_ns: cx.now_ns + cx.timeouts.scaled(RESPONSE_TIMEOUT_NS) }
+            },
+            cx.now_ns,
         );
     }
 
@@ -307,9 +321,24 @@ impl Shard {
         }
     }
 
-    /// Handles the leader's report of requests that have taken effect.
+    /// Sends a peer the responses that this node has cached for a request, or says that it has none. `local` is its
+    /// replica of the group.
+    pub(in crate::shard::writes) fn on_responses_wanted(
+        &mut self,
+        connection: u64,
+        name: GroupName,
+        local: Option<GroupIdx>,
+        (key, committed): (RequestKey, Committed),
+    ) {
+        let local = local.map(|idx| &self.groups[idx]).filter(|local| has_applied(local, committed, &self.applier));
+        let responses = local.and_then(|local| cached_responses(local, committed, &self.cx));
+        self.writes.queue_applied(name, connection, std::iter::once(Applied { key, committed, responses }));
+    }
+
+    /// Handles a node's report of requests that have taken effect.
     pub(in crate::shard::writes) fn on_requests_applied(
         &mut self,
+        node: NodeId,
         group: GroupId,
         uid: Option<u128>,
         requests: &[AppliedRequest],
@@ -321,6 +350,7 @@ impl Shard {
             for request in requests {
                 let own = responses.by_ref().take(request.responses as usize).collect();
                 submitter.on_committed(request.key, request.position, Some(own), now_ns);
+                submitter.on_reply_of(node, request.key);
             }
         });
     }

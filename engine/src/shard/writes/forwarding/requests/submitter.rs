@@ -42,6 +42,12 @@ enum Stage {
     Committed(CommitPosition, Option<RequestResponses>),
 }
 
+/// The replicas that were asked for a request's cached responses, and have yet to reply.
+pub(crate) struct ResponseSearch {
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) until_ns: u64,
+}
+
 struct Call {
     submission: Submission,
     request: ForwardedRequest,
@@ -55,6 +61,8 @@ struct Call {
     sent_ns: u64,
     /// Why the last attempt had no effect.
     obstacle: Option<SubmitError>,
+    /// The search for the responses, if neither the leader nor this node has them.
+    search: Option<ResponseSearch>,
     /// The client's later calls.
     later: VecDeque<Submission>,
 }
@@ -215,6 +223,7 @@ impl RequestSubmitter {
                     open_since: None,
                     sent_ns: 0,
                     obstacle: None,
+                    search: None,
                     later,
                 }));
             }
@@ -420,12 +429,23 @@ impl RequestSubmitter {
         }
     }
 
-    /// Completes the committed calls that are ready. `is_ready` is told whether a call has the leader's responses.
-    /// Without those, the call gets the `cached` ones.
+    /// Notes that a replica has replied about a request, with or without its responses.
+    pub(crate) fn on_reply_of(&mut self, node: NodeId, stored: RequestKey) {
+        if self.awaits(stored)
+            && let Some(search) = self.calls.get_mut(&stored.client()).and_then(|call| call.search.as_mut())
+        {
+            search.nodes.retain(|other| *other != node);
+        }
+    }
+
+    /// Completes the committed calls that are ready. `is_ready` is told whether a call has another node's responses.
+    /// Without those, the call gets the `cached` ones, or else waits for a `search` among the other replicas.
     pub(crate) fn complete_committed(
         &mut self,
         is_ready: impl Fn(Committed, bool) -> bool,
         cached: impl Fn(Committed) -> Option<RequestResponses>,
+        mut search: impl FnMut(RequestKey, Committed) -> ResponseSearch,
+        now_ns: u64,
     ) {
         for client in std::mem::take(&mut self.committed) {
             let Some(call) = self.calls.get_mut(&client) else { continue };
@@ -435,9 +455,15 @@ impl RequestSubmitter {
                 continue;
             }
             let received = if let Stage::Committed(_, responses) = &mut call.stage { responses.take() } else { None };
-            match received.or_else(|| cached(committed)) {
-                Some(responses) => self.remove(client).submission.succeed(committed, responses),
-                None => self.fail(client, SubmitError::AnswerLost(Some(committed))),
+            if let Some(responses) = received.or_else(|| cached(committed)) {
+                self.remove(client).submission.succeed(committed, responses);
+                continue;
+            }
+            let search = call.search.get_or_insert_with(|| search(call.request.key, committed));
+            if search.nodes.is_empty() || search.until_ns <= now_ns {
+                self.fail(client, SubmitError::AnswerLost(Some(committed)));
+            } else {
+                self.committed.push(client);
             }
         }
     }

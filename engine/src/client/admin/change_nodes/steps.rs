@@ -1,0 +1,130 @@
+//! What a change of nodes does to one group or catalog.
+
+use super::job::{Attempt, Outcome};
+use crate::api::groups::name_of;
+use crate::api::membership::MembershipChange;
+use crate::api::outcome::{GroupId, NodeId};
+use crate::api::placement::{Move, PlacementCommand};
+use crate::client::{CONNECT_TIMEOUT, Client, ClientError, ErrorKind};
+use crate::config::Member;
+
+/// The nodes of a change. In the replacement of a data directory, both are the same.
+#[derive(Clone, Copy)]
+pub(super) struct Goal {
+    pub(super) leaving: Option<NodeId>,
+    pub(super) joining: Option<Member>,
+    /// The joining node is a witness.
+    pub(super) is_witness: bool,
+}
+
+impl Goal {
+    /// The node that is forgotten in the end.
+    pub(super) fn removed(self) -> Option<NodeId> {
+        self.leaving.filter(|old| self.joining.is_none_or(|new| new.node != *old))
+    }
+
+    pub(super) fn nodes(self) -> impl Iterator<Item = NodeId> {
+        self.leaving.into_iter().chain(self.joining.map(|new| new.node))
+    }
+
+    /// The next change to a group that has these voters.
+    fn change_of(self, voters: &[NodeId]) -> Option<MembershipChange> {
+        let old = self.removed().filter(|old| voters.contains(old));
+        let new = self.joining.map(|new| new.node).filter(|new| !voters.contains(new));
+        match (old, new) {
+            (Some(old), Some(new)) => Some(MembershipChange::Replace(old, new)),
+            (Some(old), None) => Some(MembershipChange::Remove(old)),
+            // A successor gets only the votes that the old node had.
+            (None, Some(_)) if self.leaving.is_some() => None,
+            (None, Some(new)) if self.is_witness => Some(MembershipChange::AddWitness(new)),
+            (None, Some(new)) => Some(MembershipChange::Add(new)),
+            (None, None) => None,
+        }
+    }
+}
+
+pub(super) enum Step {
+    /// Change the voters of a catalog, or of a group that has a replica on every node.
+    Voters(GroupId),
+    /// Move a placed group.
+    Move(Move),
+    /// Wait for a placed group's move.
+    Settle(GroupId),
+}
+
+impl Step {
+    pub(super) fn group(&self) -> GroupId {
+        match self {
+            Self::Voters(group) | Self::Settle(group) | Self::Move(Move { group, .. }) => *group,
+        }
+    }
+
+    /// Does what is missing, or says what the step waits for.
+    pub(super) fn attempt(&self, client: &mut Client, goal: Goal) -> Attempt<()> {
+        let outcome = match self {
+            Self::Voters(group) => change_voters(client, goal, *group),
+            Self::Move(step) => start_move(client, goal, step),
+            Self::Settle(group) => settle(client, goal, *group),
+        };
+        match outcome {
+            // The group was dropped.
+            Err(ClientError::Unknown(name)) if name == name_of(self.group()) => Ok(Outcome::Done(())),
+            outcome => outcome,
+        }
+    }
+}
+
+fn change_voters(client: &mut Client, goal: Goal, group: GroupId) -> Attempt<()> {
+    let membership = client.membership(group)?;
+    let Some(change) = goal.change_of(&membership.voters) else {
+        return await_vote(client, goal, group, &membership.voters);
+    };
+    match client.change_membership(group, membership.version, change) {
+        Ok(_) => Ok(Outcome::Changed),
+        Err(error) if error.kind() == ErrorKind::Unavailable => {
+            lag(client, goal, group).map_or(Err(error), |lag| Ok(Outcome::Waits(lag)))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn start_move(client: &mut Client, goal: Goal, step: &Move) -> Attempt<()> {
+    // After any other command for the group, the next pass looks again.
+    if client.locate(step.group)?.is_some_and(|now| now.version <= step.version) {
+        client.place_replicas(&PlacementCommand::Move(step.clone()))?;
+        return Ok(Outcome::Changed);
+    }
+    settle(client, goal, step.group)
+}
+
+fn settle(client: &mut Client, goal: Goal, group: GroupId) -> Attempt<()> {
+    let Some(now) = client.locate(group)? else { return Ok(Outcome::Done(())) };
+    if !now.moving {
+        return await_vote(client, goal, group, &now.nodes);
+    }
+    for node in now.nodes {
+        if let Some(copy) = client.log(node, group, CONNECT_TIMEOUT).ok().flatten().and_then(|log| log.needed_copy) {
+            return Ok(Outcome::Waits(format!("{copy}, which node {node} lacks")));
+        }
+    }
+    Ok(Outcome::Waits(lag(client, goal, group).unwrap_or_else(|| "its replicas are moving".into())))
+}
+
+/// A configuration also lists a node that has lost its data directory, and a new voter may not know of its vote yet.
+fn await_vote(client: &mut Client, goal: Goal, group: GroupId, voters: &[NodeId]) -> Attempt<()> {
+    let Some(new) = goal.joining.filter(|new| voters.contains(&new.node)) else { return Ok(Outcome::Done(())) };
+    if client.group_info(new.node, group, CONNECT_TIMEOUT)?.is_some_and(|info| info.votes) {
+        return Ok(Outcome::Done(()));
+    }
+    Ok(Outcome::Waits(lag(client, goal, group).unwrap_or_else(|| format!("node {} does not vote yet", new.node))))
+}
+
+/// How far the joining node is behind, if it is.
+fn lag(client: &mut Client, goal: Goal, group: GroupId) -> Option<String> {
+    let node = goal.joining?.node;
+    let (_, leader) = client.leader(group).ok()?;
+    let next_index = client.group_info(node, group, CONNECT_TIMEOUT).ok()??.next_index;
+    let has = next_index.saturating_sub(1);
+    let all = leader.next_index.saturating_sub(1);
+    (has < all).then(|| format!("node {node} is catching up, at index {has} of {all}"))
+}
