@@ -6,10 +6,19 @@
 //! Invariant: an operation of the measurement is counted as due once, and ends once. The two counts come from different
 //! places, so that the report can compare them.
 
+mod outages;
+mod reason;
+
+pub use outages::Outage;
+pub use reason::{ErrorCounts, Reason};
+
+pub(crate) use outages::{Availability, OUTAGE_NS_MIN, OUTAGES_MAX, distinct as distinct_outages};
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::outages::Spans;
 use crate::conditions::Load;
 use crate::histogram::LatencyHistogram;
 use crate::report::LatencyUs;
@@ -85,10 +94,8 @@ impl Scope {
 pub enum Ending {
     /// An entry was committed, or a read was answered.
     Committed,
-    /// It got an error or lost its connection, and may have taken effect.
-    Failed,
-    /// It was rejected, and will never take effect.
-    Refused,
+    /// It failed or was refused.
+    Error(Reason),
     /// It was still in flight, or not yet sent, when the wait after the measured time ended.
     Unfinished,
 }
@@ -101,16 +108,29 @@ pub struct Period {
     /// All commits of this period, whenever they were due.
     pub(crate) commits: u64,
     /// The operations that failed or were refused.
-    pub(crate) errors: u64,
+    pub(crate) errors: ErrorCounts,
     /// The latencies of the committed operations, and the ages of the unfinished ones.
-    pub(crate) latencies: LatencyHistogram,
+    latencies: LatencyHistogram,
+    /// How long the failed and the refused operations had waited. Most periods have none, and a histogram is large.
+    error_waits: Option<LatencyHistogram>,
 }
 
 impl Period {
     pub(crate) fn merge(&mut self, other: &Self) {
         self.commits += other.commits;
-        self.errors += other.errors;
+        self.errors.merge(&other.errors);
         self.latencies.merge(&other.latencies);
+        if let Some(waits) = &other.error_waits {
+            self.error_waits.get_or_insert_default().merge(waits);
+        }
+    }
+
+    /// The times of all operations, however they ended.
+    pub(crate) fn into_times(mut self) -> LatencyHistogram {
+        if let Some(waits) = &self.error_waits {
+            self.latencies.merge(waits);
+        }
+        self.latencies
     }
 }
 
@@ -124,9 +144,8 @@ pub struct Ledger {
     failed: u64,
     refused: u64,
     unfinished: u64,
-    /// How long the failed and the refused operations had waited. Most ledgers have none, and a histogram is large.
-    error_waits: Option<LatencyHistogram>,
     periods: Vec<Period>,
+    outages: Spans,
 }
 
 impl Ledger {
@@ -160,26 +179,26 @@ impl Ledger {
         if is_measured || is_warm_up {
             match ending {
                 Ending::Committed | Ending::Unfinished => period.latencies.record_n(wait_ns, count),
-                Ending::Failed | Ending::Refused => period.errors += count,
+                Ending::Error(reason) => {
+                    period.errors.add(reason, count);
+                    period.error_waits.get_or_insert_default().record_n(wait_ns, count);
+                }
             }
         }
         if is_measured {
-            self.count(ending, wait_ns, count);
+            self.count(ending, count);
         } else if scope.is_closed_loop {
             self.withdraw(count);
         }
     }
 
     #[inline]
-    fn count(&mut self, ending: Ending, wait_ns: u64, count: u64) {
+    const fn count(&mut self, ending: Ending, count: u64) {
         match ending {
             Ending::Committed => self.committed += count,
-            Ending::Failed => self.failed += count,
-            Ending::Refused => self.refused += count,
+            Ending::Error(reason) if reason.is_refusal() => self.refused += count,
+            Ending::Error(_) => self.failed += count,
             Ending::Unfinished => self.unfinished += count,
-        }
-        if matches!(ending, Ending::Failed | Ending::Refused) {
-            self.error_waits.get_or_insert_default().record_n(wait_ns, count);
         }
     }
 
@@ -203,9 +222,7 @@ impl Ledger {
         self.failed += other.failed;
         self.refused += other.refused;
         self.unfinished += other.unfinished;
-        if let Some(waits) = &other.error_waits {
-            self.error_waits.get_or_insert_default().merge(waits);
-        }
+        self.outages.merge(&other.outages);
         for period in &other.periods {
             self.period(period.second).merge(period);
         }
@@ -259,7 +276,7 @@ impl Totals {
 
     pub(crate) fn account(&self) -> Account {
         let Ledger { due, withdrawn, committed, failed, refused, unfinished, .. } = self.counts;
-        let error_waits = self.counts.error_waits.clone().unwrap_or_default();
+        let error_waits = self.measured.error_waits.clone().unwrap_or_default();
         Account {
             due: due.saturating_sub(withdrawn),
             committed,
@@ -268,6 +285,8 @@ impl Totals {
             unfinished,
             error_wait_us: LatencyUs::from(&error_waits),
             error_waits,
+            errors_by_reason: self.measured.errors.clone(),
+            outages: Some(self.counts.outages.outages(self.latencies().quantile_us(0.0))),
         }
     }
 }
@@ -289,6 +308,12 @@ pub struct Account {
     pub error_wait_us: LatencyUs,
     /// The histogram behind `error_wait_us`.
     pub error_waits: LatencyHistogram,
+    /// Why the operations failed or were refused.
+    #[serde(default)]
+    pub errors_by_reason: ErrorCounts,
+    /// The longest outages, in time order; `None` in a report of an earlier release.
+    #[serde(default)]
+    pub outages: Option<Vec<Outage>>,
 }
 
 impl Account {
@@ -311,6 +336,11 @@ impl Account {
         all
     }
 
+    /// The length of the longest outage, which is 0 without any.
+    pub(crate) fn longest_outage_seconds(&self) -> Option<f64> {
+        Some(self.outages.as_ref()?.iter().map(|outage| outage.seconds).fold(0.0, f64::max))
+    }
+
     /// The account of two generators together; `None` unless both have one.
     pub(crate) fn sum(one: Option<Self>, other: Option<&Self>) -> Option<Self> {
         let (mut sum, other) = one.zip(other)?;
@@ -321,6 +351,8 @@ impl Account {
         sum.unfinished = sum.unfinished.saturating_add(other.unfinished);
         sum.error_waits.merge(&other.error_waits);
         sum.error_wait_us = LatencyUs::from(&sum.error_waits);
+        sum.errors_by_reason.merge(&other.errors_by_reason);
+        sum.outages = sum.outages.zip(other.outages.clone()).map(|(own, more)| distinct_outages([own, more].concat()));
         Some(sum)
     }
 }

@@ -7,10 +7,24 @@ mod merge;
 mod sweep;
 mod table;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use crate::files::FilesError;
+
+/// The default files of `compare` and `merge`.
+pub(crate) const COMPARE_HTML: &str = "compare.html";
+pub(crate) const MERGED_JSON: &str = "merged.json";
+
+/// The default directory of a sweep.
+pub(crate) fn sweep_dir() -> PathBuf {
+    crate::args::run_dir(Path::new("")).with_file_name("synod-bench-sweep")
+}
+
+/// Whether an output file of `compare` or `merge` holds a report that the command could be given, which is a usage error.
+pub(crate) fn may_be_input(file: &Path, is_merged_json: bool) -> bool {
+    file.is_file() && input::read(file).is_ok_and(|report| !is_merged_json || report.merged_from.is_empty())
+}
 
 /// A subcommand that works on reports.
 #[derive(Debug, clap::Subcommand)]

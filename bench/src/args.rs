@@ -18,6 +18,7 @@ use synod::limits::ENTRY_BYTES_MAX;
 
 use crate::conditions::{Client, Conditions, Disk, Io, Leaders, Machine, SyncMode};
 use crate::disk_model::DiskModel;
+use crate::report::Threshold;
 use crate::workload::{Class, Milliseconds, Workload};
 use error::in_range;
 
@@ -41,6 +42,8 @@ Examples:
       killed and restarted
   synod-bench local --groups 1 --rate 500 --class groups=4,payload=64KiB --disk-model cloud --rtt 1
       small commits beside a busy neighbour, on cloud volumes in three zones
+  synod-bench local --stages 10s:1k,30s:1k..20k --threshold 'p99 < 20ms' --threshold 'errors < 0.1%'
+      a steady rate and then a ramp, as a gate for CI
 
 What the numbers mean:
   commits/s   entries committed per second of measured time: durable on a
@@ -53,6 +56,8 @@ What the numbers mean:
               counts for every entry that it delays; an unfinished entry
               counts with its age. `errors` is the wait of the failed and
               refused entries, and `all due` has both rows together
+  outage      at least 100 ms in which a group's operations waited or failed,
+              and none of them succeeded
   phases      how long each phase of a commit takes; the leader's disk (wal)
               and the peers (remote) work at the same time, within quorum
   durability  durable: synced to disk before the ack; os: written to the
@@ -62,8 +67,18 @@ What the numbers mean:
 After each run, the logs of all replicas are verified: each acknowledged entry must be on every replica exactly once, \
 and in order. Violations are printed.
 
-A missed rate, errors and unfinished entries are stated first. They set `passed` in the JSON to false, and fail `sweep` and \
-`compare --fail-if-worse`. The exit status is 1 after a violation or a failed run, and 2 on a usage error.";
+Thresholds:
+  p99 < 5ms         any percentile, max or mean, of all due entries; read-p99
+                    and tailer-p99 likewise
+  throughput > 20k  commits per second; read-throughput likewise
+  errors < 0.1%     failed and refused operations, as a share or a number;
+                    without this budget, any error is a finding
+  outage < 1s       the longest one
+  cpu < 50us        the replicas' CPU time per entry
+
+A missed rate or threshold, errors and unfinished entries are findings, and are stated first. They set `passed` in the JSON to \
+false, and fail `sweep` and `compare --fail-if-worse`. The exit status is 1 after a violation or a failed run, and in a run with \
+thresholds after any finding. It is 2 on a usage error.";
 
 /// Measure Synod's throughput and latency, and verify that no entry is lost.
 #[derive(Debug, Parser)]
@@ -173,6 +188,10 @@ pub struct LocalArgs {
     #[arg(long)]
     pub compression: bool,
 
+    /// Keep the replicas' data in --dir; otherwise it stays only after a violation
+    #[arg(long)]
+    pub keep_data: bool,
+
     /// Add groups with their own load and results, such as groups=4,payload=64KiB,window=64 or rate=500; repeatable
     #[arg(long = "class", value_name = "SETTINGS", help_heading = "Workload")]
     pub classes: Vec<Class>,
@@ -195,6 +214,10 @@ pub struct Plan {
     pub conditions: Conditions,
     /// The seed of the workload's random choices.
     pub seed: u64,
+    /// The limits that the run must keep.
+    pub thresholds: Vec<Threshold>,
+    /// Whether the data of local replicas stays after the run.
+    pub keep_data: bool,
     /// The user's name for the run.
     pub label: Option<String>,
     /// The directory for the reports, and for the data and logs of local replicas.
@@ -212,15 +235,32 @@ pub struct Outputs {
     pub hgrm: PathBuf,
     /// The latencies of each second, as HdrHistogram's interval log.
     pub hlog: PathBuf,
+    /// The timeline as CSV.
+    pub csv: PathBuf,
     /// The HTML page.
     pub html: PathBuf,
 }
 
 impl Outputs {
+    /// The flag of each file, which is also its extension.
+    pub(crate) const KINDS: [&str; 5] = ["json", "hgrm", "hlog", "csv", "html"];
+
     /// Each report file, with the name of the flag that sets it.
     #[must_use]
-    pub fn named(&self) -> [(&'static str, &Path); 4] {
-        [("json", &self.json), ("hgrm", &self.hgrm), ("hlog", &self.hlog), ("html", &self.html)]
+    pub fn named(&self) -> [(&'static str, &Path); 5] {
+        let files = [&self.json, &self.hgrm, &self.hlog, &self.csv, &self.html];
+        std::array::from_fn(|position| (Self::KINDS[position], files[position].as_path()))
+    }
+
+    /// Rejects a path that two of the files share.
+    pub(crate) fn check(&self) -> Result<(), UsageError> {
+        let files = self.named();
+        for (position, (flag, file)) in files.iter().enumerate() {
+            if let Some((other, _)) = files[..position].iter().find(|(_, earlier)| earlier == file) {
+                return Err(UsageError::OneFileForTwo { flag, other, file: file.to_path_buf() });
+            }
+        }
+        Ok(())
     }
 }
 
@@ -260,7 +300,7 @@ impl LocalArgs {
         if conditions.all_groups() < conditions.shards.into() {
             return Err(UsageError::FewerGroupsThanShards { groups: conditions.groups, shards: conditions.shards });
         }
-        Ok(Plan { conditions, ..plan })
+        Ok(Plan { conditions, keep_data: self.keep_data, ..plan })
     }
 
     fn client(&self, load: &Conditions) -> Result<Client, UsageError> {
@@ -378,11 +418,34 @@ mod tests {
             ("\nrate =", "line 2"),
             ("seconds = '1.5 s'\narrivals = 'often'", "`arrivals`: unknown variant"),
             ("groups = 0", "workload.toml"),
+            ("", "workload.toml has no settings"),
+            ("# rate = 5\nthresholds = []", "has no settings"),
+            ("burst_every = 1\nburst-every = 2", "`burst_every` twice"),
+            ("thresholds = ['p99 < 5']", "`thresholds`: \"p99 < 5\" is not a threshold"),
+            ("stages = ['5s:9']\nseconds = 3", "drop `seconds`"),
             ("payload = 99\nsizes = 'mix:99=1'", "keep one"),
         ] {
             let error = with_file(text, "").unwrap_err();
             assert!(error.contains(hint), "`{text}` gave: {error}");
         }
+    }
+
+    #[test]
+    fn stages_set_the_rate_and_the_length_and_a_flag_replaces_only_its_own_threshold() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("workload.toml");
+        let with_file = |text: &str, flags: &str| {
+            std::fs::write(&file, text).unwrap();
+            plan(&format!("--workload {} {flags}", file.display())).unwrap()
+        };
+        let staged = with_file("rate = 5\nseconds = 5", "--stages 2s:100,2s:100..500").conditions;
+        assert_eq!((staged.rate(), staged.seconds, staged.client), (Some(200), 4.0, Client::Process));
+        assert_eq!(with_file(&staged.workload.settings().join("\n"), "").conditions, staged);
+        assert_eq!(with_file("stages = '2s:100, 2s:100..500'", "").conditions, staged);
+        assert!(with_file("stages = ['2s:100']", "--rate 7").conditions.workload.is_plain());
+
+        let thresholds = with_file("thresholds = ['p99 < 5ms', 'errors < 1%']", "--threshold p99<9ms").thresholds;
+        assert_eq!(Vec::from_iter(thresholds.iter().map(Threshold::to_string)), ["p99 < 9ms", "errors < 1%"]);
     }
 
     #[test]
@@ -424,6 +487,12 @@ mod tests {
             ("--zipf 1 --client inside", "without `zipf = 1`"),
             ("--samples /no/such/file", "/no/such/file cannot be used"),
             ("--workload /no/such/file", "--workload /no/such/file"),
+            ("--stages 5s:9 --rate 5", "drop `rate`"),
+            ("--stages 5s:9 --burst 5", "drop `burst`"),
+            ("--stages 5s:0", "have no entries"),
+            ("--stages 24h:1,1s:1", "from 0.1 to 86400"),
+            ("--threshold read-p99<5ms", "`read-p99 < 5ms` needs --reads"),
+            ("--threshold tailer-max<5ms", "needs --tailers"),
             ("now", "unexpected argument"),
         ] {
             let error = plan(line).expect_err(line);
@@ -446,6 +515,6 @@ mod tests {
         for part in ["What the numbers mean", "Examples:", "--kill-leader-after <SECONDS>", "exit status is 1"] {
             assert!(help.contains(part), "{part} is missing in: {help}");
         }
-        assert_eq!(help.matches("\n  synod-bench local").count(), 5);
+        assert_eq!(help.matches("\n  synod-bench local").count(), 6);
     }
 }

@@ -1,7 +1,6 @@
 //! The run directory, which is emptied before each run, and the report files.
 //!
-//! Invariants: nothing is deleted from a directory without the marker file; two runs never share a directory; the
-//! JSON file of a run that failed never holds an earlier run's report.
+//! Invariants: nothing is deleted from a directory without the marker file; two runs never share a directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -12,8 +11,8 @@ use rustix::io::Errno;
 
 use crate::args::Outputs;
 use crate::conditions::{Durability, SyncMode};
-use crate::report::{Host, Report};
-use crate::{hgrm, html, output};
+use crate::report::Report;
+use crate::{hgrm, html, output, withdraw};
 
 /// The file that marks a directory as a run directory.
 pub const MARKER: &str = "synod-bench.marker";
@@ -69,6 +68,12 @@ impl RunDir {
         self.path.join(format!("node-{node}"))
     }
 
+    /// Removes the data of the first `nodes` replicas, which must have ended. Their configs and logs stay.
+    pub(crate) fn remove_replicas(&self, nodes: u16) -> Result<(), FilesError> {
+        let replicas = (1..=nodes).map(|node| self.replica(node.into()));
+        replicas.filter(|replica| replica.exists()).try_for_each(|replica| remove(&replica))
+    }
+
     /// The effective durability of `sync` on this directory's file system.
     #[must_use]
     pub const fn durability(&self, sync: SyncMode) -> Durability {
@@ -108,6 +113,10 @@ fn take(path: &Path) -> Result<File, FilesError> {
     Ok(marker)
 }
 
+pub(crate) fn is_run_dir(dir: &Path) -> bool {
+    is_marked(&dir.join(MARKER)).unwrap_or(false)
+}
+
 /// Whether `marker` is a marker file written by this program.
 fn is_marked(marker: &Path) -> Result<bool, FilesError> {
     match fs::symlink_metadata(marker) {
@@ -140,38 +149,6 @@ fn is_in_memory(path: &Path) -> Result<bool, FilesError> {
     synod_wal::disk::is_in_memory(path).map_err(failed("examine the file system of", path))
 }
 
-/// Leaves an empty `json` file, so that `compare` cannot take an earlier report for the result of a command that fails. If there
-/// is room, the earlier report stays in a file beside it until the new one is written. `dir` is the command's run directory.
-///
-/// # Errors
-/// When an earlier report cannot be emptied.
-pub fn withdraw_report(json: &Path, dir: Option<&Path>) -> Result<(), FilesError> {
-    // Only `RunDir::open` may change a directory that is not yet a run directory.
-    if dir.is_some_and(|dir| json.starts_with(dir) && !is_marked(&dir.join(MARKER)).unwrap_or(false)) {
-        return Ok(());
-    }
-    match fs::metadata(json) {
-        Ok(file) if file.is_file() && 0 < file.len() => {
-            let _ = fs::copy(json, withdrawn(json));
-            write(json, "")
-        }
-        Ok(_) => Ok(()),
-        // The failure to write a new file is reported when the command prepares its reports.
-        Err(_) => write(json, "").or(Ok(())),
-    }
-}
-
-/// Removes the copy that [`withdraw_report`] has kept, once `json` has the new report.
-pub(crate) fn forget_withdrawn(json: &Path) {
-    let _ = fs::remove_file(withdrawn(json));
-}
-
-fn withdrawn(json: &Path) -> PathBuf {
-    let mut name = json.as_os_str().to_owned();
-    name.push(".before-run");
-    name.into()
-}
-
 /// Creates any missing report files, so that an unwritable path fails before the run instead of after it.
 ///
 /// # Errors
@@ -200,14 +177,15 @@ pub fn publish(report: &Report, outputs: &Outputs) -> Result<(), FilesError> {
 
 /// Returns the files that were written, and the errors of the others.
 fn write_reports<'a>(report: &Report, outputs: &'a Outputs) -> (Vec<&'a Path>, Vec<FilesError>) {
-    let latencies = report.histogram.clone().unwrap_or_default();
+    let latencies = report.entries().all_due().unwrap_or_default();
     let json = serde_json::to_string_pretty(report).expect("a report has string keys only") + "\n";
     let hlog = report.hlog().map_err(|error| failed("write", &outputs.hlog)(io::Error::other(error)));
     let files = [
         (&outputs.json, Ok(json.into_bytes())),
         (&outputs.hgrm, Ok(hgrm::render(&latencies).into_bytes())),
         (&outputs.hlog, hlog),
-        (&outputs.html, html::render(report, &latencies).map(String::into_bytes).map_err(FilesError::from)),
+        (&outputs.csv, report.csv().map_err(|error| failed("write", &outputs.csv)(error.into()))),
+        (&outputs.html, html::render(report).map(String::into_bytes).map_err(FilesError::from)),
     ];
     let (mut written, mut errors) = (Vec::new(), Vec::new());
     for (path, content) in files {
@@ -216,24 +194,14 @@ fn write_reports<'a>(report: &Report, outputs: &'a Outputs) -> (Vec<&'a Path>, V
             Err(error) => errors.push(error),
         }
     }
-    if written.contains(&outputs.json.as_path()) {
-        forget_withdrawn(&outputs.json);
+    for path in &written {
+        withdraw::forget(path);
     }
     (written, errors)
 }
 
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), FilesError> {
     fs::write(path, text).map_err(failed("write", path))
-}
-
-impl Host {
-    /// The current host.
-    #[must_use]
-    pub fn here() -> Self {
-        let cpus = std::thread::available_parallelism().ok().and_then(|cpus| cpus.get().try_into().ok());
-        let kernel = rustix::system::uname().release().to_str().ok().map(str::to_owned);
-        Self { cpus, kernel }
-    }
 }
 
 /// The run directory or a report file could not be used or written.
@@ -376,35 +344,44 @@ mod tests {
     fn a_file_that_cannot_be_written_is_named_and_costs_no_other() {
         let root = temporary();
         let at = |name: &str| root.path().join(name);
-        let outputs = Outputs { json: at("r.json"), hgrm: at("no/r.hgrm"), hlog: at("r.hlog"), html: at("r.html") };
+        let outputs = Outputs {
+            json: at("r.json"),
+            hgrm: at("no/r.hgrm"),
+            hlog: at("r.hlog"),
+            csv: at("r.csv"),
+            html: at("r.html"),
+        };
         assert!(prepare_reports(&outputs).is_err());
         let report = crate::report::sample::full();
         let (written, errors) = write_reports(&report, &outputs);
-        assert_eq!(written, [&outputs.json, &outputs.hlog, &outputs.html]);
+        assert_eq!(written, [&outputs.json, &outputs.hlog, &outputs.csv, &outputs.html]);
         assert!(matches!(&errors[..], [error] if error.to_string().contains("no/r.hgrm")), "{errors:?}");
         assert_eq!(serde_json::from_slice::<Report>(&fs::read(&outputs.json).unwrap()).unwrap(), report);
         assert!(fs::read_to_string(&outputs.html).unwrap().starts_with("<!doctype html>"));
     }
 
     #[test]
-    fn an_earlier_report_is_set_aside_until_the_new_one_is_written() {
+    fn earlier_reports_are_set_aside_until_the_new_ones_are_written() {
         let root = temporary();
-        let at = |name: &str| root.path().join(name);
-        let outputs = Outputs { json: at("r.json"), hgrm: at("r.hgrm"), hlog: at("r.hlog"), html: at("r.html") };
-        let read = |name| fs::read_to_string(at(name)).unwrap();
-        fs::write(at("r.json"), "earlier").unwrap();
-        withdraw_report(&outputs.json, Some(root.path())).unwrap();
-        assert_eq!(read("r.json"), "earlier", "a foreign directory is left alone");
+        let at = |kind: &str| root.path().join("r").with_extension(kind);
+        let outputs =
+            Outputs { json: at("json"), hgrm: at("hgrm"), hlog: at("hlog"), csv: at("csv"), html: at("html") };
+        let withdraw = |dir: &Path| {
+            let files = outputs.named().map(|(flag, file)| format!("--{flag}={}", file.display()).into());
+            withdraw::earlier_reports(&[&["local".into(), "--dir".into(), dir.into()], &files[..]].concat()).unwrap();
+        };
+        let read = |suffix: &str| Outputs::KINDS.map(|kind| fs::read_to_string(at(&format!("{kind}{suffix}"))).ok());
+        for (_, file) in outputs.named() {
+            fs::write(file, "earlier").unwrap();
+        }
+        let earlier = read("");
+        withdraw(root.path());
+        assert_eq!(read(""), earlier, "a foreign directory is left alone");
         for _failed_run in 0..2 {
-            withdraw_report(&outputs.json, Some(&at("run"))).unwrap();
-            assert_eq!([read("r.json"), read("r.json.before-run")], ["", "earlier"]);
+            withdraw(&at("run"));
+            assert_eq!((read("").map(Option::unwrap).concat().as_str(), &read(".before-run")), ("", &earlier));
         }
         write_reports(&crate::report::sample::full(), &outputs);
-        assert!(!at("r.json.before-run").exists());
-    }
-
-    #[test]
-    fn the_machine_is_known() {
-        assert!(Host::here().cpus.is_some_and(|cpus| 0 < cpus));
+        assert_eq!(read(".before-run"), [const { None }; 5]);
     }
 }

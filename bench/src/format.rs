@@ -42,6 +42,18 @@ pub fn micros(us: impl Into<Option<f64>>) -> String {
     decimal(us, decimals)
 }
 
+/// Microseconds in the unit that suits them, with three significant digits: `907 µs`, `1.38 ms`, `12.0 s`.
+#[must_use]
+pub fn duration(us: impl Into<Option<f64>>) -> String {
+    let Some(us) = us.into().filter(|us| (0.0..f64::INFINITY).contains(us)) else { return ABSENT.to_owned() };
+    let (size, unit) = match us {
+        ..999.5 => (1.0, "\u{b5}s"),
+        ..999_500.0 => (1e3, "ms"),
+        _ => (1e6, "s"),
+    };
+    format!("{} {unit}", micros(us / size))
+}
+
 /// A count, or `-`.
 #[must_use]
 pub fn count(number: impl Into<Option<u64>>) -> String {
@@ -86,6 +98,9 @@ mod tests {
         assert_eq!(thousands(u64::MAX), "18,446,744,073,709,551,615");
         for (us, text) in [(0.0, "0.00"), (9.994, "9.99"), (9.996, "10.0"), (99.96, "100"), (1234.6, "1,235")] {
             assert_eq!(micros(us), text);
+        }
+        for (us, text) in [(907.2, "907 \u{b5}s"), (999.6, "1.00 ms"), (52_340.0, "52.3 ms"), (2_013_265.9, "2.01 s")] {
+            assert_eq!(duration(us), text);
         }
         assert_eq!(decimal(1234.56, 1), "1,234.6");
         assert_eq!(decimal(999_999.96, 1), "1,000,000.0");

@@ -2,7 +2,7 @@
 //!
 //! The engine-independent half parses the command line ([`args`]) into [`conditions`], paces entries ([`pace`],
 //! [`stream`]), keeps their [`account`], records latencies ([`histogram`], [`trace`]) and host [`stalls`], checks the replicas ([`verify`]), and writes the results
-//! ([`report`], [`live`], [`hgrm`], [`html`]) to a run directory ([`files`]).
+//! ([`report`], [`live`], [`hgrm`], [`html`]) to a run directory ([`files`]), after it has [`withdraw`]n the earlier ones.
 //!
 //! In the other half, [`local`] is the controller, and exchanges [`messages`] with its child processes. These are
 //! [`replica`]s, which [`watch`] the applied entries and run the in-process [`load`] or the [`task_load`], and with
@@ -50,4 +50,5 @@ pub mod trace;
 pub mod upkeep;
 pub mod verify;
 pub mod watch;
+pub mod withdraw;
 pub mod workload;

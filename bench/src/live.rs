@@ -49,9 +49,9 @@ pub struct Sample {
     pub elapsed: Duration,
     /// Recent throughput.
     pub commits_per_second: Option<f64>,
-    /// The recent median commit latency, in microseconds.
+    /// The recent median time of an entry, in microseconds.
     pub p50_us: Option<f64>,
-    /// The recent p99 commit latency, in microseconds.
+    /// The recent p99, in microseconds.
     pub p99_us: Option<f64>,
     /// Proposals refused or of unknown outcome so far.
     pub errors: u64,

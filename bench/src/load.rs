@@ -112,7 +112,7 @@ impl InsideLoad {
         let result = during();
         let seconds = start.elapsed().as_secs_f64();
         let seen = self.sum(|load| load.sample_with_rest(synod::clock::now_ns())).all_periods();
-        ([seen.commits as f64 / seconds, seen.latencies.quantile_us(0.99).unwrap_or(f64::NAN)], result)
+        ([seen.commits as f64 / seconds, seen.into_times().quantile_us(0.99).unwrap_or(f64::NAN)], result)
     }
 
     /// Stops proposing, and returns the last records. Entries that have not ended count as unfinished.
@@ -141,8 +141,8 @@ impl Producer for ShardProducer {
     fn completed(&mut self, group: GroupId, tag: u64, count: u32, outcome: Outcome, now_ns: u64) {
         let completion = match outcome {
             Ok(_) => Completion::Committed,
-            Err(ProposeError::Rejected(_) | ProposeError::Superseded) => Completion::Refused,
-            Err(_) => Completion::Unknown,
+            Err(error @ (ProposeError::Rejected(_) | ProposeError::Superseded)) => Completion::refused(error.kind()),
+            Err(_) => Completion::UNKNOWN,
         };
         self.0.borrow_mut().completed(group, tag, count.into(), completion, now_ns);
     }

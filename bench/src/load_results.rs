@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::account::Account;
-use crate::format::{decimal, micros, plural, thousands};
+use crate::format::{decimal, duration, plural, thousands};
 use crate::histogram::LatencyHistogram;
-use crate::report::LatencyUs;
+use crate::report::{LatencyUs, Second};
 use crate::workload::Class;
 
 /// The results of a load beside its commits.
@@ -28,6 +28,10 @@ pub struct LoadResults {
     pub trimmed_unread: u64,
     /// The fewest replicas of a group that `run` could verify.
     pub verified_replicas: Option<u16>,
+    /// The nodes of a running cluster that were down or hung, each once.
+    pub node_faults: Vec<NodeFault>,
+    /// How many such nodes the user expects.
+    pub allow_down: u16,
     /// The parts of verification and of the nodes' statistics that were skipped, and why.
     pub caveats: Vec<String>,
     /// The results of the groups beside the main load.
@@ -35,6 +39,27 @@ pub struct LoadResults {
     /// The results of reads and readers.
     #[serde(flatten)]
     pub readers: ReaderResults,
+}
+
+/// A node that did not take part in the whole run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFault {
+    /// The node id.
+    pub node: u64,
+    /// The worst state that the node was seen in.
+    pub state: NodeState,
+    /// A description that names the node.
+    pub what: String,
+}
+
+/// The state of a faulty node, from the milder to the worse.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeState {
+    /// It did not respond to a query.
+    Hung,
+    /// It was down at some time, or could not be verified.
+    Down,
 }
 
 /// The results of one `--class`.
@@ -60,9 +85,9 @@ impl ClassResults {
     fn row(&self) -> (&'static str, String) {
         let (Self { class, commits_per_second: rate, latency_us: us, .. }, errors) = (self, thousands(self.errors));
         let (rate, megabytes) = (decimal(*rate, 0), decimal(rate * f64::from(class.payload) / 1e6, 1));
-        let [p50, p99] = [us.p50, us.p99].map(micros);
+        let [p50, p99] = [us.p50, us.p99].map(duration);
         let failed = format!("{errors} failed{}", error_waits(self.account.as_ref()));
-        ("class", format!("{class}: {rate} commits/s, {megabytes} MB/s, p50 {p50} us, p99 {p99} us; {failed}"))
+        ("class", format!("{class}: {rate} commits/s, {megabytes} MB/s, p50 {p50}, p99 {p99}; {failed}"))
     }
 }
 
@@ -80,6 +105,7 @@ pub struct ReaderResults {
 
 /// The results of linearizable reads.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Reads {
     /// The latency of each successful read, and the age of each unfinished one.
     pub latencies: LatencyHistogram,
@@ -88,8 +114,17 @@ pub struct Reads {
     /// Reads that missed an entry that was acknowledged before they began: violations.
     pub stale: u64,
     /// How the reads of the measurement ended.
-    #[serde(default)]
     pub account: Option<Account>,
+    /// Reads answered within the measured time.
+    pub answered: Option<u64>,
+    /// Reads answered per second.
+    pub per_second: Option<f64>,
+    /// The percentiles of `latencies`.
+    pub latency_us: LatencyUs,
+    /// The times of all reads, with the waits of those that failed or were refused.
+    pub all_due_us: LatencyUs,
+    /// The reads of each second. Their `commits` are the answers.
+    pub timeline: Vec<Second>,
 }
 
 /// The results of tailing readers.
@@ -130,7 +165,7 @@ pub struct CatchUps {
 }
 
 impl ReaderResults {
-    /// Adds the results of another period or generator.
+    /// Adds the results of another period or generator, except for the timeline.
     pub fn merge(&mut self, other: &Self) {
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
         match (&mut self.reads, &other.reads) {
@@ -138,6 +173,7 @@ impl ReaderResults {
                 reads.latencies.merge(&other.latencies);
                 add(&mut reads.failed, other.failed);
                 add(&mut reads.stale, other.stale);
+                reads.answered = reads.answered.zip(other.answered).map(|(own, more)| own.saturating_add(more));
                 reads.account = Account::sum(reads.account.take(), other.account.as_ref());
             }
             (None, other) => self.reads.clone_from(other),
@@ -164,18 +200,9 @@ impl ReaderResults {
     }
 
     fn rows(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let reads = self.reads.as_ref().map(|reads| ("reads", reads.text()));
         let tailers = self.tailers.as_ref().map(|tailers| ("tailers", tailers.text()));
         let catch_up = self.catch_up.as_ref().map(|catch_up| ("catch-up", catch_up.text()));
-        [reads, tailers, catch_up].into_iter().flatten()
-    }
-}
-
-impl Reads {
-    fn text(&self) -> String {
-        let [count, failed, stale] = [self.latencies.count(), self.failed, self.stale].map(thousands);
-        let waits = error_waits(self.account.as_ref());
-        format!("{count} linearizable: {}; {failed} failed{waits}, {stale} stale", percentiles(&self.latencies))
+        [tailers, catch_up].into_iter().flatten()
     }
 }
 
@@ -193,20 +220,20 @@ impl CatchUps {
         text += &match self.durations.max_us() {
             None => "no reader reached the end".to_owned(),
             Some(us) => {
-                format!("caught up {}, in {} ms at most", plural(self.durations.count(), "time"), decimal(us / 1e3, 1))
+                format!("caught up {}, in {} at most", plural(self.durations.count(), "time"), duration(us))
             }
         };
         if 0 < self.unfinished {
-            let longest = decimal(self.unfinished_ns_max as f64 / 1e6, 1);
-            text += &format!("; {} still reading at the end, for up to {longest} ms", thousands(self.unfinished));
+            let longest = duration(self.unfinished_ns_max as f64 / 1e3);
+            text += &format!("; {} still reading at the end, for up to {longest}", thousands(self.unfinished));
         }
         text + &missed(self.trimmed, self.failed)
     }
 }
 
 fn percentiles(latencies: &LatencyHistogram) -> String {
-    let [p50, p99, max] = [latencies.quantile_us(0.5), latencies.quantile_us(0.99), latencies.max_us()].map(micros);
-    format!("p50 {p50} us, p99 {p99} us, max {max} us")
+    let [p50, p99, max] = [latencies.quantile_us(0.5), latencies.quantile_us(0.99), latencies.max_us()].map(duration);
+    format!("p50 {p50}, p99 {p99}, max {max}")
 }
 
 /// How long the failed and refused operations had waited, if there were any.
@@ -235,8 +262,19 @@ impl LoadResults {
         rows.extend(self.readers.rows());
         let cpu = self.generator_cpu_percent.map(|percent| format!("its busiest thread used {percent:.0}% of a CPU"));
         rows.extend(self.generator_limit.clone().or(cpu).map(|text| ("generator", text)));
+        rows.extend(self.node_faults.iter().map(|fault| ("fault", fault.what.clone())));
         rows.extend(self.caveats.iter().map(|text| ("caveat", text.clone())));
         rows
+    }
+
+    /// Records a node's fault, unless the node already has one that is as bad. Returns whether it did.
+    pub(crate) fn add_fault(&mut self, fault: NodeFault) -> bool {
+        if self.node_faults.iter().any(|known| known.node == fault.node && fault.state <= known.state) {
+            return false;
+        }
+        self.node_faults.retain(|known| known.node != fault.node);
+        self.node_faults.push(fault);
+        true
     }
 
     /// Adds the results of another generator of the same run.
@@ -250,6 +288,10 @@ impl LoadResults {
             self.workload_settings.clone_from(&other.workload_settings);
         }
         self.verified_replicas = self.verified_replicas.into_iter().chain(other.verified_replicas).min();
+        for fault in &other.node_faults {
+            self.add_fault(fault.clone());
+        }
+        self.allow_down = self.allow_down.min(other.allow_down);
         self.seeds.extend(&other.seeds);
         self.class_results.extend_from_slice(&other.class_results);
         self.trimmed_unread = self.trimmed_unread.saturating_add(other.trimmed_unread);
@@ -267,14 +309,14 @@ mod tests {
     fn the_results_of_two_generators_add_up() {
         let results = |latency_ns, percent| {
             let mut results = LoadResults { generator_cpu_percent: Some(percent), ..LoadResults::default() };
-            results.readers.reads.get_or_insert_default().latencies.record_n(latency_ns, 3);
+            results.readers.tailers.get_or_insert_default().latencies.record_n(latency_ns, 3);
             results.caveats.push("node 3 is down".to_owned());
             serde_json::from_str::<LoadResults>(&serde_json::to_string(&results).unwrap()).unwrap()
         };
         let mut sum = results(1000, 20.0);
         sum.merge(&results(2000, 40.0));
         let rows = sum.rows();
-        assert_eq!(rows.iter().map(|(name, _)| *name).collect::<Vec<_>>(), ["reads", "generator", "caveat"]);
-        assert!(rows[0].1.starts_with("6 linearizable") && rows[1].1.contains("40%"), "{rows:?}");
+        assert_eq!(rows.iter().map(|(name, _)| *name).collect::<Vec<_>>(), ["tailers", "generator", "caveat"]);
+        assert!(rows[0].1.starts_with("6 entries") && rows[1].1.contains("40%"), "{rows:?}");
     }
 }

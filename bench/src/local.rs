@@ -1,7 +1,7 @@
 //! `synod-bench local`: runs replicas on this host under load, verifies them, and reports.
 //!
 //! Invariants: no child outlives the run, however it ends; the report is written only after the verdict, an
-//! interrupt or an error.
+//! interrupt or an error; the replicas' data is removed after their end.
 
 pub(crate) mod cluster;
 mod delay;
@@ -23,7 +23,7 @@ use crate::live::Stage;
 use crate::measure::{Measurement, NodeEvent, Outcome, Target};
 use crate::messages::{Request, Sample};
 use crate::output;
-use crate::report::{EventKind, Host, ReplicaMemory, Report};
+use crate::report::{EventKind, FindingKind, Host, ReplicaMemory, Report};
 use crate::trace::Traces;
 use crate::verify::{Acknowledged, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 use cluster::Cluster;
@@ -54,17 +54,28 @@ pub fn run(plan: &Plan, command: String) -> Result<Outcome, LocalError> {
     let dir = RunDir::open(&plan.dir)?;
     prepare_reports(&plan.outputs)?;
     let durability = dir.durability(conditions.sync);
-    let report = Report::unmeasured(conditions.clone(), durability, Host::here(), command);
-    let mut run = Measurement::new(plan, report);
+    let report = Report::unmeasured(conditions.clone(), durability, Host::here(Some(dir.path())), command);
+    let outcome = run_cluster(&dir, conditions, Measurement::new(plan, report));
+    // After a violation, the data is the evidence.
+    if plan.keep_data || matches!(&outcome, Ok(Err(finding)) if finding.kind == FindingKind::Violation) {
+        output::progress(format_args!("the replicas' data stays in {}", plan.dir.display()));
+    } else if let Err(error) = dir.remove_replicas(conditions.replicas) {
+        output::error(error);
+    }
+    outcome
+}
 
+/// Starts the replicas, measures and verifies them, writes the report, and ends them.
+fn run_cluster(dir: &RunDir, conditions: &Conditions, mut run: Measurement<'_>) -> Result<Outcome, LocalError> {
+    run.interrupt.catch();
     run.idle(Stage::Start, Duration::ZERO);
-    let mut cluster = Cluster::start(&dir, conditions)?;
+    let mut cluster = Cluster::start(dir, conditions, run.interrupt.clone())?;
+    run.report.node_settings = cluster.settings();
     if let Some(copies) = conditions.copies {
         cluster.place(conditions.all_groups(), copies.into(), |elapsed| run.idle(Stage::Start, elapsed))?;
     }
     cluster.wait_until_ready(conditions.all_groups(), |elapsed| run.idle(Stage::Start, elapsed))?;
-    cluster.prepare_load(conditions, plan.seed)?;
-    run.interrupt.catch();
+    cluster.prepare_load(conditions, run.plan.seed)?;
     let loaded = Loaded { cluster, conditions, kill: Kill::None, cpu_before: None, written_before: None };
     match loaded.measure_and_verify(&mut run) {
         Ok(verdict) => Ok(run.finish(verdict.as_ref())?),
@@ -148,9 +159,7 @@ impl Target for Loaded<'_> {
             self.cluster.restart(node)?;
             return Ok(format!("restarted node {node}"));
         }
-        let Some(node) = self.cluster.kill_leader()? else {
-            return Ok("group 1 had no leader to kill".to_owned());
-        };
+        let node = self.cluster.kill_leader(self.conditions.all_groups())?;
         self.kill = Kill::RestartAt(Instant::now() + RESTART_AFTER, node);
         Ok(format!("killed node {node}, the leader of group 1"))
     }

@@ -3,21 +3,18 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use synod_bench::args::{Cli, Command, LocalArgs, RunArgs, quote};
+use synod_bench::args::{Cli, Command, quote};
 use synod_bench::measure::Outcome;
-use synod_bench::{analysis, generator, local, output, remote, replica, upkeep};
+use synod_bench::{analysis, generator, local, output, remote, replica, upkeep, withdraw};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let command = Cli::parse().command;
-    if let Command::Local(LocalArgs { load, .. }) | Command::Run(RunArgs { load, .. }) = &command
-        && let Err(error) = load.withdraw_report()
-    {
+    if let Err(error) = withdraw::earlier_reports(&Vec::from_iter(std::env::args_os().skip(1))) {
         return exit_code(Err(error));
     }
-    match command {
+    match Cli::parse().command {
         Command::Local(args) => {
             let plan = args.plan().unwrap_or_else(|error| error.into_clap("local").exit());
             return exit_code(local::run(&plan, command_line()));
@@ -43,9 +40,8 @@ fn main() -> ExitCode {
 
 fn exit_code(outcome: Result<Outcome, impl std::fmt::Display>) -> ExitCode {
     match outcome {
-        Ok(Outcome::Verified) => return ExitCode::SUCCESS,
-        Ok(Outcome::Violated) => output::error("the verification found violations: see above"),
-        Ok(Outcome::Unverified) => output::error("the run was not verified: see above"),
+        Ok(Ok(())) => return ExitCode::SUCCESS,
+        Ok(Err(finding)) => output::error(format_args!("the run failed: {}", finding.text)),
         Err(error) => output::error(error),
     }
     ExitCode::FAILURE

@@ -18,11 +18,12 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::account::Timing;
 use crate::args::Plan;
 use crate::files::{FilesError, publish};
-use crate::format::{decimal, thousands};
+use crate::format::{decimal, duration, thousands};
 use crate::histogram::LatencyHistogram;
 use crate::live::{Live, Sample as Shown, Stage};
+use crate::load_results::NodeFault;
 use crate::messages::Sample;
-use crate::report::{Event, EventKind, PhaseUs, PhasesUs, Report, Verification, round3};
+use crate::report::{Event, EventKind, Finding, PhaseUs, PhasesUs, Report, Verification, round3};
 use crate::stalls::StallMonitor;
 use crate::trace::Traces;
 use crate::verify::Verdict;
@@ -69,16 +70,8 @@ pub(crate) trait Target {
     }
 }
 
-/// How a run ended, if it wrote its report.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// Verification passed.
-    Verified,
-    /// Verification found violations.
-    Violated,
-    /// The run was interrupted, all of its entries failed, or no replica could be verified.
-    Unverified,
-}
+/// How a run ended, if it wrote its report: with the finding that makes it exit with status 1, or without one.
+pub type Outcome = Result<(), Finding>;
 
 /// Seconds since 1970.
 pub(crate) fn unix_seconds() -> f64 {
@@ -113,6 +106,7 @@ pub(crate) struct Measurement<'a> {
 impl<'a> Measurement<'a> {
     pub(crate) fn new(plan: &'a Plan, mut report: Report) -> Self {
         report.label.clone_from(&plan.label);
+        report.thresholds.clone_from(&plan.thresholds);
         let workload = &plan.conditions.workload;
         report.load_results.workload_settings = workload.settings();
         report.load_results.seeds.extend((!workload.is_plain()).then_some(plan.seed));
@@ -144,6 +138,14 @@ impl<'a> Measurement<'a> {
         }
     }
 
+    /// Tells the user about a node that was down or hung, now and in the report.
+    pub(crate) fn node_fault(&mut self, fault: NodeFault) {
+        let what = fault.what.clone();
+        if self.report.load_results.add_fault(fault) {
+            self.live.note(&what);
+        }
+    }
+
     /// The planned end of the measured time; `None` unless that time has begun.
     pub(crate) fn end(&self) -> Option<Instant> {
         Some(self.start? + self.plan.conditions.measured())
@@ -153,13 +155,15 @@ impl<'a> Measurement<'a> {
     fn sample<T: Target>(&mut self, target: &mut T, stage: Stage, since: Instant) -> Result<(), T::Error> {
         let recent = self.results.add(target.sample()?);
         let within = std::mem::replace(&mut self.sampled, Instant::now()).elapsed();
-        self.errors += recent.errors;
+        self.errors += recent.errors.total();
+        let commits = recent.commits;
+        let times = recent.into_times();
         self.live.show(&Shown {
             stage,
             elapsed: since.elapsed(),
-            commits_per_second: (stage != Stage::Wait).then(|| recent.commits as f64 / within.as_secs_f64().max(1e-9)),
-            p50_us: recent.latencies.quantile_us(0.5),
-            p99_us: recent.latencies.quantile_us(0.99),
+            commits_per_second: (stage != Stage::Wait).then(|| commits as f64 / within.as_secs_f64().max(1e-9)),
+            p50_us: times.quantile_us(0.5),
+            p99_us: times.quantile_us(0.99),
             errors: self.errors,
         });
         Ok(())
@@ -212,8 +216,7 @@ impl<'a> Measurement<'a> {
         let (stalls, pauses) = monitor.end();
         self.report.stalls = Some(stalls);
         for pause in pauses {
-            let what =
-                format!("the load generator's host paused for {} ms", decimal(pause.length.as_secs_f64() * 1e3, 1));
+            let what = format!("the load generator's host paused for {}", duration(pause.length.as_secs_f64() * 1e6));
             self.event((monitor_delay + pause.start).as_secs_f64(), EventKind::Pause, what);
         }
         Ok(())
@@ -250,7 +253,7 @@ impl<'a> Measurement<'a> {
         }
     }
 
-    fn event(&mut self, at_seconds: f64, kind: EventKind, what: String) {
+    pub(crate) fn event(&mut self, at_seconds: f64, kind: EventKind, what: String) {
         self.report.events.push(Event { at_seconds: round3(at_seconds), what, kind });
     }
 
@@ -307,11 +310,7 @@ impl<'a> Measurement<'a> {
         }
         report.conclude();
         publish(&report, &plan.outputs)?;
-        Ok(match report.verification.clean {
-            Some(true) => Outcome::Verified,
-            Some(false) => Outcome::Violated,
-            None => Outcome::Unverified,
-        })
+        Ok(report.failure().map_or(Ok(()), Err))
     }
 }
 

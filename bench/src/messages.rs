@@ -132,8 +132,6 @@ pub struct Sample {
     pub stale_reads: u64,
     /// Bytes of the entries that were committed in the measured time.
     pub bytes: u64,
-    /// The rejected entries that a state machine refused.
-    pub refused_by_machine: u64,
     /// The results of the readers of logs.
     pub readers: ReaderResults,
     /// The CPU time of the load generator's busiest thread, in nanoseconds.
@@ -167,7 +165,6 @@ impl Sample {
         self.reads.merge(&other.reads);
         self.stale_reads += other.stale_reads;
         self.bytes += other.bytes;
-        self.refused_by_machine += other.refused_by_machine;
         self.readers.merge(&other.readers);
         self.busiest_thread_ns = self.busiest_thread_ns.max(other.busiest_thread_ns);
         self.scheduled += other.scheduled;
@@ -228,7 +225,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::account::{Ending, Scope};
+    use crate::account::{Ending, Reason, Scope};
 
     #[test]
     fn orders_and_answers_survive_their_line() {
@@ -254,7 +251,7 @@ mod tests {
         let mut sample = Sample::default();
         let scope = Scope::new(Load::Closed { window: 3 }, 0, Duration::ZERO, Duration::from_secs(1));
         sample.entries.record(&scope, Ending::Committed, 0, 7, 3);
-        sample.entries.record(&scope, Ending::Failed, 0, 9, 1);
+        sample.entries.record(&scope, Ending::Error(Reason::ConnectionLost), 0, 9, 1);
         for response in [Response::Ready, Response::Sample(sample.into()), Response::Failed { text: "a\nb".into() }] {
             let line = serde_json::to_string(&response).unwrap();
             assert!(!line.contains('\n'));

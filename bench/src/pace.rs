@@ -69,7 +69,12 @@ pub(crate) struct GroupSchedule {
 
 impl GroupSchedule {
     pub(crate) fn due_ns(&self, position: u64) -> u64 {
-        self.all.due_ns(position * self.all.groups + self.offset).expect("the entry is due")
+        self.try_due_ns(position).expect("the entry is due")
+    }
+
+    /// `None` after the last entry.
+    pub(crate) fn try_due_ns(&self, position: u64) -> Option<u64> {
+        self.all.due_ns(position * self.all.groups + self.offset)
     }
 
     fn count_before(&self, time_ns: u64) -> u64 {

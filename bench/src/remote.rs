@@ -37,7 +37,7 @@ use crate::workload::SamplesError;
 use groups::OwnGroups;
 use nodes::{Nodes, Snapshots, Statistics};
 use verification::Verifier;
-use watcher::Watcher;
+use watcher::{Watched, Watcher};
 
 /// The timeout of a query to one node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -133,8 +133,9 @@ pub fn run(plan: &Plan, remote: &Remote, command: String) -> Result<Outcome, Rem
     if !remote.accept_shorter_windows {
         windows::check(&nodes)?;
     }
-    let report = Report::unmeasured(plan.conditions.clone(), Durability::Unknown, Host::here(), command);
+    let report = Report::unmeasured(plan.conditions.clone(), Durability::Unknown, Host::here(None), command);
     let mut run = Measurement::new(plan, report);
+    run.report.load_results.allow_down = remote.allow_down;
     nodes.describe(&mut run);
     run.interrupt.catch();
     let mut groups = OwnGroups::choose(&nodes, &remote.cluster)?;
@@ -202,15 +203,19 @@ fn measure(run: &mut Measurement<'_>, nodes: &Nodes, groups: &[GroupId], prepare
         };
         let at_end = scope.spawn(|| nodes.statistics());
         let survey = scope.spawn(|| Survey::take(&mut nodes.all.client()));
-        let events = scope.spawn(|| watcher.stop());
+        let watched = scope.spawn(|| watcher.stop());
         let Ok(()) = run.close(&mut target);
 
         let closed = nodes.statistics();
+        let Watched { mut events, faults } = join(watched);
+        let start = run.report.started_unix_seconds.unwrap_or(0.0);
+        for (unix_seconds, fault) in faults {
+            run.event((unix_seconds - start).max(0.0), EventKind::Other, fault.what.clone());
+            run.node_fault(fault);
+        }
         Snapshots { at_start: join(before), at_end: join(at_end), closed }.report(run);
         run.report.conditions.leaders = leaders(&join(survey), groups);
-        let mut events = join(events);
         events.retain(|event| event.kind != EventKind::Election || groups.binary_search(&event.group).is_ok());
-        let start = run.report.started_unix_seconds.unwrap_or(0.0);
         let elections = events.iter().filter(|event| event.kind == EventKind::Election && start <= event.unix_seconds);
         run.report.elections = Some(elections.count() as u64);
         run.node_events(events);

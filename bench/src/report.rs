@@ -4,15 +4,25 @@
 
 mod findings;
 mod hlog;
+mod metric;
+mod operations;
 mod phases;
+mod provenance;
 mod text;
+mod threshold;
+mod time_series;
+mod timeline;
 
 pub use findings::{Finding, FindingKind};
 pub use phases::{Phase, PhaseUs, PhasesUs};
+pub use provenance::{Host, NodeSettings};
+pub use threshold::{Threshold, ThresholdResult};
+pub use timeline::{Second, StageResults};
 
-pub(crate) use findings::heading;
-pub(crate) use phases::PhaseRow;
-pub(crate) use text::{account_line, event_lines, latency_rows, setting, stalls, verdict_lines};
+pub(crate) use metric::{Metric, Statistic, Subject};
+pub(crate) use operations::Operations;
+pub(crate) use provenance::date;
+pub(crate) use text::{account_line, event_lines, latency_rows, setting, stalls, verification_lines};
 
 use std::time::Duration;
 
@@ -30,6 +40,9 @@ use crate::verify::Verdict;
 pub struct Report {
     /// Version of the bench and of the engine under it.
     pub version: String,
+    /// How the bench was compiled: `release` or `debug`.
+    #[serde(default)]
+    pub build: Option<String>,
     /// The command line that repeats the run.
     pub command: String,
     /// The user's name for the run.
@@ -41,6 +54,15 @@ pub struct Report {
     /// The reasons why the run did not pass, the gravest first.
     #[serde(default)]
     pub findings: Vec<Finding>,
+    /// The limits that the run must keep.
+    #[serde(default)]
+    pub thresholds: Vec<Threshold>,
+    /// Whether it kept each of them.
+    #[serde(default)]
+    pub threshold_results: Vec<ThresholdResult>,
+    /// When the measurement began, in RFC 3339.
+    #[serde(default)]
+    pub date: Option<String>,
     /// When the measurement began, in seconds since 1970.
     #[serde(default)]
     pub started_unix_seconds: Option<f64>,
@@ -51,6 +73,9 @@ pub struct Report {
     pub durability: Durability,
     /// The host that ran the benchmark.
     pub machine: Host,
+    /// The nodes' configs with `local`, and otherwise the releases and settings that they report.
+    #[serde(default)]
+    pub node_settings: NodeSettings,
     /// Seconds actually measured.
     pub measured_seconds: Option<f64>,
     /// Entries committed within the measured time, whenever they were due.
@@ -90,6 +115,9 @@ pub struct Report {
     pub memory: Vec<ReplicaMemory>,
     /// Throughput and latency for each second of the measurement.
     pub timeline: Vec<Second>,
+    /// The results of each stage, if the load has any.
+    #[serde(default)]
+    pub stage_results: Vec<StageResults>,
     /// Events during the measurement that can explain a change in latency, in time order.
     pub events: Vec<Event>,
     /// The histogram behind `latency_us`.
@@ -115,11 +143,17 @@ impl Report {
     pub fn unmeasured(conditions: Conditions, durability: Durability, machine: Host, command: String) -> Self {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            build: Some(provenance::BUILD.to_owned()),
             command,
             label: None,
             passed: None,
             findings: Vec::new(),
+            thresholds: Vec::new(),
+            threshold_results: Vec::new(),
+            date: None,
             started_unix_seconds: None,
+            node_settings: NodeSettings::new(),
+            stage_results: Vec::new(),
             conditions,
             durability,
             machine,
@@ -159,19 +193,31 @@ impl Report {
         self.megabytes_per_second = rate.map(|rate| round3(rate * f64::from(self.conditions.payload) / 1e6));
     }
 
-    /// Sets the histogram and its percentiles. `account` must be set before.
+    /// Sets the histogram and its percentiles.
     pub(crate) fn set_latencies(&mut self, latencies: LatencyHistogram) {
-        let all_due = self.account.as_ref().map(|account| account.with_error_waits(&latencies));
-        self.all_due_us = all_due.as_ref().map(LatencyUs::from).unwrap_or_default();
         self.latency_us = LatencyUs::from(&latencies);
         self.histogram = Some(latencies);
     }
 
-    /// The seconds that an element of the timeline covers: less than one at the end of a run of fractional length.
-    pub(crate) fn length_of(&self, second: &Second) -> f64 {
-        let is_last = self.timeline.last().is_some_and(|last| last.second == second.second);
-        let rest = self.measured_seconds.filter(|_| is_last).map(|all| all - f64::from(second.second));
-        rest.filter(|rest| (0.001..1.0).contains(rest)).unwrap_or(1.0)
+    /// Stores the verdict, and the figures that follow from others, for the readers of the JSON. The findings also lead
+    /// `notes`, where programs that predate `findings` look for warnings.
+    pub(crate) fn conclude(&mut self) {
+        self.date = self.started_unix_seconds.and_then(date);
+        self.other_us = self.unexplained_us();
+        self.all_due_us = self.entries().all_due_us();
+        let of_reads = self.reads().map(|reads| (reads.per_second, reads.latency_us, reads.all_due_us()));
+        if let Some((reads, (per_second, latency_us, all_due_us))) =
+            self.load_results.readers.reads.as_mut().zip(of_reads)
+        {
+            reads.per_second = per_second;
+            reads.latency_us = latency_us;
+            reads.all_due_us = all_due_us;
+        }
+        self.stage_results = self.summarize_stages();
+        self.threshold_results = self.check_thresholds();
+        self.findings = self.judge();
+        self.passed = Some(self.findings.is_empty());
+        self.notes.splice(..0, self.findings.iter().map(|finding| finding.text.clone()));
     }
 
     /// A table for the terminal that ends with the paths of `files`.
@@ -179,15 +225,6 @@ impl Report {
     pub fn text(&self, files: &[&std::path::Path]) -> String {
         text::render(self, files)
     }
-}
-
-/// The host of a run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Host {
-    /// CPUs that the run could use.
-    pub cpus: Option<u32>,
-    /// The kernel's release.
-    pub kernel: Option<String>,
 }
 
 /// Latency in microseconds.
@@ -281,32 +318,6 @@ pub struct ReplicaMemory {
     pub rss_bytes: Option<u64>,
     /// Highest number of resident bytes so far.
     pub rss_peak_bytes: Option<u64>,
-}
-
-/// Throughput and latency in one second of the measurement. The latencies and errors of the last second include those of the
-/// entries that ended later.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Second {
-    /// Seconds since the measurement began; the first is 0.
-    pub second: u32,
-    /// Entries committed in this second.
-    pub commits: u64,
-    /// The median commit latency in this second, in microseconds.
-    pub p50_us: Option<f64>,
-    /// The p99 commit latency in this second, in microseconds.
-    pub p99_us: Option<f64>,
-    /// Proposals rejected or of unknown outcome in this second.
-    pub errors: u64,
-    /// This second's latencies, in the text form of [`LatencyHistogram`], which is far smaller than the histogram.
-    #[serde(default)]
-    pub histogram: Option<String>,
-}
-
-impl Second {
-    pub(crate) fn new(second: u32, commits: u64, errors: u64, latencies: &LatencyHistogram) -> Self {
-        let (p50_us, p99_us) = (latencies.quantile_us(0.5), latencies.quantile_us(0.99));
-        Self { second, commits, p50_us, p99_us, errors, histogram: Some(latencies.encode()) }
-    }
 }
 
 /// The kind of an [`Event`].

@@ -3,7 +3,9 @@
 //! Invariants: each entry completes exactly once; a producer id is retired at its first entry that fails for another
 //! reason than backpressure.
 
-use crate::account::Ending;
+use synod::ErrorKind;
+
+use crate::account::{Ending, Reason};
 use crate::verify::{Acknowledged, Order, Stamp};
 use crate::workload::{EntrySource, SamplesError, Workload};
 
@@ -12,20 +14,23 @@ use crate::workload::{EntrySource, SamplesError, Workload};
 pub enum Completion {
     /// Committed.
     Committed,
-    /// The entries may or may not have been committed.
-    Unknown,
-    /// Rejected: the entries will never take effect.
-    Refused,
-    /// Rejected for backpressure. The leader is unchanged, so later entries keep their order and their producer id.
-    Overloaded,
+    /// Failed or refused.
+    Error(Reason),
 }
 
 impl Completion {
+    /// The entries may or may not have been committed.
+    pub(crate) const UNKNOWN: Self = Self::Error(Reason::OutcomeUnknown);
+
+    /// The entries will never take effect.
+    pub(crate) const fn refused(kind: ErrorKind) -> Self {
+        Self::Error(Reason::of_refusal(kind))
+    }
+
     pub(crate) const fn ending(self) -> Ending {
         match self {
             Self::Committed => Ending::Committed,
-            Self::Unknown => Ending::Failed,
-            Self::Refused | Self::Overloaded => Ending::Refused,
+            Self::Error(reason) => Ending::Error(reason),
         }
     }
 }
@@ -87,13 +92,15 @@ impl Stream {
         assert!(count <= self.in_flight, "an entry completes once");
         self.in_flight -= count;
         let Stamp { producer, sequence } = first;
-        match completion {
-            Completion::Committed => self.outcomes.acknowledge(producer, sequence, count),
-            Completion::Unknown => self.outcomes.unknown(producer, sequence, count),
-            Completion::Refused | Completion::Overloaded => {}
+        let Completion::Error(reason) = completion else {
+            return self.outcomes.acknowledge(producer, sequence, count);
+        };
+        if !reason.is_refusal() {
+            self.outcomes.unknown(producer, sequence, count);
         }
-        // Switch to a new producer id, so that verification does not order new entries relative to failed ones.
-        if matches!(completion, Completion::Unknown | Completion::Refused) && producer == self.next.producer {
+        // Switch to a new producer id, so that verification does not order new entries relative to failed ones. After
+        // backpressure the leader is unchanged, so later entries keep their order.
+        if reason != Reason::Overloaded && producer == self.next.producer {
             self.next = Stamp { producer: producer + 1, sequence: 1 };
         }
     }
@@ -155,9 +162,9 @@ mod tests {
         let mut stream = Stream::new(1, 0);
         let one = stream.issue(2);
         let two = stream.issue(3);
-        stream.complete(one, 2, Completion::Unknown);
+        stream.complete(one, 2, Completion::UNKNOWN);
         assert_eq!(stream.next(), Stamp { producer: 1, sequence: 1 });
-        stream.complete(two, 3, Completion::Refused);
+        stream.complete(two, 3, Completion::Error(Reason::NotLeader));
         assert_eq!((stream.next(), stream.in_flight()), (Stamp { producer: 1, sequence: 1 }, 0));
         assert_eq!((stream.outcomes().acknowledged_count(), stream.outcomes().unknown_count()), (0, 2));
     }

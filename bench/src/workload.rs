@@ -7,13 +7,17 @@ mod arrivals;
 mod class;
 mod entries;
 mod sizes;
+mod stages;
 mod units;
 
 pub(crate) use arrivals::{GroupChoice, Timetable, group_weights};
 pub use class::Class;
 pub use entries::{EntrySource, Piece, SamplesError};
 pub use sizes::Sizes;
+pub use stages::Stage;
+pub(crate) use stages::{mean_rate, stage_starts, total_seconds};
 pub use units::{Bytes, Milliseconds, Seconds, Share};
+pub(crate) use units::{RATE_MAX, parse_latency_us, parse_rate};
 
 use std::path::PathBuf;
 
@@ -35,6 +39,8 @@ pub struct Workload {
     pub arrivals: Arrivals,
     /// Periodic bursts of an open loop.
     pub burst: Option<Burst>,
+    /// The stages of an open loop whose rate changes. They fill the measured time.
+    pub stages: Vec<Stage>,
     /// The share of all operations that are linearizable reads.
     pub reads: f64,
     /// Tailing readers per group.
@@ -99,6 +105,9 @@ impl Workload {
         if let Some(Burst { factor, every, length }) = self.burst {
             lines.extend([format!("burst = {factor}"), format!("burst_every = {every}")]);
             lines.push(format!("burst_length = {length}"));
+        }
+        if !self.stages.is_empty() {
+            lines.push(format!("stages = {:?}", Vec::from_iter(self.stages.iter().map(Stage::to_string))));
         }
         lines.extend((0.0 < self.reads).then(|| format!("reads = {}", self.reads)));
         lines.extend((0 < self.tailers).then(|| format!("tailers = {}", self.tailers)));

@@ -98,6 +98,9 @@ fn run(line: &str) -> (Value, Output) {
     assert!(stdout.trim_end().ends_with("report.html"), "the report's path comes last: {stdout}");
     assert!(std::fs::read_to_string(dir.join("report.html")).unwrap().starts_with("<!doctype html>"));
     assert!(std::fs::read_to_string(dir.join("report.hgrm")).unwrap().contains("Percentile"));
+    let csv = std::fs::read_to_string(dir.join("report.csv")).unwrap();
+    assert_eq!(csv.lines().count(), 1 + report["timeline"].as_array().unwrap().len(), "{csv}");
+    assert_eq!(dir.join("node-1").exists(), line.contains("--keep-data"));
     (report, output)
 }
 
@@ -160,7 +163,9 @@ fn samples_are_compressed_on_modelled_volumes() {
 
 #[test]
 fn a_closed_loop_inside_the_leader() {
-    let (report, output) = run("--seconds 1.5 --groups 3 --window 16");
+    let (report, output) = run("--seconds 1.5 --groups 3 --window 16 --keep-data");
+    assert!(report["date"].is_string() && report["machine"]["name"].is_string(), "{report}");
+    assert_eq!(report["node_settings"]["retain_mib"], "64");
     for key in ["commits_per_second", "megabytes_per_second", "cpu_seconds", "measured_seconds"] {
         assert!(0.0 < report[key].as_f64().unwrap(), "{key}");
     }
@@ -210,6 +215,24 @@ fn a_workload_beyond_the_plain_one_runs_in_another_process() {
     let (report, _) = run("--seconds 1 --groups 3 --shards 2 --window 4 --zipf 1 --reads 0.5 --tailers 1 --seed 7");
     assert_eq!((report["client"].as_str(), &report["seeds"]), (Some("process"), &serde_json::json!([7])));
     assert_eq!((report["reads"]["stale"].as_u64(), report["tailers"]["trimmed"].as_u64()), (Some(0), Some(0)));
+    let reads = &report["reads"];
+    assert!(reads["all_due_us"]["p99"].is_number() && reads["per_second"].is_number(), "{reads}");
+    assert_eq!(reads["timeline"][0]["commits"], reads["answered"]);
+}
+
+#[test]
+fn stages_have_results_of_their_own_and_a_missed_threshold_fails_the_run() {
+    let _turn = turn();
+    let root = tempfile::tempdir().unwrap();
+    let line = "--replicas 1 --retain-mib 64 --warmup 0 --stages 1s:100,1s:0..600 --threshold p50<0.001us --threshold max<60min";
+    let output = bench(root.path(), line).output().unwrap();
+    let (stdout, report) = (text(&output.stdout), read_report(root.path()));
+    assert_eq!((output.status.code(), &report["clean"]), (Some(1), &true.into()), "{stdout}");
+    for part in ["THE RUN FAILED", "missed: p50 < 0.001us (", "met: max < 60min (", "\n  1s:0..600 "] {
+        assert!(stdout.contains(part), "{part}: {stdout}");
+    }
+    check_account(&report, &stdout);
+    assert_eq!((&report["rate"], &report["stage_results"][1]["second"]), (&200.into(), &1.into()));
 }
 
 #[test]
@@ -236,6 +259,12 @@ fn a_killed_leader_comes_back_and_nothing_is_lost() {
     assert!(what[0].starts_with("killed node") && what[1].starts_with("restarted node"), "{what:?}");
     assert!(events.iter().any(|event| event["kind"] == "election"), "{events:?}");
     assert!(1 <= report["elections"].as_u64().unwrap());
+    let account = &report["account"];
+    let by_reason: u64 = account["errors_by_reason"].as_object().unwrap().values().filter_map(Value::as_u64).sum();
+    assert_eq!(
+        Some(by_reason),
+        account["failed"].as_u64().zip(account["refused"].as_u64()).map(|(one, other)| one + other)
+    );
 }
 
 #[test]
@@ -416,6 +445,7 @@ fn a_replica_that_dies_ends_the_run_with_its_log() {
         "{stderr}"
     );
     assert_eq!(processes(root.path(), "replica"), Vec::<i32>::new());
+    assert!(!root.path().join("node-1").exists() && root.path().join("node-1.log").exists());
 }
 
 #[test]

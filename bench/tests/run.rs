@@ -15,7 +15,7 @@ use synod::machine::MachineFactory;
 use synod::placement::Replicas;
 use synod::tls::{Access, DevAuthority, Principal};
 use synod::{Checkpoint, CommittedBatch, Config, Entries, MachineError, Node, Options, StateMachine};
-use synod_bench::report::{EventKind, Report};
+use synod_bench::report::{EventKind, Finding, FindingKind, Report};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -186,6 +186,7 @@ fn a_workload_file_runs_over_tls_and_leaves_other_groups_alone() {
     assert_eq!((conditions.replicas, conditions.shards, conditions.tls), (3, 2, true));
     assert_eq!((conditions.retain_mib, report.label.as_deref()), (Some(512), Some("<b>")));
     assert!(report.phases_us.quorum.p50.is_some() && report.cpu_seconds.is_some(), "{text}");
+    assert_eq!(report.node_settings["release"], env!("CARGO_PKG_VERSION"));
     assert!(report.phases_us.late.mean.is_some(), "{text}");
     assert!(!readers.reads.as_ref().unwrap().latencies.is_empty(), "{text}");
     assert!(!readers.tailers.as_ref().unwrap().latencies.is_empty(), "{text}");
@@ -262,8 +263,9 @@ fn a_node_that_is_down_is_named_and_a_cluster_that_is_down_is_an_error() {
     cluster.nodes.pop();
     let text = ends_with(1, cluster.spawn("run --groups 1 --dir out"));
     assert!(text.contains("would cost group 9 entries: a node is down"), "{text}");
-    let text =
-        ends_with(0, cluster.spawn("run --groups 1 --seconds 0.3 --warmup 0 --dir out --accept-shorter-windows"));
+    let short = "run --groups 1 --seconds 0.3 --warmup 0 --dir out --accept-shorter-windows";
+    assert!(ends_with(1, cluster.spawn(short)).contains("the run failed: node 3 was down at the start"));
+    let text = ends_with(0, cluster.spawn(&format!("{short} --allow-down 1")));
     assert!(text.contains("neither measured nor verified") && text.contains("on 2 replicas that agree"), "{text}");
     cluster.nodes.clear();
     let text = ends_with(1, cluster.spawn("run --dir untouched --json out/report.json"));
@@ -280,12 +282,31 @@ fn a_node_that_is_down_is_named_and_a_cluster_that_is_down_is_an_error() {
 fn a_node_that_returns_during_the_run_may_lead_its_groups() {
     let mut cluster = Cluster::start(false, |config| config.preferred_leader = Some(1));
     drop(cluster.nodes.remove(0));
-    let mut child = cluster.spawn("run --groups 2 --rate 100 --seconds 6 --warmup 0 --dir out");
+    let mut child = cluster.spawn("run --groups 2 --rate 100 --seconds 6 --warmup 0 --dir out --allow-down 1");
     let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.starts_with("measuring")));
     cluster.nodes.push(Node::start(cluster.config.clone(), Options::default()).unwrap());
     let text = ends_with(0, child);
     assert_eq!(cluster.report("out").account.unwrap().unfinished, 0, "{text}");
+}
+
+#[test]
+fn a_node_that_dies_during_the_run_fails_it_although_it_returns() {
+    let mut cluster = Cluster::start(false, |_| ());
+    let (mut child, _) = cluster.spawn_endless("--groups 1");
+    drop(cluster.nodes.remove(0));
+    // Each line is a second of the run, in which the generator polls the nodes several times.
+    let lines = BufReader::new(child.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
+    let mut seconds = lines.filter(|line| line.starts_with("measuring"));
+    let down = Instant::now();
+    assert!(seconds.any(|_| Duration::from_secs(2) < down.elapsed()));
+    cluster.nodes.push(Node::start(cluster.config.clone(), Options::default()).unwrap());
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    let text = ends_with(1, child);
+    let findings = cluster.report("out").findings;
+    let is_named =
+        |finding: &Finding| finding.kind == FindingKind::Failed && finding.text.starts_with("node 1 went down");
+    assert!(findings.iter().any(is_named), "{text}");
 }
 
 #[test]

@@ -70,6 +70,17 @@ pub(crate) fn assert_near(us: Option<f64>, expected_ms: u64) {
     assert!((ms - expected).abs() <= 3.0 + expected / 500.0, "{ms} ms instead of {expected}");
 }
 
+/// The start and the length of each outage, in milliseconds. They may be off by the few between two entries of a group.
+#[track_caller]
+pub(crate) fn assert_outages(report: &Report, expected_ms: &[[u64; 2]]) {
+    let outages = report.account.as_ref().unwrap().outages.as_ref().unwrap();
+    assert_eq!(outages.len(), expected_ms.len(), "{outages:?}");
+    for (outage, [start_ms, length_ms]) in outages.iter().zip(expected_ms) {
+        assert_near(Some(outage.at_seconds * 1e6), *start_ms);
+        assert_near(Some(outage.seconds * 1e6), *length_ms);
+    }
+}
+
 /// If the load is frozen, it does not even send during the stall.
 fn run(mut driven: impl Driven, load: Load, stall_ms: &Range<u64>, is_frozen: bool) -> Report {
     for ms in 0..CLOSE_MS {
@@ -83,6 +94,9 @@ fn run(mut driven: impl Driven, load: Load, stall_ms: &Range<u64>, is_frozen: bo
     let report = report(load, driven.close(CLOSE_MS * MS));
     let in_timeline = report.timeline.iter().map(|second| second.commits).sum();
     assert_eq!((report.timeline.len(), report.commits), (4, Some(in_timeline)));
+    // Only the part after the warm-up counts.
+    let [start_ms, end_ms] = [stall_ms.start, stall_ms.end].map(|ms| ms.saturating_sub(1000));
+    assert_outages(&report, (start_ms < end_ms).then_some([start_ms, end_ms - start_ms]).as_slice());
     report
 }
 

@@ -103,7 +103,7 @@ fn parse(bytes: Vec<u8>) -> Result<Report, Unreadable> {
 /// not even the right line.
 fn invalid_key(text: &str) -> Option<Unreadable> {
     let conditions = Conditions::of_load(1, 1, Load::Closed { window: 1 }, 0.0, 0.0, Workload::default());
-    let valid = Report::unmeasured(conditions, Durability::Unknown, Host { cpus: None, kernel: None }, String::new());
+    let valid = Report::unmeasured(conditions, Durability::Unknown, Host::default(), String::new());
     let valid = serde_json::to_value(valid).ok()?;
     let mut object: serde_json::Map<_, _> = serde_json::from_str(text).ok()?;
     // These two are valid only as a pair.
@@ -134,7 +134,11 @@ fn check_ranges(report: &Report) -> Result<(), Unreadable> {
     check("started_unix_seconds", 1e11, [report.started_unix_seconds])?;
     check("measured_seconds", RUN_SECONDS_MAX, [report.measured_seconds])?;
     check("commits_per_second", 1e15, [report.commits_per_second])?;
-    check("timeline", RUN_SECONDS_MAX, report.timeline.iter().map(|second| Some(second.second.into())))?;
+    for operations in report.operations() {
+        check("timeline", RUN_SECONDS_MAX, operations.timeline.iter().map(|second| Some(second.second.into())))?;
+        let outages = operations.outages().iter().flat_map(|outage| [outage.at_seconds, outage.seconds]);
+        check("outages", RUN_SECONDS_MAX, outages.map(Some))?;
+    }
     check("latency_us", 1e12, [latency.p50, latency.p90, latency.p99, latency.p999, latency.p9999, latency.max])?;
     check("phases_us", 1e12, phases.iter().flat_map(|phase| [phase.p50, phase.p99, phase.mean]))
 }

@@ -3,30 +3,32 @@
 //! Invariants: the generators' own measurements are added; the nodes' measurements, which every generator reports, are
 //! counted once; the result is clean only if every report is.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use super::input::{self, Input, Unreadable};
-use super::{Error, differences};
+use super::{Error, MERGED_JSON, differences};
 use crate::account::Account;
 use crate::args::Outputs;
 use crate::conditions::Load;
 use crate::format::{decimal, plural};
 use crate::histogram::LatencyHistogram;
 use crate::report::{Event, EventKind, Finding, FindingKind, Report, Second, Verification};
+use crate::workload::RATE_MAX;
 
 pub(super) const HELP: &str = "\
 Example:
   synod-bench merge host-a.json host-b.json --json both.json
-      writes both.json, both.html, both.hgrm and both.hlog
+      writes both.json, both.html, both.hgrm, both.hlog and both.csv
 
 Commits, rates, groups, elections and histograms are added, and timelines are aligned by their start times, so the hosts' clocks \
 must agree. The throughput is that of the time from the first start to the last end. Phases, CPU and memory \
 describe the whole cluster in every report, and are taken from the longest one.
 
-The exit status is 1 if a report has a violation, and 2 if the reports cannot be read or merged.";
+The generators' thresholds apply to each of them, and to the sums.
+
+The exit status is 1 if that of a generator was, or the sums miss a threshold. It is 2 if the reports cannot be read or merged.";
 
 /// Below this share of common time, the result does not describe one steady load.
 const OVERLAP_MIN: f64 = 0.9;
@@ -39,14 +41,14 @@ pub struct Args {
     /// The generators' JSON reports, or a directory of them
     #[arg(value_name = "REPORT", required = true)]
     reports: Vec<PathBuf>,
-    /// Parameters that differ on purpose, such as `payload`, or `all`; rate and groups always may
+    /// Parameters that differ on purpose, such as `payload`, or `all`; rate, stages and groups always may
     #[arg(long, value_name = "KEYS", value_delimiter = ',')]
     vary: Vec<String>,
     /// A name for the merged report [default: the reports' label, if they share one]
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
     /// Where to write the report as JSON
-    #[arg(long, value_name = "FILE", default_value = "merged.json")]
+    #[arg(long, value_name = "FILE", default_value = MERGED_JSON)]
     json: PathBuf,
     /// Where to write the latencies, for HdrHistogram plotters [default: beside the JSON]
     #[arg(long, value_name = "FILE")]
@@ -54,37 +56,37 @@ pub struct Args {
     /// Where to write each second's latencies, as HdrHistogram's interval log [default: beside the JSON]
     #[arg(long, value_name = "FILE")]
     hlog: Option<PathBuf>,
+    /// Where to write the results of each second as CSV [default: beside the JSON]
+    #[arg(long, value_name = "FILE")]
+    csv: Option<PathBuf>,
     /// Where to write the report as one HTML page [default: beside the JSON]
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
 }
 
 pub(super) fn run(args: &Args, command: &str) -> Result<ExitCode, Error> {
-    // Any other file could be one of the inputs, which is an error below.
-    if input::read(&args.json).is_ok_and(|earlier| !earlier.merged_from.is_empty()) {
-        crate::files::withdraw_report(&args.json, None)?;
-    }
     let mut inputs = Vec::new();
     for path in &args.reports {
         inputs.extend(input::read_all(path)?);
     }
     let beside = |given: &Option<PathBuf>, kind| given.clone().unwrap_or_else(|| args.json.with_extension(kind));
-    let (hgrm, hlog, html) = (beside(&args.hgrm, "hgrm"), beside(&args.hlog, "hlog"), beside(&args.html, "html"));
-    let outputs = Outputs { json: args.json.clone(), hgrm, hlog, html };
-    let files = outputs.named();
+    let outputs = Outputs {
+        json: args.json.clone(),
+        hgrm: beside(&args.hgrm, "hgrm"),
+        hlog: beside(&args.hlog, "hlog"),
+        csv: beside(&args.csv, "csv"),
+        html: beside(&args.html, "html"),
+    };
     let mut report = merge(&inputs, &args.vary)?;
-    for (position, (flag, file)) in files.iter().enumerate() {
+    outputs.check().map_err(|clash| Error::Usage(clash.to_string()))?;
+    for (flag, file) in outputs.named() {
         input::reject_overwrite(flag, file, &inputs)?;
-        if let Some((other, _)) = files[..position].iter().find(|(_, earlier)| earlier == file) {
-            let clash = crate::args::UsageError::OneFileForTwo { flag, other, file: file.to_path_buf() };
-            return Err(Error::Usage(clash.to_string()));
-        }
     }
     report.command = command.to_owned();
     report.label = args.label.clone().or(report.label);
     report.conclude();
     crate::files::publish(&report, &outputs)?;
-    Ok(ExitCode::from(u8::from(report.verification.clean == Some(false))))
+    Ok(ExitCode::from(u8::from(report.failure().is_some())))
 }
 
 /// One generator's report, with its measured time in seconds since 1970.
@@ -112,6 +114,18 @@ impl<'a> Part<'a> {
             ))),
         }
     }
+
+    /// The report, with its outages on the time axis that begins at `start`.
+    fn shifted(&self, start: f64) -> Report {
+        let mut report = self.report.clone();
+        let of_reads = report.load_results.readers.reads.as_mut().and_then(|reads| reads.account.as_mut());
+        for account in report.account.iter_mut().chain(of_reads) {
+            for outage in account.outages.iter_mut().flatten() {
+                outage.at_seconds += self.start - start;
+            }
+        }
+        report
+    }
 }
 
 fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
@@ -136,10 +150,10 @@ fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
 
     // The nodes' measurements stay those of this report.
     let longest = highest(|part| part.end - part.start);
-    let mut merged = longest.report.clone();
+    let mut merged = longest.shifted(start);
     merged.merged_from = inputs.iter().map(Input::name).collect();
     merged.findings.clear();
-    merged.generators_findings = parts.iter().flat_map(missed_rate).collect();
+    merged.generators_findings = parts.iter().flat_map(own_findings).collect();
     merged.notes = vec![format!(
         "merged from {}; phases, CPU and memory are those that {} saw",
         plural(parts.len() as u64, "generator"),
@@ -160,8 +174,14 @@ fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
             )));
         }
         add_workload(&mut merged, longest.input, other.input, vary)?;
-        merged.account = Account::sum(merged.account.take(), other.report.account.as_ref());
-        merged.load_results.merge(&other.report.load_results);
+        let shifted = other.shifted(start);
+        merged.account = Account::sum(merged.account.take(), shifted.account.as_ref());
+        merged.load_results.merge(&shifted.load_results);
+        for threshold in shifted.thresholds {
+            if !merged.thresholds.contains(&threshold) {
+                merged.thresholds.push(threshold);
+            }
+        }
         merged.label = merged.label.filter(|label| Some(label) == other.report.label.as_ref());
     }
 
@@ -178,20 +198,29 @@ fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
     merged.elections = sum(&parts, |report| report.elections);
     merged.stalls = parts.iter().filter_map(|part| part.report.stalls).max_by(|a, b| a.percent.total_cmp(&b.percent));
     merged.verification = verification(&parts);
-    merged.timeline = timeline(&parts, start)?;
+    merged.timeline = timeline(&parts, start, |report| &report.timeline)?;
+    if let Some(reads) = &mut merged.load_results.readers.reads {
+        reads.timeline = timeline(&parts, start, |report| report.reads().map_or(&[], |reads| reads.timeline))?;
+    }
     merged.events = events(&parts, start);
     Ok(merged)
 }
 
-/// A generator's missed rate, which the other generators' commits could hide in the sums.
-fn missed_rate(part: &Part<'_>) -> Vec<Finding> {
-    let missed = part.report.judge().into_iter().filter(|finding| finding.kind == FindingKind::RateMissed);
-    missed.map(|finding| Finding { text: format!("{}: {}", part.input.name(), finding.text), ..finding }).collect()
+/// The findings of a generator that the other generators' commits or error budgets could hide in the sums.
+fn own_findings(part: &Part<'_>) -> Vec<Finding> {
+    let mut findings = part.report.judge();
+    findings.retain(|finding| {
+        matches!(finding.kind, FindingKind::RateMissed | FindingKind::Errors | FindingKind::Threshold)
+    });
+    for finding in &mut findings {
+        finding.text = format!("{}: {}", part.input.name(), finding.text);
+    }
+    findings
 }
 
 /// Adds the groups and the rate of `other`, and notes any other parameter in which it differs from `base`.
 fn add_workload(merged: &mut Report, base: &Input, other: &Input, vary: &[String]) -> Result<(), Error> {
-    let added = ["groups".to_owned(), "rate".to_owned()];
+    let added = ["groups", "rate", "stages"].map(str::to_owned);
     differences::check(base, other, &[vary, &added[..]].concat(), |keys| {
         format!("To merge them on purpose, add --vary {keys}")
     })?;
@@ -202,6 +231,14 @@ fn add_workload(merged: &mut Report, base: &Input, other: &Input, vary: &[String
     all.groups = all.groups.saturating_add(theirs.groups);
     if let (Load::Open { rate }, Some(more)) = (&mut all.load, theirs.rate()) {
         *rate = rate.saturating_add(more);
+    }
+    let (stages, more) = (&mut all.workload.stages, &theirs.workload.stages);
+    if !stages.iter().map(|stage| stage.seconds).eq(more.iter().map(|stage| stage.seconds)) {
+        stages.clear();
+    }
+    for (stage, more) in stages.iter_mut().zip(more) {
+        stage.from = RATE_MAX.min(stage.from + more.from);
+        stage.to = RATE_MAX.min(stage.to + more.to);
     }
     Ok(())
 }
@@ -242,26 +279,16 @@ fn verification(parts: &[Part<'_>]) -> Verification {
 }
 
 /// Adds the timelines, each shifted by the nearest whole number of seconds.
-fn timeline(parts: &[Part<'_>], start: f64) -> Result<Vec<Second>, Error> {
-    let mut by_second: BTreeMap<u32, Vec<(&Input, &Second)>> = BTreeMap::new();
+fn timeline(parts: &[Part<'_>], start: f64, of: fn(&Report) -> &[Second]) -> Result<Vec<Second>, Error> {
+    let mut timeline = Vec::new();
     for part in parts {
         let shift = (part.start - start).round() as u32;
-        for second in &part.report.timeline {
-            by_second.entry(second.second + shift).or_default().push((part.input, second));
+        for second in of(part.report) {
+            let damaged = |error| Unreadable::Histogram(second.second, error).at(&part.input.path);
+            second.add_to(&mut timeline, second.second + shift).map_err(damaged)?;
         }
     }
-    let add = |(second, sources): (u32, Vec<(&Input, &Second)>)| {
-        let (mut histogram, mut commits, mut errors) = (LatencyHistogram::new(), 0_u64, 0_u64);
-        for (input, source) in sources {
-            (commits, errors) = (commits.saturating_add(source.commits), errors.saturating_add(source.errors));
-            if let Some(text) = &source.histogram {
-                let damaged = |error| Unreadable::Histogram(source.second, error).at(&input.path);
-                histogram.merge(&LatencyHistogram::decode(text).map_err(damaged)?);
-            }
-        }
-        Ok(Second::new(second, commits, errors, &histogram))
-    };
-    by_second.into_iter().map(add).collect()
+    Ok(timeline)
 }
 
 /// All events on the common time axis. A checkpoint that several generators saw is listed once.

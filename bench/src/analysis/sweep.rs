@@ -16,7 +16,7 @@ use clap::Parser;
 
 pub(super) use self::flags::Args;
 use self::flags::{Flags, is_flag};
-use self::ladder::{Ladder, RATE_MAX, doublings};
+use self::ladder::{Ladder, doublings};
 use self::results::{Curve, Step, Sweep, Verdict, best};
 use self::runner::Runner;
 use super::{Error, input};
@@ -24,6 +24,8 @@ use crate::args::Cli;
 use crate::files::{self, RunDir};
 use crate::format::{printable, thousands};
 use crate::output::{print, progress};
+use crate::withdraw;
+use crate::workload::RATE_MAX;
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -35,7 +37,7 @@ Examples:
       closed loop: one step for each number of groups
 
 Each step is a run of `local`, or with --cluster of `run`, and has its report in DIR/step-NN. The rate doubles until it \
-is no longer sustained. A step counts if its run passed (it was verified, and had its rate and no errors), it kept the p99, \
+is no longer sustained. A step counts if its run passed (it was verified, and had its rate and no errors, and met its thresholds), it kept the p99, \
 and it was not limited by the generator. After Ctrl-C, the finished steps are reported.
 
 The exit status is 1 if a step failed or had a violation, or if no step of a curve counts. It is 2 on a usage error \
@@ -73,13 +75,12 @@ pub(super) fn run(args: Args, command: &str) -> Result<ExitCode, Error> {
         Cli::try_parse_from(line.concat()).unwrap_or_else(|error| error.exit());
     }
 
-    let dir = flags.dir.unwrap_or_else(|| crate::args::run_dir(Path::new("")).with_file_name("synod-bench-sweep"));
+    let dir = flags.dir.unwrap_or_else(super::sweep_dir);
     let json = flags.json.unwrap_or_else(|| dir.join("sweep.json"));
     let html = flags.html.unwrap_or_else(|| dir.join("sweep.html"));
     if json == html {
         return Err(Error::Usage(format!("--json and --html both name {}: give each its own file", json.display())));
     }
-    files::withdraw_report(&json, Some(&dir))?;
     let _lock = RunDir::open(&dir)?;
     let results = Sweep {
         version: env!("CARGO_PKG_VERSION"),
@@ -99,7 +100,8 @@ pub(super) fn run(args: Args, command: &str) -> Result<ExitCode, Error> {
     print(session.results.text());
     let saved = session.save();
     if saved {
-        files::forget_withdrawn(&session.json);
+        withdraw::forget(&session.json);
+        withdraw::forget(&session.html);
         print(format_args!("\n  results  {}\n           {}\n", session.json.display(), session.html.display()));
     }
     ended?;
@@ -181,14 +183,13 @@ impl Session {
                 let mut words = step_words(&self.words, settings, rate);
                 words.extend(["--dir".into(), dir.clone().into(), "--json".into(), dir.join("report.json").into()]);
                 let Some(status) = self.runner.run(&words).map_err(Error::Step)? else {
-                    remove_data(&dir);
                     self.results.curves.retain(|curve| !curve.steps.is_empty());
                     return Ok(None);
                 };
                 let failure = format!("the run failed ({status}); its message is on stderr");
                 let step = match self.read_step(number, &dir) {
-                    Ok(step) if status.success() || step.verdict.is_failure() => step,
-                    Ok(step) => Step { verdict: Verdict::Failed, reason: Some(failure), ..step },
+                    Ok((step, is_failure)) if status.success() || is_failure => step,
+                    Ok((step, _)) => Step { verdict: Verdict::Failed, reason: Some(failure), ..step },
                     Err(error) if status.success() => return Err(error),
                     Err(_) if number == 1 => {
                         progress("synod-bench: the first step failed, so the sweep ends");
@@ -207,7 +208,8 @@ impl Session {
         Ok(None)
     }
 
-    fn read_step(&mut self, number: usize, dir: &Path) -> Result<Step, Error> {
+    /// Also returns whether the report accounts for an exit status of 1.
+    fn read_step(&mut self, number: usize, dir: &Path) -> Result<(Step, bool), Error> {
         let path = dir.join("report.json");
         let report = input::read(&path)?;
         if self.results.setting.is_empty() {
@@ -217,11 +219,7 @@ impl Session {
         if let Some(curve) = self.results.curves.last_mut() {
             curve.conditions.get_or_insert_with(|| report.conditions.clone());
         }
-        let step = Step::measured(number, &report, path, self.results.p99_limit_us);
-        if !step.verdict.is_failure() {
-            remove_data(dir);
-        }
-        Ok(step)
+        Ok((Step::measured(number, &report, path, self.results.p99_limit_us), report.failure().is_some()))
     }
 
     /// Returns whether both files were written. A file that cannot be written ends neither the sweep nor the other file.
@@ -240,14 +238,5 @@ impl Session {
 
     fn write_html(&self) -> Result<(), Error> {
         Ok(files::write(&self.html, &self.results.html()?)?)
-    }
-}
-
-/// Frees the replicas' data directories of a step, which would add up to gigabytes. A leftover does no other harm.
-fn remove_data(dir: &Path) {
-    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            let _ = std::fs::remove_dir_all(entry.path());
-        }
     }
 }

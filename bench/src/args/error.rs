@@ -99,6 +99,20 @@ pub enum UsageError {
         /// The missing flag, without dashes.
         needs: &'static str,
     },
+    /// A setting that the stages determine, or cannot be combined with.
+    #[error("`stages` gives the rate at every time of the run, and its length: drop `{0}`")]
+    BesideStages(&'static str),
+    /// All stages have the rate 0.
+    #[error("the stages have no entries: give one of them a rate above 0")]
+    IdleStages,
+    /// A threshold is about operations that the workload lacks.
+    #[error("the threshold `{threshold}` needs --{needs}")]
+    ThresholdNeeds {
+        /// The threshold.
+        threshold: String,
+        /// The missing flag, without dashes.
+        needs: &'static str,
+    },
     /// Only the client process can make the workload.
     #[error("--client {client} makes only a plain load, without `{setting}`: drop --client")]
     WorkloadInside {

@@ -11,14 +11,16 @@ use toml::{Table, Value};
 
 use super::{Outputs, PAYLOAD_BYTES_MAX, Plan, UsageError, WINDOW_DEFAULT, in_range, run_dir};
 use crate::conditions::{Conditions, Load};
-use crate::files::{self, FilesError};
+use crate::report::{Subject, Threshold};
 use crate::verify::PAYLOAD_BYTES_MIN;
-use crate::workload::{Arrivals, Burst, Bytes, CatchUp, EntrySource, Seconds, Share, Sizes, Workload};
+use crate::workload::{
+    Arrivals, Burst, Bytes, CatchUp, EntrySource, Seconds, Share, Sizes, Stage, Workload, mean_rate, total_seconds,
+};
 
 const RUN_SECONDS_MAX: f64 = 86_400.0;
 
 /// The unvalidated settings of a workload, from flags or from a file.
-#[derive(Debug, Clone, Default, Args, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Args, Deserialize)]
 #[command(next_help_heading = "Workload")]
 #[serde(deny_unknown_fields)]
 struct WorkloadArgs {
@@ -40,6 +42,9 @@ struct WorkloadArgs {
     /// Open loop instead: entries per second in all groups together, on a schedule
     #[arg(long, value_name = "N")]
     rate: Option<i64>,
+    /// Open loop in stages instead, each TIME:RATE or a ramp TIME:FROM..TO, such as 10s:1k,1min:1k..20k; they set --seconds
+    #[arg(long, value_name = "STAGES", value_delimiter = ',', action = clap::ArgAction::Set)]
+    stages: Option<Vec<Stage>>,
     /// How long to measure, after the warm-up, such as 0.5 or 2min [default: 10]
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<Seconds>,
@@ -76,6 +81,11 @@ struct WorkloadArgs {
     /// The seed of the workload's random choices [default: random, and stated in the report]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
+    /// Exit with status 1 unless the run passes and keeps this limit, such as 'p99 < 5ms', 'throughput > 20k', 'errors < 0.1%'
+    /// or 'outage < 1s'; repeatable
+    #[arg(long = "threshold", value_name = "LIMIT")]
+    #[serde(default)]
+    thresholds: Vec<Threshold>,
 }
 
 /// The unvalidated flags that `local` and `run` share.
@@ -83,7 +93,7 @@ struct WorkloadArgs {
 pub struct LoadArgs {
     #[command(flatten)]
     flags: WorkloadArgs,
-    /// A TOML file with any of these settings, such as `rate = 5000` or `burst_every = "2 s"`; flags override it
+    /// A TOML file with any of these settings, such as `rate = 5000` or `thresholds = ["p99 < 5ms"]`; flags override it
     #[arg(long, value_name = "FILE")]
     workload: Option<PathBuf>,
 
@@ -103,20 +113,15 @@ pub struct LoadArgs {
     /// Where to write each second's latencies, as HdrHistogram's interval log [default: DIR/report.hlog]
     #[arg(long, value_name = "FILE", help_heading = "Report")]
     hlog: Option<PathBuf>,
+    /// Where to write the results of each second as CSV [default: DIR/report.csv]
+    #[arg(long, value_name = "FILE", help_heading = "Report")]
+    csv: Option<PathBuf>,
     /// Where to write the report as one HTML page [default: DIR/report.html]
     #[arg(long, value_name = "FILE", help_heading = "Report")]
     html: Option<PathBuf>,
 }
 
 impl LoadArgs {
-    /// See [`files::withdraw_report`]. It comes before the plan, which fails if a workload's file is missing.
-    ///
-    /// # Errors
-    /// When an earlier report cannot be emptied.
-    pub fn withdraw_report(&self) -> Result<(), FilesError> {
-        files::withdraw_report(&self.json.clone().unwrap_or_else(|| self.dir.join("report.json")), Some(&self.dir))
-    }
-
     /// A plan whose conditions say nothing about the cluster yet.
     pub(super) fn plan(self) -> Result<Plan, UsageError> {
         let settings = match &self.workload {
@@ -132,22 +137,21 @@ impl LoadArgs {
             json: file(self.json, "report.json"),
             hgrm: file(self.hgrm, "report.hgrm"),
             hlog: file(self.hlog, "report.hlog"),
+            csv: file(self.csv, "report.csv"),
             html: file(self.html, "report.html"),
         };
-        let files = outputs.named();
-        for (position, (flag, file)) in files.iter().enumerate() {
-            if let Some((other, _)) = files[..position].iter().find(|(_, earlier)| earlier == file) {
-                return Err(UsageError::OneFileForTwo { flag, other, file: file.to_path_buf() });
-            }
-        }
+        outputs.check()?;
         let seed = settings.seed.unwrap_or_else(|| fastrand::u32(..).into());
-        Ok(Plan { conditions, seed, label: self.label, dir: self.dir, outputs })
+        let thresholds = settings.thresholds;
+        Ok(Plan { conditions, seed, thresholds, keep_data: false, label: self.label, dir: self.dir, outputs })
     }
 }
 
-/// Unquotes a quoted number, and lowercases a keyword.
+/// Unquotes a quoted number, lowercases a keyword, and splits a list that is written as for its flag.
 fn normalize(key: &str, value: Value) -> Value {
     match value {
+        Value::String(text) if key == "stages" => text.split(',').collect::<Vec<_>>().into(),
+        Value::String(text) if key == "thresholds" => vec![text].into(),
         Value::String(text) if key != "samples" => {
             let text = text.trim().to_lowercase();
             text.parse().map(Value::Integer).or_else(|_| text.parse().map(Value::Float)).unwrap_or(Value::String(text))
@@ -162,10 +166,19 @@ impl WorkloadArgs {
             synod::config::read_toml(path).map_err(|error| UsageError::WorkloadFile(error.to_string()))?;
         let mut file = Self::default();
         // One key at a time, so that an error can name its key.
-        for (key, value) in table {
-            let one = Table::from_iter([(key.replace('-', "_"), normalize(&key, value))]).try_into();
+        for (key, value) in table.clone() {
+            let name = key.replace('-', "_");
+            if name != key && table.contains_key(&name) {
+                return Err(UsageError::WorkloadFile(format!("{} has `{name}` twice", path.display())));
+            }
+            let one = Table::from_iter([(name, normalize(&key, value))]).try_into();
             let invalid = |error: toml::de::Error| format!("{}: `{key}`: {}", path.display(), error.message());
             file = file.or(one.map_err(|error| UsageError::WorkloadFile(invalid(error)))?);
+        }
+        // A truncated file would otherwise run the default load, which is as fast as the cluster allows.
+        if file == Self::default() {
+            let remedy = "write some, such as `rate = 5000`, or drop --workload for the default load";
+            return Err(UsageError::WorkloadFile(format!("{} has no settings: {remedy}", path.display())));
         }
         file.samples = file.samples.map(|samples| path.with_file_name("").join(samples));
         Ok(file)
@@ -176,9 +189,13 @@ impl WorkloadArgs {
         if self.payload.is_some() || self.sizes.is_some() || self.samples.is_some() {
             (file.payload, file.sizes, file.samples) = (None, None, None);
         }
-        if self.window.is_some() || self.rate.is_some() {
-            (file.window, file.rate) = (None, None);
+        if self.window.is_some() || self.rate.is_some() || self.stages.is_some() {
+            (file.window, file.rate, file.stages) = (None, None, None);
         }
+        if self.stages.is_some() {
+            (file.seconds, file.burst, file.burst_every, file.burst_length) = (None, None, None, None);
+        }
+        file.thresholds.retain(|of_file| !self.thresholds.iter().any(|own| own.has_figure_of(of_file)));
         if self.window.is_some() && self.rate.is_none() {
             (file.arrivals, file.burst, file.burst_every, file.burst_length) = (None, None, None, None);
         }
@@ -187,21 +204,44 @@ impl WorkloadArgs {
 
     fn or(self, other: Self) -> Self {
         macro_rules! merged {
-            ($($key:ident)*) => { Self { $($key: self.$key.or(other.$key)),* } };
+            ($($key:ident)*) => { Self { thresholds: [self.thresholds, other.thresholds].concat(), $($key: self.$key.or(other.$key)),* } };
         }
-        merged!(groups payload sizes samples window rate seconds warmup zipf arrivals burst burst_every burst_length
+        merged!(groups payload sizes samples window rate stages seconds warmup zipf arrivals burst burst_every burst_length
             reads tailers catch_up_readers catch_up_lag seed)
     }
 
     fn conditions(&self) -> Result<Conditions, UsageError> {
-        let seconds = in_range("seconds", self.seconds.map_or(10.0, |time| time.0), 0.1, RUN_SECONDS_MAX)?;
+        let seconds = self.stages.as_deref().map(total_seconds).or(self.seconds.map(|time| time.0));
+        let load = self.load()?;
+        let seconds = in_range("seconds", seconds.unwrap_or(10.0), 0.1, RUN_SECONDS_MAX)?;
         let warmup = in_range("warmup", self.warmup.map_or(1.0, |time| time.0), 0.0, RUN_SECONDS_MAX)?;
-        let (groups, load) = (in_range("groups", self.groups.unwrap_or(8), 1, 65_536)?, self.load()?);
+        let groups = in_range("groups", self.groups.unwrap_or(8), 1, 65_536)?;
         let workload = self.workload(warmup + seconds / 2.0)?;
+        for threshold in &self.thresholds {
+            let needs = match threshold.subject() {
+                Subject::Reads if workload.reads == 0.0 => "reads",
+                Subject::Tailers if workload.tailers == 0 => "tailers",
+                _ => continue,
+            };
+            return Err(UsageError::ThresholdNeeds { threshold: threshold.to_string(), needs });
+        }
         Ok(Conditions::of_load(groups, self.payload(&workload)?, load, seconds, warmup, workload))
     }
 
     fn load(&self) -> Result<Load, UsageError> {
+        if let Some(stages) = &self.stages {
+            let others = [
+                ("rate", self.rate.is_some()),
+                ("window", self.window.is_some()),
+                ("seconds", self.seconds.is_some()),
+                ("burst", self.burst.is_some()),
+            ];
+            if let Some((key, _)) = others.into_iter().find(|(_, is_given)| *is_given) {
+                return Err(UsageError::BesideStages(key));
+            }
+            let rate = mean_rate(stages);
+            return if rate == 0 { Err(UsageError::IdleStages) } else { Ok(Load::Open { rate }) };
+        }
         let window: Option<u32> = self.window.map(|window| in_range("window", window, 1, 1 << 20)).transpose()?;
         match (self.rate, window) {
             (Some(_), Some(window)) if window != WINDOW_DEFAULT => Err(UsageError::RateAndWindow { window }),
@@ -212,7 +252,12 @@ impl WorkloadArgs {
 
     fn workload(&self, default_lag: f64) -> Result<Workload, UsageError> {
         for (flag, is_given, needs, is_met) in [
-            ("arrivals", self.arrivals == Some(Arrivals::Poisson), "rate", self.rate.is_some()),
+            (
+                "arrivals",
+                self.arrivals == Some(Arrivals::Poisson),
+                "rate",
+                self.rate.is_some() || self.stages.is_some(),
+            ),
             ("burst", self.burst.is_some(), "rate", self.rate.is_some()),
             ("burst-every", self.burst_every.is_some(), "burst", self.burst.is_some()),
             ("burst-length", self.burst_length.is_some(), "burst", self.burst.is_some()),
@@ -236,6 +281,7 @@ impl WorkloadArgs {
             zipf: self.zipf.filter(|zipf| *zipf != 0.0).map(|zipf| in_range("zipf", zipf, 0.0, 5.0)).transpose()?,
             arrivals: self.arrivals.unwrap_or_default(),
             burst: self.burst.map(burst).transpose()?,
+            stages: self.stages.clone().unwrap_or_default(),
             reads: in_range("reads", self.reads.map_or(0.0, |share| share.0), 0.0, 0.999)?,
             tailers: in_range("tailers", self.tailers.unwrap_or(0), 0, 64)?,
             catch_up: (0 < readers).then_some(CatchUp { readers, lag }),

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use fastrand::Rng;
 
 use super::Job;
-use crate::account::{Ending, Scope};
+use crate::account::{Availability, Ending, Scope};
 use crate::conditions::Load;
 use crate::messages::Sample;
 use crate::pace::AGE_RESOLUTION;
@@ -37,9 +37,18 @@ impl Waiting {
     }
 }
 
+/// The kind of an operation.
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    Append,
+    Read,
+}
+
 pub(super) struct Backlog {
     scope: Scope,
     groups: Vec<Waiting>,
+    /// By group, and by [`Kind`].
+    availability: Vec<[Availability; 2]>,
     /// The groups to send for in this wake-up.
     due: Vec<usize>,
     operations: usize,
@@ -69,12 +78,14 @@ impl Backlog {
             Load::Open { rate } => {
                 let operations = rate as f64 * share / (1.0 - workload.reads);
                 let phase = thread as f64 / job.threads as f64;
-                Some(Timetable::new(workload, operations, scope.load_ns, phase, rng.fork()))
+                Some(Timetable::new(workload, operations, scope.load_ns..scope.start_ns, phase, rng.fork()))
             }
         };
+        let ids = job.groups.iter().skip(thread).step_by(job.threads);
         let mut backlog = Self {
             scope,
             groups: weights.iter().map(|_| Waiting::default()).collect(),
+            availability: ids.map(|id| [*id; 2].map(Availability::new)).collect(),
             due: Vec::new(),
             operations: 0,
             timetable,
@@ -122,6 +133,28 @@ impl Backlog {
             self.arrived_ns = now_ns;
         }
         now_ns
+    }
+
+    /// Records the end of a group's operations with these ascending due times.
+    pub(super) fn record(
+        &mut self,
+        group: usize,
+        kind: Kind,
+        due_times: &[u64],
+        ending: Ending,
+        now_ns: u64,
+        sample: &mut Sample,
+    ) {
+        let ledger = match kind {
+            Kind::Append => &mut sample.entries,
+            Kind::Read => &mut sample.reads,
+        };
+        if let Some(oldest_ns) = due_times.first() {
+            self.availability[group][kind as usize].record(&self.scope, ending, *oldest_ns, now_ns, ledger);
+        }
+        for same in due_times.chunk_by(|one, other| one == other) {
+            ledger.record(&self.scope, ending, same[0], now_ns, same.len() as u64);
+        }
     }
 
     /// Spaces the wake-ups by the latency of the latest commit.
@@ -196,19 +229,24 @@ impl Backlog {
 
     /// Closes the account of the operations that are due and were never sent.
     pub(super) fn record_rest(mut self, now_ns: u64, sample: &mut Sample) {
-        let scope = &self.scope;
-        for waiting in &self.groups {
-            for (ledger, due_times) in [(&mut sample.entries, &waiting.appends), (&mut sample.reads, &waiting.reads)] {
-                for due_ns in due_times {
-                    ledger.record(scope, Ending::Unfinished, *due_ns, now_ns, 1);
-                }
-            }
+        for (group, mut waiting) in std::mem::take(&mut self.groups).into_iter().enumerate() {
+            self.record(group, Kind::Append, waiting.appends.make_contiguous(), Ending::Unfinished, now_ns, sample);
+            self.record(group, Kind::Read, waiting.reads.make_contiguous(), Ending::Unfinished, now_ns, sample);
         }
+        let scope = &self.scope;
         let Some(timetable) = &mut self.timetable else { return };
         timetable.advance_to(scope.start_ns);
         let end_ns = scope.end_ns.min(now_ns);
         while timetable.due_ns() < end_ns {
             let due_ns = timetable.due_ns();
+            // These operations never got a group. They stand for the first one's, in case the thread itself was stalled.
+            self.availability[0][Kind::Append as usize].record(
+                scope,
+                Ending::Unfinished,
+                due_ns,
+                now_ns,
+                &mut sample.entries,
+            );
             let operations = timetable.advance_to(end_ns.min(due_ns + 1 + (now_ns - due_ns) / AGE_RESOLUTION));
             // Rounded at random, so that single operations have the right share too.
             let reads = (operations as f64 * self.read_share + self.rng.f64()) as u64;

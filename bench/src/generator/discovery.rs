@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use synod::client::protocol::GroupInfoV1;
 use synod::client::{Client, Connector, PolledClient};
@@ -10,6 +10,8 @@ use synod::{GroupId, NodeId};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const INFO_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a search waits for a node. A later response counts for the next search.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(50);
 /// The pause between two searches.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -32,12 +34,15 @@ impl Survey {
     pub(crate) fn take(client: &mut Client) -> Self {
         let mut survey = Self::default();
         for member in client.cluster().members.clone() {
-            let groups = client.info(member.node, INFO_TIMEOUT).map(|info| info.groups).unwrap_or_default();
-            for info in groups.into_iter().filter(|info| !info.witness) {
-                survey.0.entry(info.group).or_default().push((member.node, info));
-            }
+            survey.add(member.node, list_groups(client, member.node));
         }
         survey
+    }
+
+    fn add(&mut self, node: NodeId, groups: Vec<GroupInfoV1>) {
+        for info in groups.into_iter().filter(|info| !info.witness) {
+            self.0.entry(info.group).or_default().push((node, info));
+        }
     }
 
     pub(crate) fn replicas(&self, group: GroupId) -> &[(NodeId, GroupInfoV1)] {
@@ -56,6 +61,68 @@ impl Survey {
             None => self.leader(group),
         };
         replica.map(|(node, info)| (*node, info.shard))
+    }
+}
+
+/// Empty if the node does not respond.
+fn list_groups(client: &mut Client, node: NodeId) -> Vec<GroupInfoV1> {
+    client.info(node, INFO_TIMEOUT).map(|info| info.groups).unwrap_or_default()
+}
+
+/// Surveys all nodes at once, with a thread for each. So a node that hangs does not delay the news of its successor.
+struct Scouts {
+    /// A thread ends when its sender is dropped.
+    requests: BTreeMap<NodeId, Sender<()>>,
+    responses: Receiver<(NodeId, Vec<GroupInfoV1>)>,
+    /// The nodes with a query in flight.
+    pending: BTreeSet<NodeId>,
+    /// The highest epoch of each group so far.
+    epochs: BTreeMap<GroupId, u64>,
+}
+
+impl Scouts {
+    fn start(cluster: &Connector) -> Self {
+        let (respond, responses) = channel();
+        let mut requests = BTreeMap::new();
+        for node in cluster.members.iter().map(|member| member.node) {
+            let (request, requested) = channel();
+            let (mut client, respond) = (cluster.client(), respond.clone());
+            std::thread::spawn(move || {
+                for () in requested {
+                    // The survey may have ended.
+                    let _ = respond.send((node, list_groups(&mut client, node)));
+                }
+            });
+            requests.insert(node, request);
+        }
+        Self { requests, responses, pending: BTreeSet::new(), epochs: BTreeMap::new() }
+    }
+
+    fn survey(&mut self) -> Survey {
+        let mut awaited = BTreeSet::new();
+        for (node, request) in &self.requests {
+            if self.pending.insert(*node) && request.send(()).is_ok() {
+                awaited.insert(*node);
+            }
+        }
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        let mut survey = Survey::default();
+        loop {
+            let wait =
+                if awaited.is_empty() { Duration::ZERO } else { deadline.saturating_duration_since(Instant::now()) };
+            let Ok((node, mut groups)) = self.responses.recv_timeout(wait) else { return survey };
+            self.pending.remove(&node);
+            awaited.remove(&node);
+            for info in &mut groups {
+                let highest = self.epochs.entry(info.group).or_default();
+                *highest = info.epoch.max(*highest);
+                // A deposed leader must not get the load because its successor's response is late.
+                if info.epoch < *highest {
+                    info.epoch = 0;
+                }
+            }
+            survey.add(node, groups);
+        }
     }
 }
 
@@ -97,9 +164,9 @@ impl Discovery {
     pub(super) fn start(cluster: Connector, wanted: Wanted) -> Self {
         let ((requests, requested), (found, results)) = (channel(), channel());
         std::thread::spawn(move || {
-            let mut client = cluster.client();
+            let mut scouts = Scouts::start(&cluster);
             for open in requested {
-                if found.send(Found::new(&cluster, &Survey::take(&mut client), &wanted, &open)).is_err() {
+                if found.send(Found::new(&cluster, &scouts.survey(), &wanted, &open)).is_err() {
                     return;
                 }
                 std::thread::sleep(PAUSE);

@@ -13,11 +13,13 @@ use synod::client::{Connector, PolledClient};
 use synod::clock::now_ns;
 
 use super::discovery::{Discovery, Endpoint, Found, Survey, Wanted};
+use crate::account::Reason;
 
 /// A connection with this many unsent bytes takes no more requests.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
-/// After this long without a response, the leaders may have changed although the connection is open.
-const SUSPECT_AFTER_NS: u64 = 1_000_000_000;
+/// After this long without a response, the leaders may have changed although the connection is open. The engine's clients
+/// wait as long before they ask the other nodes.
+const SUSPECT_AFTER_NS: u64 = 500_000_000;
 /// After this long without a response, a connection is closed.
 const RESPONSE_TIMEOUT_NS: u64 = 30_000_000_000;
 /// The longest sleep, which is also the delay in noticing a request to stop.
@@ -32,7 +34,8 @@ pub(super) struct Link<T> {
     next_id: u64,
     /// The last time at which a response arrived, or none was expected.
     responsive_ns: u64,
-    is_broken: bool,
+    /// Why the connection is to be closed.
+    broken: Option<Reason>,
 }
 
 impl<T> Link<T> {
@@ -56,8 +59,8 @@ impl<T> Link<T> {
 pub(super) struct Ended<T> {
     pub(super) request: T,
     pub(super) from: Endpoint,
-    /// `None` if the connection was lost.
-    pub(super) response: Option<ReplyV1>,
+    /// An error if the connection was closed first.
+    pub(super) response: Result<ReplyV1, Reason>,
 }
 
 /// A thread's connections. A *target* is a position in the list of wanted replicas.
@@ -105,7 +108,9 @@ impl<T> Links<T> {
         let mut has_room = false;
         for link in self.links.iter_mut().filter(|link| link.client.has_unsent()) {
             let was_full = link.is_full();
-            link.is_broken |= link.client.flush().is_err();
+            if link.client.flush().is_err() {
+                link.broken = Some(Reason::ConnectionLost);
+            }
             has_room |= was_full && !link.is_full();
         }
         if has_room {
@@ -116,15 +121,20 @@ impl<T> Links<T> {
         for (link, events) in self.links.iter_mut().zip(events) {
             if !events.difference(PollFlags::OUT).is_empty() {
                 let received = link.client.receive(|id, response| {
-                    let (from, response) = (link.endpoint, Some(response));
+                    let (from, response) = (link.endpoint, Ok(response));
                     ended.extend(link.in_flight.remove(&id).map(|request| Ended { request, from, response }));
                 });
-                link.is_broken |= received.inspect_err(|error| tracing::info!(%error, "a connection is lost")).is_err();
+                if let Err(error) = received {
+                    tracing::info!(%error, "a connection is lost");
+                    link.broken = Some(Reason::ConnectionLost);
+                }
                 link.responsive_ns = now_ns;
             } else if link.in_flight.is_empty() {
                 link.responsive_ns = now_ns;
             }
-            link.is_broken |= RESPONSE_TIMEOUT_NS < link.silent_ns(now_ns);
+            if RESPONSE_TIMEOUT_NS < link.silent_ns(now_ns) {
+                link.broken = Some(Reason::NoResponse);
+            }
         }
         if let Some(found) = self.discovery.result() {
             self.adopt(found);
@@ -156,15 +166,15 @@ impl<T> Links<T> {
             in_flight: FxHashMap::default(),
             next_id: 0,
             responsive_ns: now_ns,
-            is_broken: false,
+            broken: None,
         }));
         for (route, endpoint) in self.routes.iter_mut().zip(found.endpoints) {
             let Some(new) = self.links.iter().position(|link| Some(link.endpoint) == endpoint) else { continue };
             match *route {
                 None => *route = Some(new),
                 // The old node hangs. Its requests must end first, or later entries could overtake them.
-                Some(old) if old != new => {
-                    self.links[old].is_broken |= SUSPECT_AFTER_NS < self.links[old].silent_ns(now_ns)
+                Some(old) if old != new && SUSPECT_AFTER_NS < self.links[old].silent_ns(now_ns) => {
+                    self.links[old].broken = Some(Reason::NoResponse);
                 }
                 Some(_) => {}
             }
@@ -173,9 +183,10 @@ impl<T> Links<T> {
     }
 
     fn close_broken(&mut self, ended: &mut Vec<Ended<T>>) {
-        while let Some(broken) = self.links.iter().position(|link| link.is_broken) {
+        while let Some((broken, reason)) = self.links.iter().enumerate().find_map(|(at, link)| Some((at, link.broken?)))
+        {
             let Link { in_flight, endpoint: from, .. } = self.links.remove(broken);
-            ended.extend(in_flight.into_values().map(|request| Ended { request, from, response: None }));
+            ended.extend(in_flight.into_values().map(|request| Ended { request, from, response: Err(reason) }));
             for route in &mut self.routes {
                 *route = route.filter(|link| *link != broken).map(|link| link - usize::from(broken < link));
             }
@@ -185,7 +196,9 @@ impl<T> Links<T> {
 
     /// Closes all connections, which ends their requests.
     pub(super) fn close(&mut self, ended: &mut Vec<Ended<T>>) {
-        self.links.iter_mut().for_each(|link| link.is_broken = true);
+        for link in &mut self.links {
+            link.broken = Some(Reason::NoResponse);
+        }
         self.close_broken(ended);
     }
 }

@@ -22,8 +22,8 @@ use crate::messages::Sample;
 use crate::runs::RunSet;
 use crate::verify::{Observer, PAYLOAD_BYTES_MIN};
 
-/// How long a node waits for new entries before it responds without any.
-const WAIT_MS: u32 = 500;
+/// How long a node waits for new entries before it responds without any. A longer silence would start a search.
+const WAIT_MS: u32 = 250;
 /// The responses to a connection's requests must fit into the node's send queue, or the node closes the connection.
 const IN_FLIGHT_BYTES_MAX: usize = CLIENT_OUTBOX_BYTES_MAX / 2;
 const READ_BYTES_MIN: usize = 32 << 10;
@@ -282,7 +282,7 @@ fn read(
             if let Purpose::CatchUp { .. } = cursor.purpose {
                 results.catch_up.get_or_insert_default().reading_ns += now - sent_ns;
             }
-            if !cursor.advance(response, now, results) {
+            if !cursor.advance(response.ok(), now, results) {
                 cursor.count_failure(results);
                 links.reroute(position, from);
             }

@@ -12,11 +12,11 @@ use synod::client::Connector;
 use synod::client::protocol::{RejectionV1, ReplyV1, Request};
 use synod::clock::now_ns;
 
-use super::backlog::{Backlog, Waiting};
+use super::backlog::{Backlog, Kind, Waiting};
 use super::discovery::{Survey, Wanted};
 use super::links::{Ended, Links};
 use super::{CpuMeter, GroupOutcome, Job, Shared};
-use crate::account::{Ending, Scope};
+use crate::account::{Ending, Reason, Scope};
 use crate::load::OUTCOME_TIMEOUT;
 use crate::messages::Sample;
 use crate::stream::{Completion, Stream};
@@ -38,14 +38,12 @@ enum Operation {
 }
 
 impl Operation {
-    fn record(&self, scope: &Scope, ending: Ending, now_ns: u64, sample: &mut Sample) {
+    fn record(&self, backlog: &mut Backlog, ending: Ending, now_ns: u64, sample: &mut Sample) {
         match self {
-            Self::Append { due_times, .. } => {
-                for same in due_times.chunk_by(|one, other| one == other) {
-                    sample.entries.record(scope, ending, same[0], now_ns, same.len() as u64);
-                }
+            Self::Append { group, due_times, .. } => {
+                backlog.record(*group, Kind::Append, due_times, ending, now_ns, sample)
             }
-            Self::Read { due_ns, .. } => sample.reads.record(scope, ending, *due_ns, now_ns, 1),
+            Self::Read { group, due_ns, .. } => backlog.record(*group, Kind::Read, &[*due_ns], ending, now_ns, sample),
         }
     }
 }
@@ -128,10 +126,10 @@ impl Writer {
                 self.on_end(ended, &scope, now, &mut backlog, &mut sample);
             }
             if shared.is_stopping() || (backlog.is_exhausted(now) && self.links.is_idle()) {
-                backlog.record_rest(now, &mut sample);
                 for operation in self.links.in_flight() {
-                    operation.record(&scope, Ending::Unfinished, now, &mut sample);
+                    operation.record(&mut backlog, Ending::Unfinished, now, &mut sample);
                 }
+                backlog.record_rest(now, &mut sample);
                 break;
             }
             let next_due_ns = backlog.arrive(now, &mut sample);
@@ -157,7 +155,7 @@ impl Writer {
         self.links.close(&mut ended);
         for Ended { request, response, .. } in ended {
             if let Operation::Append { group, first, due_times, .. } = request {
-                self.groups[group].complete(first, due_times.len() as u64, response.as_ref());
+                self.groups[group].complete(first, due_times.len() as u64, &response);
             }
         }
         let outcome = |Group { stream, positions, .. }| GroupOutcome {
@@ -237,42 +235,36 @@ impl Writer {
     ) {
         let Ended { request, from, response } = ended;
         let ending = match response {
-            Some(ReplyV1::Point { .. }) => Ending::Committed,
-            _ => completion(response.as_ref()).ending(),
+            Ok(ReplyV1::Point { .. }) => Ending::Committed,
+            _ => completion(&response).ending(),
         };
-        request.record(scope, ending, now_ns, sample);
+        request.record(backlog, ending, now_ns, sample);
         let (group, count) = match request {
             Operation::Append { group, first, bytes, mut due_times, sent_ns } => {
                 let count = due_times.len();
-                self.groups[group].complete(first, count as u64, response.as_ref());
-                match response {
-                    Some(ReplyV1::Committed { first_index, .. }) => {
-                        let entry = EntryId { group: self.groups[group].stream.group, index: first_index };
-                        let due_ns = |offset| due_times[offset as usize];
-                        let times = |due_ns| CallTimes::of_call(due_ns, sent_ns, now_ns);
-                        self.call_times.add_measured(scope, entry, count as u64, now_ns, due_ns, times);
-                        backlog.adapt_spacing(now_ns.saturating_sub(due_times[count - 1]));
-                        if scope.contains(now_ns) {
-                            sample.bytes += bytes;
-                        }
+                self.groups[group].complete(first, count as u64, &response);
+                if let Ok(ReplyV1::Committed { first_index, .. }) = response {
+                    let entry = EntryId { group: self.groups[group].stream.group, index: first_index };
+                    let due_ns = |offset| due_times[offset as usize];
+                    let times = |due_ns| CallTimes::of_call(due_ns, sent_ns, now_ns);
+                    self.call_times.add_measured(scope, entry, count as u64, now_ns, due_ns, times);
+                    backlog.adapt_spacing(now_ns.saturating_sub(due_times[count - 1]));
+                    if scope.contains(now_ns) {
+                        sample.bytes += bytes;
                     }
-                    Some(ReplyV1::Rejected { rejection: RejectionV1::Refused, .. }) => {
-                        sample.refused_by_machine += count as u64;
-                    }
-                    _ => {}
                 }
                 due_times.clear();
                 self.spare_due_times.push(due_times);
                 (group, count)
             }
             Operation::Read { group, acknowledged, .. } => {
-                if matches!(response, Some(ReplyV1::Point { index, .. }) if index < acknowledged) {
+                if matches!(response, Ok(ReplyV1::Point { index, .. }) if index < acknowledged) {
                     sample.stale_reads += 1;
                 }
                 (group, 1)
             }
         };
-        if completion(response.as_ref()) == Completion::Overloaded {
+        if ending == Ending::Error(Reason::Overloaded) {
             self.pause(group, now_ns);
         } else if ending != Ending::Committed {
             self.links.reroute(group, from);
@@ -291,9 +283,9 @@ impl Writer {
 
 impl Group {
     /// Keeps the outcome of an append for the verification.
-    fn complete(&mut self, first: Stamp, count: u64, response: Option<&ReplyV1>) {
+    fn complete(&mut self, first: Stamp, count: u64, response: &Result<ReplyV1, Reason>) {
         self.stream.complete(first, count, completion(response));
-        if let Some(ReplyV1::Committed { first_index, .. }) = response {
+        if let Ok(ReplyV1::Committed { first_index, .. }) = response {
             self.positions.record(first, count, *first_index);
             if let Some(acknowledged) = &self.acknowledged {
                 acknowledged.store(self.positions.last_index(), Ordering::Relaxed);
@@ -302,11 +294,17 @@ impl Group {
     }
 }
 
-const fn completion(response: Option<&ReplyV1>) -> Completion {
-    match response {
-        Some(ReplyV1::Committed { .. }) => Completion::Committed,
-        Some(ReplyV1::Rejected { rejection: RejectionV1::Overloaded { .. }, .. }) => Completion::Overloaded,
-        Some(ReplyV1::Rejected { .. } | ReplyV1::Superseded) => Completion::Refused,
-        _ => Completion::Unknown,
-    }
+const fn completion(response: &Result<ReplyV1, Reason>) -> Completion {
+    Completion::Error(match response {
+        Ok(ReplyV1::Committed { .. }) => return Completion::Committed,
+        Ok(ReplyV1::Rejected { rejection, .. }) => match rejection {
+            RejectionV1::NotLeader => Reason::NotLeader,
+            RejectionV1::Overloaded { .. } => Reason::Overloaded,
+            RejectionV1::Refused => Reason::StateMachine,
+            _ => Reason::Rejected,
+        },
+        Ok(ReplyV1::Superseded) => Reason::Superseded,
+        Ok(_) => Reason::OutcomeUnknown,
+        Err(reason) => *reason,
+    })
 }

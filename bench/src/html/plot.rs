@@ -10,7 +10,7 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 
 use self::scale::{Axis, latency_axis, latency_label, linear_axis, nines_label, rate_label};
-pub(super) use self::timeline::{heat_map, latency, seconds_per_point, throughput};
+pub(super) use self::timeline::{errors, heat_map, latency, seconds_per_point, throughput};
 use super::HtmlError;
 use crate::histogram::LatencyHistogram;
 use crate::report::Report;
@@ -22,6 +22,7 @@ const FONT: (&str, u32) = ("sans-serif", 31);
 // The style sheet matches these exact colour values.
 const INK: RGBColor = RGBColor(0x1c, 0x23, 0x30);
 const GRID: RGBColor = RGBColor(0xe1, 0xe5, 0xea);
+const OUTAGE: RGBColor = RGBColor(0xb9, 0x1c, 0x1c);
 pub(super) const SERIES: [RGBColor; 8] = [
     RGBColor(0x25, 0x63, 0xeb),
     RGBColor(0xd9, 0x77, 0x06),

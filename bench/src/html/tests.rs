@@ -2,7 +2,12 @@
 
 use super::page::STYLE;
 use super::*;
+use crate::histogram::LatencyHistogram;
 use crate::report::{Event, EventKind, Second, sample};
+
+fn render(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlError> {
+    super::render(&Report { histogram: Some(latencies.clone()), ..report.clone() })
+}
 
 /// Panics unless tags are balanced; knows the void elements that the page uses.
 fn check_well_formed(page: &str) {

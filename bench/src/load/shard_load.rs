@@ -13,7 +13,7 @@ use synod::error::Rejection;
 use synod::shard_local::LocalShard;
 
 use super::handover::{Handover, Locked, Remainder};
-use crate::account::{Ledger, Scope};
+use crate::account::{Availability, Ending, Ledger, Scope};
 use crate::conditions::Load;
 use crate::messages::LoadPlan;
 use crate::pace::{Chunk, GroupSchedule, Schedule, Window};
@@ -70,6 +70,7 @@ enum Role {
 struct Group {
     stream: Stream,
     entries: Entries,
+    availability: Availability,
     role: Role,
     /// The stamp and the tag of the oldest entry in flight.
     oldest_stamp: Stamp,
@@ -95,6 +96,17 @@ impl Group {
         match &self.entries {
             Entries::Closed(window) => window.due_ns_from_back(window.count() - 1 - older),
             Entries::Open { schedule, oldest } => schedule.due_ns(oldest + older),
+        }
+    }
+
+    /// Records how the oldest entry ends, if one is due.
+    fn watch_oldest(&mut self, scope: &Scope, ending: Ending, now_ns: u64, ledger: &mut Ledger) {
+        let due_ns = match &self.entries {
+            Entries::Closed(window) => window.oldest_due_ns(),
+            Entries::Open { schedule, oldest } => schedule.try_due_ns(*oldest),
+        };
+        if let Some(due_ns) = due_ns {
+            self.availability.record(scope, ending, due_ns, now_ns, ledger);
         }
     }
 
@@ -167,7 +179,16 @@ impl ShardLoad {
                 (Entries::Closed(_), Load::Open { .. }) => unreachable!("an open loop has a schedule"),
             }
             let stream = Stream::new(group, plan.origin);
-            groups.push(Group { oldest_stamp: stream.next(), stream, entries, role, oldest_tag: 1, is_due: false });
+            let availability = Availability::new(group);
+            groups.push(Group {
+                oldest_stamp: stream.next(),
+                stream,
+                entries,
+                availability,
+                role,
+                oldest_tag: 1,
+                is_due: false,
+            });
         }
         let file = plan.shared_dir.as_ref().map(|dir| dir.join(format!("handover-{}-{shard}", plan.first_group)));
         Ok(Self {
@@ -219,6 +240,7 @@ impl ShardLoad {
         group.stream.complete(group.oldest_stamp, count, completion);
         group.oldest_tag += count;
         group.oldest_stamp.sequence += count;
+        group.watch_oldest(&self.scope, completion.ending(), now_ns, &mut self.ledger);
         match &mut group.entries {
             Entries::Closed(window) => {
                 window.replace(count, completion.ending(), &self.scope, now_ns, &mut self.ledger)
@@ -360,6 +382,9 @@ impl ShardLoad {
                     group.take_over(idx, &file, &self.scope);
                 }
             }
+        }
+        for group in self.groups.iter_mut().filter(|group| group.role != Role::Standby) {
+            group.watch_oldest(&self.scope, Ending::Unfinished, now_ns, &mut self.ledger);
         }
         self.sample_with_rest(now_ns)
     }

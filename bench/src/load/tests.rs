@@ -102,7 +102,7 @@ fn change_leader(load: Load, gap_ms: Range<u64>, deposed_ms: u64) -> Report {
         if ms < gap_ms.start {
             old.commit(ms * MS);
         } else if ms == deposed_ms {
-            old.complete(Completion::Unknown, ms * MS);
+            old.complete(Completion::UNKNOWN, ms * MS);
         }
         new.commit(ms * MS);
         old.send(ms * MS);
@@ -125,8 +125,10 @@ fn a_new_leader_continues_the_schedule_where_the_old_one_left_it() {
     assert_near(account.error_wait_us.max, 500);
     assert_near(report.latency_us.max, 1500);
     assert_eq!(kinds(&report), [FindingKind::RateMissed, FindingKind::Errors]);
+    arithmetic::assert_outages(&report, &[[1000, 2000]]);
 
     let report = change_leader(CLOSED, 2000..4000, 2500);
+    arithmetic::assert_outages(&report, &[[1000, 2000]]);
     assert_eq!(report.account.unwrap().failed, 3 * GROUPS);
     assert_near(report.latency_us.max, 1500);
 }

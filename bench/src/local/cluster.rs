@@ -16,7 +16,9 @@ use super::process::{Process, ProcessError};
 use crate::account::Timing;
 use crate::conditions::{Client, Conditions, Disk, Leaders, SyncMode};
 use crate::files::{CLUSTER_FILE, RunDir};
+use crate::measure::Interrupt;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
+use crate::report::NodeSettings;
 use crate::trace::Traces;
 use crate::verify::Acknowledged;
 use crate::workload::{Class, Workload};
@@ -68,6 +70,9 @@ pub enum ClusterError {
     /// No port is free.
     #[error("no free port on 127.0.0.1 between {} and {}: stop the processes that use them", PORTS.start, PORTS.end)]
     NoPort,
+    /// A signal ended a wait for the replicas.
+    #[error("interrupted while waiting for the replicas")]
+    Interrupted,
     /// The cluster did not reach a state in time.
     #[error("{what} after {waited:?}; the logs are {}", logs.display())]
     Timeout {
@@ -120,12 +125,13 @@ pub(super) struct Cluster {
     shards: u16,
     /// A replica's arguments after its config file.
     arguments: Vec<String>,
+    interrupt: Interrupt,
     _proxies: Vec<DelayProxy>,
 }
 
 impl Cluster {
     /// Creates the nodes' directories and starts all processes.
-    pub(super) fn start(dir: &RunDir, conditions: &Conditions) -> Result<Self, ClusterError> {
+    pub(super) fn start(dir: &RunDir, conditions: &Conditions, interrupt: Interrupt) -> Result<Self, ClusterError> {
         let mut configs = configs(dir, conditions)?;
         let segments = configs[0].spare_segments;
         let cluster_file = dir.path().join(CLUSTER_FILE);
@@ -138,6 +144,7 @@ impl Cluster {
             client: None,
             killed: None,
             segments,
+            interrupt,
             shards: conditions.shards,
             arguments: [conditions.state_machine.to_string()]
                 .into_iter()
@@ -165,6 +172,14 @@ impl Cluster {
             cluster.client = Some(client);
         }
         Ok(cluster)
+    }
+
+    /// The replicas' config, without the ids, addresses and paths that differ in every run.
+    pub(super) fn settings(&self) -> NodeSettings {
+        const OWN_KEYS: [&str; 7] = ["cluster", "node", "dir", "wal_dirs", "members", "listen", "tls"];
+        let config = toml::Table::try_from(&self.replicas[0].config).expect("a config is a table of plain values");
+        let shared = config.into_iter().filter(|(key, _)| !OWN_KEYS.contains(&key.as_str()));
+        shared.map(|(key, value)| (key, value.as_str().map_or_else(|| value.to_string(), str::to_owned))).collect()
     }
 
     /// Waits until every group has a leader and all WAL segments are preallocated. Calls `alive` between polls.
@@ -256,6 +271,9 @@ impl Cluster {
 
     fn check_timeout(&mut self, start: Instant, limit: Duration, what: &str) -> Result<(), ClusterError> {
         self.check()?;
+        if self.interrupt.is_set() {
+            return Err(ClusterError::Interrupted);
+        }
         if start.elapsed() < limit {
             return Ok(());
         }
@@ -443,13 +461,9 @@ impl Cluster {
         })
     }
 
-    /// Kills the replica that leads group 1. Returns its node id.
-    pub(super) fn kill_leader(&mut self) -> Result<Option<u64>, ClusterError> {
-        let status = self.status()?;
-        let leads = |groups: &[GroupStatus]| groups.iter().any(|group| group.group == 1 && group.leads);
-        let Some(node) = status.iter().find(|(_, groups)| leads(groups)).map(|(node, _)| *node) else {
-            return Ok(None);
-        };
+    /// Kills the replica that leads group 1, once all `groups` have a leader. Returns its node id.
+    pub(super) fn kill_leader(&mut self, groups: u32) -> Result<u64, ClusterError> {
+        let node = self.wait_for_leaders(groups, |_| ())?[&1];
         let replica = self.replicas.iter_mut().find(|replica| replica.node == node).expect("it has answered");
         let traces = traces_of(&mut [&mut replica.process])?;
         let phases = phases_of(&mut [&mut replica.process])?.remove(0);
@@ -457,7 +471,7 @@ impl Cluster {
         self.killed = Some(Killed { node, phases, traces, cpu_seconds });
         replica.process.kill();
         replica.state = ReplicaState::Killed;
-        Ok(Some(node))
+        Ok(node)
     }
 
     /// Restarts a killed replica on its data directory. It gets no requests until [`Cluster::catch_up`].

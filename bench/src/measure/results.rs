@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::account::{Period, Totals};
+use crate::account::{Period, Reason, Totals};
 use crate::conditions::Client;
-use crate::format::micros;
-use crate::histogram::LatencyHistogram;
+use crate::format::duration;
 use crate::load_results::{ClassResults, ReaderResults, Reads};
 use crate::messages::Sample;
 use crate::report::{LatencyUs, Report, Second, round3};
@@ -23,9 +22,9 @@ pub(crate) struct Results {
     reads: Totals,
     classes: Vec<Totals>,
     timeline: Vec<Second>,
+    read_timeline: Vec<Second>,
     stale_reads: u64,
     bytes: u64,
-    refused_by_machine: u64,
     readers: ReaderResults,
     busiest_thread_ns: u64,
     scheduled: u64,
@@ -37,39 +36,20 @@ impl Results {
     /// Adds the next sample, and returns its entries for the progress line.
     pub(crate) fn add(&mut self, sample: Sample) -> Period {
         let recent = sample.entries.all_periods();
-        for period in self.entries.add(sample.entries) {
-            self.add_to_timeline(period);
-        }
-        self.reads.add(sample.reads);
+        add_periods(&mut self.timeline, self.entries.add(sample.entries));
+        add_periods(&mut self.read_timeline, self.reads.add(sample.reads));
         self.classes.resize_with(self.classes.len().max(sample.classes.len()), Totals::default);
         for (totals, ledger) in self.classes.iter_mut().zip(sample.classes) {
             totals.add(ledger);
         }
         self.stale_reads += sample.stale_reads;
         self.bytes += sample.bytes;
-        self.refused_by_machine += sample.refused_by_machine;
         self.readers.merge(&sample.readers);
         self.busiest_thread_ns += sample.busiest_thread_ns;
         self.scheduled += sample.scheduled;
         self.late_ns = self.late_ns.saturating_add(sample.late_ns);
         self.is_busy = sample.is_busy;
         recent
-    }
-
-    fn add_to_timeline(&mut self, period: Period) {
-        let Period { second: Some(number), commits, errors, mut latencies } = period else { return };
-        self.extend_timeline(number + 1);
-        let second = &mut self.timeline[number as usize];
-        if let Some(earlier) = &second.histogram {
-            latencies.merge(&LatencyHistogram::decode(earlier).expect("it was encoded here"));
-        }
-        *second = Second::new(number, second.commits + commits, second.errors + errors, &latencies);
-    }
-
-    fn extend_timeline(&mut self, seconds: u32) {
-        for number in self.timeline.len() as u32..seconds {
-            self.timeline.push(Second::new(number, 0, 0, &LatencyHistogram::new()));
-        }
     }
 
     /// Whether operations of the measurement may still end.
@@ -85,12 +65,12 @@ impl Results {
 
     /// Why there is nothing to verify, if no entry of the measurement was committed. Empty logs would pass.
     pub(crate) fn total_failure(&self) -> Option<String> {
-        let cause = if 0 < self.refused_by_machine {
+        let account = self.entries.account();
+        let cause = if 0 < account.errors_by_reason.of(Reason::StateMachine) {
             "the nodes' state machine refuses the benchmark's entries, as that of `synod kv` does; load nodes of `synod serve`"
         } else {
             "all entries failed, were refused or are unfinished; see `synod status` and the nodes' logs"
         };
-        let account = self.entries.account();
         let is_total = account.committed == 0 && self.entries.commits() == 0 && 0 < account.ended();
         is_total.then(|| format!("nothing was committed: {cause}"))
     }
@@ -98,7 +78,9 @@ impl Results {
     /// Puts the results of the measured `time` into the report. Only a closed account can add up, so an open one is left out.
     pub(crate) fn summarize(&mut self, time: Duration, is_closed: bool, report: &mut Report) {
         let account = |totals: &Totals| is_closed.then(|| totals.account());
-        self.extend_timeline(time.as_secs_f64().ceil() as u32);
+        for timeline in [&mut self.timeline, &mut self.read_timeline] {
+            Second::extend(timeline, time.as_secs_f64().ceil() as u32);
+        }
         report.timeline.clone_from(&self.timeline);
         report.measured(self.entries.commits(), time);
         report.refused = Some(self.entries.account().refused);
@@ -110,6 +92,9 @@ impl Results {
             failed: self.reads.account().errors(),
             stale: self.stale_reads,
             account: account(&self.reads),
+            answered: Some(self.reads.commits()),
+            timeline: self.read_timeline.clone(),
+            ..Reads::default()
         });
         report.load_results.readers = ReaderResults { reads, ..self.readers.clone() };
         let classes = report.conditions.classes.iter().zip(&self.classes).map(|(&class, totals)| ClassResults {
@@ -131,6 +116,12 @@ impl Results {
     }
 }
 
+fn add_periods(timeline: &mut Vec<Second>, periods: Vec<Period>) {
+    for second in periods.into_iter().filter_map(Second::of) {
+        second.add_to(timeline, second.second).expect("the histograms were encoded here");
+    }
+}
+
 /// Why the load generator limited the results, if it did. `late_us` and `latency_us` are means.
 fn generator_limit(cpu_percent: f64, late_us: Option<f64>, latency_us: Option<f64>) -> Option<String> {
     const REMEDY: &str = "use more threads, or more generators on other hosts";
@@ -139,9 +130,9 @@ fn generator_limit(cpu_percent: f64, late_us: Option<f64>, latency_us: Option<f6
     }
     let (late_us, latency_us) = late_us.zip(latency_us)?;
     (LATE_US_MIN.max(LATE_SHARE * latency_us) <= late_us).then(|| {
-        let [late, latency] = [late_us, latency_us].map(micros);
+        let [late, latency] = [late_us, latency_us].map(duration);
         format!(
-            "the load generator was the limit: it was {late} us late on average, of a mean latency of {latency} us; \
+            "the load generator was the limit: it was {late} late on average, of a mean latency of {latency}; \
              give it a CPU of its own"
         )
     })
@@ -156,7 +147,7 @@ mod tests {
         let limit = |cpu_percent, late_us| generator_limit(cpu_percent, late_us, Some(2000.0));
         assert_eq!(limit(50.0, Some(400.0)), None);
         assert_eq!(limit(50.0, None), None);
-        assert!(limit(50.0, Some(900.0)).unwrap().contains("900 us late"));
+        assert!(limit(50.0, Some(900.0)).unwrap().contains("900 \u{b5}s late"));
         assert!(limit(97.0, Some(0.0)).unwrap().contains("97% of a CPU"));
     }
 }

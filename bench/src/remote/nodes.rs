@@ -1,12 +1,12 @@
 //! The nodes of a running cluster: which respond, their settings, and their statistics.
 //!
-//! Invariant: a setting is reported only if all responding nodes report the same value.
+//! Invariant: a setting is among the run's conditions only if all responding nodes report the same value.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use synod::NodeId;
-use synod::client::log_requests::ShardStatistics;
+use synod::client::log_requests::{NodeHealth, ShardStatistics};
 use synod::client::protocol::{ReplyV1, Request, SHARDS};
 use synod::client::{Client, ClientError, Connector};
 use synod::config::{ClusterConfig, IoDriver, Member};
@@ -14,8 +14,9 @@ use synod::config::{ClusterConfig, IoDriver, Member};
 use super::{QUERY_TIMEOUT, RemoteError};
 use crate::conditions::{Disk, Durability, Io, SyncMode};
 use crate::histogram::LatencyHistogram;
+use crate::load_results::{NodeFault, NodeState};
 use crate::measure::Measurement;
-use crate::report::PhasesUs;
+use crate::report::{NodeSettings, PhasesUs};
 
 /// A cluster in which at least one node responds.
 pub(super) struct Nodes {
@@ -25,7 +26,7 @@ pub(super) struct Nodes {
     pub(super) all: Connector,
     /// Each responding node's shard count.
     shards: BTreeMap<NodeId, u32>,
-    down: Vec<ClientError>,
+    down: Vec<(NodeId, ClientError)>,
     has_tls: bool,
 }
 
@@ -40,7 +41,7 @@ impl Nodes {
             match shard_count(&mut client, node) {
                 Ok(count) => _ = shards.insert(node, count),
                 Err(error) => {
-                    down.push(error);
+                    down.push((node, error));
                     continue;
                 }
             }
@@ -51,7 +52,7 @@ impl Nodes {
             }
         }
         let Some(most_shards) = shards.values().max() else {
-            let lines = down.iter().map(|error| format!("  {error}")).collect::<Vec<_>>().join("\n");
+            let lines = down.iter().map(|(_, error)| format!("  {error}")).collect::<Vec<_>>().join("\n");
             let is_refused = members.iter().any(|member| client.refusal(member.node).is_some());
             return Err(if is_refused { RemoteError::Refused(lines) } else { RemoteError::Down(lines) });
         };
@@ -70,8 +71,10 @@ impl Nodes {
     /// Puts the nodes' settings into the report, and says which are unknown.
     pub(super) fn describe(&self, run: &mut Measurement<'_>) {
         let (mut client, statistics) = (self.cluster.client(), self.statistics());
-        let health = |node: &NodeId| client.health(*node, QUERY_TIMEOUT).ok().map(|health| health.io);
-        let io = common(self.shards.keys().map(health)).flatten();
+        let health =
+            BTreeMap::from_iter(self.shards.keys().map(|&node| (node, client.health(node, QUERY_TIMEOUT).ok())));
+        run.report.node_settings = self.settings(&health, &statistics);
+        let io = common(health.values().map(|health| health.as_ref().map(|health| health.io))).flatten();
         let syncs = statistics.setting(|shard| shard.syncs);
         run.report.durability = match (statistics.setting(|shard| shard.in_memory).flatten(), syncs) {
             (Some(true), _) => Durability::None,
@@ -91,8 +94,9 @@ impl Nodes {
         conditions.retain_mib = statistics.setting(|shard| shard.retain_mib);
         conditions.spin_us = statistics.setting(|shard| shard.spin_us);
 
-        for error in &self.down {
-            run.caveat(format!("{error}; that node is neither measured nor verified"));
+        for &(node, ref error) in &self.down {
+            let what = format!("node {node} was down at the start, and is neither measured nor verified ({error})");
+            run.node_fault(NodeFault { node, state: NodeState::Down, what });
         }
         if common(self.shards.values()).is_none() {
             run.caveat("the nodes' shard counts differ; the report states the highest".to_owned());
@@ -101,6 +105,33 @@ impl Nodes {
         if let Some(warning) = self.cluster.warning() {
             run.live.note(&warning);
         }
+    }
+
+    /// The releases and settings of the nodes that report them.
+    fn settings(&self, health: &BTreeMap<NodeId, Option<NodeHealth>>, statistics: &Statistics) -> NodeSettings {
+        let mut by_key: BTreeMap<&str, Vec<(NodeId, String)>> = BTreeMap::new();
+        for (node, shards) in &self.shards {
+            let (Some(health), Ok([shard, ..])) = (&health[node], statistics.0[node].as_deref()) else { continue };
+            for (key, value) in [
+                ("release", health.version.clone()),
+                ("shards", shards.to_string()),
+                ("io", format!("{:?}", health.io).to_lowercase()),
+                ("lone_write", health.lone_write.clone()),
+                ("sync", if shard.syncs { SyncMode::Durable } else { SyncMode::Os }.to_string()),
+                ("disk", if shard.blocking_disk { Disk::Blocking } else { Disk::Uring }.to_string()),
+                ("in_memory", shard.in_memory.map_or_else(|| "unknown".to_owned(), |is| is.to_string())),
+                ("retain_mib", shard.retain_mib.to_string()),
+                ("spin_us", shard.spin_us.to_string()),
+            ] {
+                by_key.entry(key).or_default().push((*node, value));
+            }
+        }
+        let summary = |values: &[(NodeId, String)]| {
+            let each =
+                || Vec::from_iter(values.iter().map(|(node, value)| format!("{value} on node {node}"))).join(", ");
+            common(values.iter().map(|(_, value)| value.clone())).unwrap_or_else(each)
+        };
+        by_key.iter().map(|(key, values)| ((*key).to_owned(), summary(values))).collect()
     }
 
     /// Queries all nodes at the same time, so that their statistics cover the same period.
@@ -176,6 +207,11 @@ impl Snapshots {
                 cpu_ns = cpu_ns.map(|sum| sum + used_ns);
             } else {
                 run.caveat(format!("node {node} restarted, so its phases and CPU time are missing"));
+                run.node_fault(NodeFault {
+                    node: *node,
+                    state: NodeState::Down,
+                    what: format!("node {node} restarted"),
+                });
                 cpu_ns = None;
             }
         }

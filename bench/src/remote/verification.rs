@@ -14,6 +14,7 @@ use synod::{GroupId, NodeId};
 use crate::format::{plural, thousands};
 use crate::generator::{Cursor, GroupOutcome, LogRecord, Purpose, Readers, Survey};
 use crate::live::Stage;
+use crate::load_results::{NodeFault, NodeState};
 use crate::measure::Measurement;
 use crate::verify::{Acknowledged, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 
@@ -92,7 +93,9 @@ impl Verifier {
         }
         for (node, groups) in skipped {
             let groups = plural(groups, "group");
-            run.caveat(format!("node {node} was not verified in {groups}: it was down, behind or without a leader"));
+            let what = format!("node {node} was not verified in {groups}: it was down, behind or without a leader");
+            run.caveat(what.clone());
+            run.node_fault(NodeFault { node, state: NodeState::Down, what });
         }
         let replicas: Vec<_> = outcomes.iter().map(|outcome| records.get(&outcome.group)).collect::<Option<_>>()?;
         let fewest = replicas.iter().map(|replicas| replicas.len() as u16).min();

@@ -5,10 +5,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::Report;
+use super::timeline::sum;
 use crate::account::Account;
 use crate::conditions::Load;
-use crate::format::{decimal, plural, thousands};
+use crate::format::{decimal, duration, plural, thousands};
 use crate::histogram::LatencyHistogram;
+use crate::load_results::{LoadResults, NodeState};
 
 /// The share of an open loop's due entries that must be committed within the measured time.
 const ACHIEVED_MIN: f64 = 0.97;
@@ -28,37 +30,48 @@ pub struct Finding {
 pub enum FindingKind {
     /// Verification found violations.
     Violation,
-    /// The run ended early or with an error, was not verified, or has figures that cannot be right.
+    /// The run ended early or with an error, lost a node, was not verified, or has figures that cannot be right.
     Failed,
     /// Too few entries were committed within the measured time.
     RateMissed,
     /// Operations had not ended when the wait after the measured time did.
     Unfinished,
-    /// Operations failed or were refused.
+    /// Operations failed or were refused, beyond any error budget.
     Errors,
+    /// A node did not respond for seconds, and then continued.
+    NodeHung,
+    /// A threshold was missed.
+    Threshold,
     /// A kind of a later release.
     #[serde(other)]
     Other,
-}
-
-/// The heading above a run's findings; `None` if there are none.
-pub(crate) fn heading(findings: &[Finding]) -> Option<&'static str> {
-    let has_failed = findings.first()?.kind <= FindingKind::Failed;
-    Some(if has_failed { "THE RUN FAILED" } else { "THE RUN MISSED ITS WORKLOAD" })
 }
 
 impl Report {
     /// The findings, the gravest first. A run without any has passed.
     #[must_use]
     pub fn judge(&self) -> Vec<Finding> {
-        let mut found = Findings(self.generators_findings.clone());
+        let thresholds = self.check_thresholds();
+        let budgets = || thresholds.iter().filter(|result| result.threshold.is_budget());
+        let allows_errors = budgets().next().is_some() && budgets().all(|budget| budget.met);
+        let mut found = Findings { all: self.generators_findings.clone(), allows_errors };
+        for missed in thresholds.iter().filter(|result| !result.met) {
+            found.add(FindingKind::Threshold, missed.to_string());
+        }
         found.check_run(self);
+        found.check_nodes(&self.load_results);
         found.check_entries(self);
+        found.check_stages(self);
         let readers = &self.load_results.readers;
         if let Some(reads) = &readers.reads {
             match &reads.account {
                 Some(account) => found.check_account(account, "reads"),
                 None => found.check_errors(reads.failed, "reads"),
+            }
+            if let Some((account, answered)) = reads.account.as_ref().zip(reads.answered)
+                && self.conditions.rate().is_some()
+            {
+                found.check_rate(answered, account.errors(), account.due, "reads");
             }
             found.check_range(&reads.latencies, "reads");
         }
@@ -86,21 +99,35 @@ impl Report {
             if commits == 0 {
                 found.add(FindingKind::RateMissed, format!("no {noun} were committed in the measured time"));
             } else if let Load::Open { .. } = results.class.load {
-                found.check_rate(commits, account.due, &noun);
+                found.check_rate(commits, account.errors(), account.due, &noun);
             }
             found.check_account(account, &noun);
         }
-        found.0.sort_by_key(|finding| finding.kind);
-        found.0
+        found.all.sort_by_key(|finding| finding.kind);
+        found.all
     }
 
-    /// Stores the verdict for the readers of the JSON. The findings also lead `notes`, where programs that predate
-    /// `findings` look for warnings.
-    pub(crate) fn conclude(&mut self) {
-        self.other_us = self.unexplained_us();
-        self.findings = self.judge();
-        self.passed = Some(self.findings.is_empty());
-        self.notes.splice(..0, self.findings.iter().map(|finding| finding.text.clone()));
+    /// Why the command exits with status 1, if it does. A run without thresholds only measures, and may miss its workload.
+    /// With thresholds it is a gate, and must pass.
+    pub(crate) fn failure(&self) -> Option<Finding> {
+        let gravest = self.judge().into_iter().next();
+        gravest.filter(|finding| finding.kind <= FindingKind::Failed || !self.thresholds.is_empty())
+    }
+
+    /// A heading, the findings, and the thresholds that were met. Empty if there is nothing to say.
+    pub(crate) fn verdict_lines(&self) -> Vec<String> {
+        let findings = self.judge();
+        let heading = if self.failure().is_some() {
+            "THE RUN FAILED"
+        } else if !findings.is_empty() {
+            "THE RUN MISSED ITS WORKLOAD"
+        } else if !self.thresholds.is_empty() {
+            "THE RUN PASSED"
+        } else {
+            return Vec::new();
+        };
+        let met = self.check_thresholds().into_iter().filter(|result| result.met).map(|result| result.to_string());
+        [heading.to_owned()].into_iter().chain(findings.into_iter().map(|finding| finding.text)).chain(met).collect()
     }
 
     /// The notes that are not findings.
@@ -114,11 +141,20 @@ fn is_missed(achieved: u64, wanted: u64) -> bool {
     achieved.saturating_add(1) < wanted && (achieved as f64) < ACHIEVED_MIN * wanted as f64
 }
 
-struct Findings(Vec<Finding>);
+/// The fewest entries that a schedule with this mean makes due: random arrivals scatter by the square root of their number.
+fn fewest_due(mean: f64) -> u64 {
+    (mean - 3.0 * mean.sqrt()) as u64
+}
+
+struct Findings {
+    all: Vec<Finding>,
+    /// Whether the run has an error budget, and kept it.
+    allows_errors: bool,
+}
 
 impl Findings {
     fn add(&mut self, kind: FindingKind, text: impl Into<String>) {
-        self.0.push(Finding { kind, text: text.into() });
+        self.all.push(Finding { kind, text: text.into() });
     }
 
     fn check_run(&mut self, report: &Report) {
@@ -136,19 +172,47 @@ impl Findings {
         }
     }
 
+    fn check_nodes(&mut self, load: &LoadResults) {
+        if load.node_faults.len() <= load.allow_down.into() {
+            return;
+        }
+        for fault in &load.node_faults {
+            let kind = if fault.state == NodeState::Down { FindingKind::Failed } else { FindingKind::NodeHung };
+            self.add(kind, format!("{}; if that is intended, add --allow-down {}", fault.what, load.node_faults.len()));
+        }
+    }
+
+    /// A later stage can make up for the commits that an earlier one lacks, so the sums do not tell.
+    fn check_stages(&mut self, report: &Report) {
+        // The generators' seconds do not coincide, and each has its own findings.
+        if !report.merged_from.is_empty() {
+            return;
+        }
+        for (number, (stage, seconds)) in (1..).zip(report.stage_timelines()) {
+            let commits = sum(seconds, |second| second.commits);
+            if is_missed(self.served(commits, sum(seconds, |second| second.errors)), fewest_due(stage.entries())) {
+                let (commits, due) = (thousands(commits), decimal(stage.entries(), 0));
+                let text = format!(
+                    "stage {number} ({stage}) missed its rate: {commits} commits in the time for {due} entries"
+                );
+                self.add(FindingKind::RateMissed, text);
+            }
+        }
+    }
+
     fn check_entries(&mut self, report: &Report) {
         let commits = report.commits.unwrap_or(0);
         if commits == 0 {
             self.add(FindingKind::RateMissed, "the run committed nothing in the measured time");
         } else if let Some(rate) = report.conditions.rate() {
             let at_rate = rate as f64 * report.measured_seconds.unwrap_or(0.0);
-            // Random arrivals scatter by the square root of their number.
-            let expected = (at_rate - 3.0 * at_rate.sqrt()) as u64;
+            let expected = fewest_due(at_rate);
             // A report of an earlier release has no account.
             let due = report.account.as_ref().map_or(expected, |account| account.due);
-            self.check_rate(commits, due, "entries");
+            self.check_rate(commits, report.account.as_ref().map_or(0, Account::errors), due, "entries");
             // The time of a merged report is longer than that of each generator.
-            if report.merged_from.is_empty() && is_missed(due, expected) {
+            if report.merged_from.is_empty() && report.conditions.workload.stages.is_empty() && is_missed(due, expected)
+            {
                 let (due, at_rate) = (thousands(due), decimal(at_rate, 0));
                 let text = format!(
                     "only {due} of the rate's {at_rate} entries were due: measure whole periods of --burst-every"
@@ -160,7 +224,7 @@ impl Findings {
             self.check_range(latencies, "entries");
         }
         let Some(account) = &report.account else {
-            let errors = report.timeline.iter().map(|second| second.errors).fold(0, u64::saturating_add);
+            let errors = sum(&report.timeline, |second| second.errors);
             return self.check_errors(errors.max(report.refused.unwrap_or(0)), "entries");
         };
         self.check_account(account, "entries");
@@ -172,11 +236,16 @@ impl Findings {
         }
     }
 
-    fn check_rate(&mut self, commits: u64, due: u64, noun: &str) {
-        if is_missed(commits, due) {
+    /// Errors within the budget do not count against the rate.
+    const fn served(&self, successes: u64, errors: u64) -> u64 {
+        if self.allows_errors { successes.saturating_add(errors) } else { successes }
+    }
+
+    fn check_rate(&mut self, commits: u64, errors: u64, due: u64, noun: &str) {
+        if is_missed(self.served(commits, errors), due) {
             let percent = (100.0 * commits as f64 / due as f64).floor();
             let (commits, due) = (thousands(commits), thousands(due));
-            let text = format!("achieved {percent}% of the rate: {commits} commits in the time for {due} {noun}");
+            let text = format!("achieved {percent}% of the rate: {commits} succeeded in the time for {due} {noun}");
             self.add(FindingKind::RateMissed, text);
         }
     }
@@ -196,10 +265,10 @@ impl Findings {
                 format!("{unfinished} of {due} {noun} were unfinished when the wait ended, and count with their age");
             self.add(FindingKind::Unfinished, text);
         }
-        if 0 < account.errors() {
+        if 0 < account.errors() && !self.allows_errors {
             let (failed, refused) = (thousands(account.failed), thousands(account.refused));
-            let longest = decimal(account.error_wait_us.max.map(|us| us / 1e3), 1);
-            let text = format!("{failed} of {due} {noun} failed and {refused} were refused, after up to {longest} ms");
+            let longest = duration(account.error_wait_us.max);
+            let text = format!("{failed} of {due} {noun} failed and {refused} were refused, after up to {longest}");
             self.add(FindingKind::Errors, text);
         }
         self.check_range(&account.error_waits, &format!("failed or refused {noun}"));

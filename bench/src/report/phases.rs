@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Report, round3};
 use crate::conditions::{Client, Conditions, Machine};
-use crate::format::{ABSENT, micros};
+use crate::format::ABSENT;
 use crate::histogram::LatencyHistogram;
 use crate::trace::CallParts;
 
@@ -219,10 +219,10 @@ pub(crate) struct PhaseRow {
 
 impl PhaseRow {
     /// The p50, the p99, the mean, and the mean's share of the mean latency.
-    pub(crate) fn cells(&self, report: &Report) -> [String; 4] {
+    pub(crate) fn cells(&self, report: &Report, time: fn(Option<f64>) -> String) -> [String; 4] {
         let mean = match self.us.mean {
-            Some(mean) if mean < 0.0 => format!("-{}", micros(-mean)),
-            mean => micros(mean),
+            Some(mean) if mean < 0.0 => format!("-{}", time(Some(-mean))),
+            mean => time(mean),
         };
         let share = match (self.us.mean, report.latency_us.mean) {
             (Some(part), Some(whole)) if self.is_of_main_load && 0.0 < whole => {
@@ -230,7 +230,7 @@ impl PhaseRow {
             }
             _ => ABSENT.to_owned(),
         };
-        [micros(self.us.p50), micros(self.us.p99), mean, share]
+        [time(self.us.p50), time(self.us.p99), mean, share]
     }
 }
 

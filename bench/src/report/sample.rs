@@ -23,14 +23,14 @@ pub(crate) fn histogram() -> LatencyHistogram {
 
 /// A report in which nothing was measured.
 pub(crate) fn empty() -> Report {
-    let machine = Host { cpus: None, kernel: None };
+    let machine = Host::default();
     Report::unmeasured(crate::conditions::sample(), Durability::Durable, machine, "synod-bench local".into())
 }
 
 /// A report of a clean run in which a leader was killed.
 pub(crate) fn full() -> Report {
     let histogram = histogram();
-    let machine = Host { cpus: Some(2), kernel: Some("6.18.5".into()) };
+    let machine = Host { cpus: Some(2), kernel: Some("6.18.5".into()), ..Host::default() };
     let command = "synod-bench local --kill-leader-after 6".to_owned();
     let mut conditions = crate::conditions::sample();
     conditions.kill_leader_after = Some(6.0);
@@ -83,6 +83,7 @@ pub(crate) fn full() -> Report {
             p50_us: Some(180.0 + f64::from(second)),
             p99_us: Some(if second == 6 { 912_000.0 } else { 640.0 + f64::from(second * 13 % 7) * 22.0 }),
             errors: u64::from(second == 6) * 576,
+            ..Second::default()
         })
         .collect();
     report.events = vec![

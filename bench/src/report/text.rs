@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::{LatencyUs, Report, heading};
+use super::{LatencyUs, Operations, Report};
 use crate::conditions::{Client, Durability, Leaders, Load, Machine, SyncMode};
-use crate::format::{ABSENT, count, decimal, mebibytes, micros, plural, printable, seconds, thousands};
+use crate::format::{ABSENT, count, decimal, duration, mebibytes, micros, plural, printable, seconds, thousands};
 use crate::stalls::Stalls;
 
 const COLUMN_MIN: usize = 10;
@@ -14,9 +14,13 @@ const EVENTS_LISTED_MAX: usize = 8;
 pub(super) fn render(report: &Report, files: &[&Path]) -> String {
     let mut out = title(report);
     out += &findings(report);
-    for section in [conditions(report), throughput(report), latency(report), phases(report), cost(report)] {
-        out += &section;
-        out.push('\n');
+    for section in
+        [conditions(report), throughput(report), latency(report), stages(report), phases(report), cost(report)]
+    {
+        if !section.is_empty() {
+            out += &section;
+            out.push('\n');
+        }
     }
     out += &verification(report);
     if !files.is_empty() {
@@ -34,6 +38,10 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
     let run = &report.conditions;
     let load = match run.load {
         Load::Closed { window } => format!("closed loop, window of {} per group", thousands(window.into())),
+        Load::Open { rate } if !run.workload.stages.is_empty() => {
+            let stages = plural(run.workload.stages.len() as u64, "stage");
+            format!("open loop in {stages}, at {} entries/s on average, latency from the due time", thousands(rate))
+        }
         Load::Open { rate } => format!("open loop at {} entries/s, latency from the due time", thousands(rate)),
     };
     let shape = format!(
@@ -108,11 +116,11 @@ fn title(report: &Report) -> String {
 }
 
 fn findings(report: &Report) -> String {
-    let findings = report.judge();
-    let Some(heading) = heading(&findings) else { return String::new() };
+    let lines = report.verdict_lines();
+    let Some((heading, rest)) = lines.split_first() else { return String::new() };
     let mut out = format!("\n  {heading}\n");
-    for finding in &findings {
-        line(&mut out, format_args!("    {}", printable(&finding.text)));
+    for text in rest {
+        line(&mut out, format_args!("    {}", printable(text)));
     }
     out + "\n"
 }
@@ -122,43 +130,71 @@ fn conditions(report: &Report) -> String {
     for sentence in setting(report) {
         line(&mut out, format_args!("  {sentence}"));
     }
+    let host = &report.machine;
+    let build = report.build.as_ref().map(|build| format!("{build} build"));
+    let origin =
+        Vec::from_iter([&report.date, &build, &host.name, &host.cpu_model, &host.disk].into_iter().flatten().cloned());
+    line(&mut out, format_args!("  {}", printable(&origin.join("; "))));
     out
 }
 
 fn throughput(report: &Report) -> String {
     let time = report.measured_seconds.map_or_else(|| ABSENT.to_owned(), |time| format!("{} s", decimal(time, 1)));
-    format!(
-        "  throughput  {:>14} commits/s  {:>10} MB/s     {} in {time}\n  entries     {}\n",
+    let mut out = format!(
+        "  throughput  {:>14} commits/s  {:>10} MB/s     {} in {time}\n",
         decimal(report.commits_per_second, 0),
         decimal(report.megabytes_per_second, 1),
         count(report.commits),
-        account_line(report),
+    );
+    if let Some(reads) = report.reads() {
+        line(&mut out, format_args!("{:>28} reads/s", decimal(reads.per_second, 0)));
+    }
+    for operations in report.operations() {
+        line(&mut out, format_args!("  {:<11} {}", operations.noun, account_line(&operations)));
+        if let Some(account) = operations.account_with_errors() {
+            let reasons = account
+                .errors_by_reason
+                .iter()
+                .map(|(reason, errors)| format!("{} {}", thousands(errors), reason.name()));
+            line(&mut out, format_args!("    errors    {}", Vec::from_iter(reasons).join(", ")));
+        }
+        let outages = operations.outages();
+        if let Some(longest) = outages.iter().max_by(|one, other| one.seconds.total_cmp(&other.seconds)) {
+            let (length, start) = (duration(1e6 * longest.seconds), decimal(longest.at_seconds, 2));
+            let rank =
+                if outages.len() == 1 { String::new() } else { format!(", the longest of {} listed", outages.len()) };
+            line(&mut out, format_args!("    outage    {length} from {start} s on{rank}"));
+        }
+    }
+    out
+}
+
+/// How the operations of the measurement ended.
+pub(crate) fn account_line(operations: &Operations<'_>) -> String {
+    let Some(account) = operations.account else { return ABSENT.to_owned() };
+    let [due, succeeded, failed, refused, unfinished] =
+        [account.due, account.committed, account.failed, account.refused, account.unfinished].map(thousands);
+    format!(
+        "{due} due: {succeeded} {}, {failed} failed, {refused} refused, {unfinished} unfinished",
+        operations.success
     )
 }
 
-/// How the entries of the measurement ended.
-pub(crate) fn account_line(report: &Report) -> String {
-    let Some(account) = &report.account else { return ABSENT.to_owned() };
-    let [due, committed, failed, refused, unfinished] =
-        [account.due, account.committed, account.failed, account.refused, account.unfinished].map(thousands);
-    format!("{due} due: {committed} committed, {failed} failed, {refused} refused, {unfinished} unfinished")
-}
-
-/// The percentiles as cells. If entries failed or were refused: also those of their waits, and those of all entries.
-pub(crate) fn latency_rows(report: &Report) -> Vec<[String; 7]> {
-    let is_saturated = report.histogram.as_ref().is_some_and(|latencies| 0 < latencies.saturated());
-    let mut rows = vec![latency_cells(&report.latency_us, is_saturated)];
-    if let Some(account) = report.account.as_ref().filter(|account| 0 < account.errors()) {
+/// The percentiles as cells. If operations failed or were refused: also those of their waits, and those of all operations.
+pub(crate) fn latency_rows(operations: &Operations<'_>, time: fn(Option<f64>) -> String) -> Vec<[String; 7]> {
+    let is_saturated = operations.latencies.is_some_and(|latencies| 0 < latencies.saturated());
+    let mut rows = vec![latency_cells(&operations.latency_us, is_saturated, time)];
+    if let Some(account) = operations.account_with_errors() {
         let are_waits_saturated = 0 < account.error_waits.saturated();
-        rows.push(latency_cells(&account.error_wait_us, are_waits_saturated));
-        rows.push(latency_cells(&report.all_due_us, is_saturated || are_waits_saturated));
+        rows.push(latency_cells(&account.error_wait_us, are_waits_saturated, time));
+        rows.push(latency_cells(&operations.all_due_us(), is_saturated || are_waits_saturated, time));
     }
     rows
 }
 
 /// If latencies were beyond the histogram's range, the highest values and the mean are only lower bounds.
-fn latency_cells(us: &LatencyUs, is_saturated: bool) -> [String; 7] {
-    let cell = |value, is_bound: bool| format!("{}{}", if is_bound { ">" } else { "" }, micros(value));
+fn latency_cells(us: &LatencyUs, is_saturated: bool, time: fn(Option<f64>) -> String) -> [String; 7] {
+    let cell = |value, is_bound: bool| format!("{}{}", if is_bound { ">" } else { "" }, time(value));
     let [p50, p90, p99, p999, p9999, max] =
         [us.p50, us.p90, us.p99, us.p999, us.p9999, us.max].map(|value| cell(value, is_saturated && value == us.max));
     [p50, p90, p99, p999, p9999, max, cell(us.mean, is_saturated)]
@@ -166,8 +202,24 @@ fn latency_cells(us: &LatencyUs, is_saturated: bool) -> [String; 7] {
 
 fn latency(report: &Report) -> String {
     let head = ["p50", "p90", "p99", "p99.9", "p99.99", "max", "mean"].map(str::to_owned);
-    let labels = ["  latency us", "", "  errors", "  all due"].map(str::to_owned);
-    table(labels.into_iter().zip([head].into_iter().chain(latency_rows(report))).collect())
+    let mut rows = vec![("  latency us".to_owned(), head)];
+    let labels = [["", "  errors", "  all due"], ["  reads", "    errors", "    all due"]];
+    for (operations, labels) in report.operations().zip(labels) {
+        rows.extend(labels.map(str::to_owned).into_iter().zip(latency_rows(&operations, micros)));
+    }
+    table(rows)
+}
+
+fn stages(report: &Report) -> String {
+    let mut rows =
+        vec![("  stage".to_owned(), ["commits/s", "errors", "p50 us", "p99 us", "max us"].map(str::to_owned))];
+    for results in &report.stage_results {
+        let LatencyUs { p50, p99, max, .. } = results.all_due_us;
+        let cells =
+            [decimal(results.commits_per_second, 0), thousands(results.errors), micros(p50), micros(p99), micros(max)];
+        rows.push((format!("  {}", results.stage), cells));
+    }
+    if rows.len() == 1 { String::new() } else { table(rows) }
 }
 
 fn phases(report: &Report) -> String {
@@ -175,7 +227,7 @@ fn phases(report: &Report) -> String {
     let mut rows = vec![(format!("  {:<54}", "where the time goes, us"), head)];
     for row in report.phase_rows() {
         let label = format!("{}{}", "  ".repeat(row.depth), row.label);
-        rows.push((format!("  {label:<18}{}", row.meaning), row.cells(report)));
+        rows.push((format!("  {label:<18}{}", row.meaning), row.cells(report, micros)));
     }
     table(rows)
 }
@@ -183,8 +235,8 @@ fn phases(report: &Report) -> String {
 fn cost(report: &Report) -> String {
     let mut out = String::new();
     let cpu = report.cpu_seconds.map_or_else(|| ABSENT.to_owned(), |cpu| format!("{} s", decimal(cpu, 1)));
-    let (elections, refused) = (count(report.elections), count(report.refused));
-    line(&mut out, format_args!("  elections {elections}    refused {refused}    CPU of all replicas {cpu}"));
+    let elections = count(report.elections);
+    line(&mut out, format_args!("  elections {elections}    CPU of all replicas {cpu}"));
     line(&mut out, format_args!("  machine   {}", stalls(report)));
     let memory: Vec<_> =
         report.memory.iter().map(|usage| format!("node {}: {}", usage.node, mebibytes(usage.rss_bytes))).collect();
@@ -221,17 +273,17 @@ pub(crate) fn stalls(report: &Report) -> String {
         None => ABSENT.to_owned(),
         Some(Stalls { count: 0, .. }) => "never stalled for more than 1 ms".to_owned(),
         Some(Stalls { count, percent, max_ms }) => format!(
-            "stalled for {}% of the time: {}, {} ms at most",
+            "stalled for {}% of the time: {}, {} at most",
             decimal(percent, 1),
             plural(count, "stall"),
-            decimal(max_ms, 1)
+            duration(1e3 * max_ms)
         ),
     }
 }
 
 fn verification(report: &Report) -> String {
     let mut out = String::new();
-    for (position, sentence) in verdict_lines(report).into_iter().enumerate() {
+    for (position, sentence) in verification_lines(report).into_iter().enumerate() {
         let indent = if position == 0 { "" } else { "  " };
         line(&mut out, format_args!("  {indent}{sentence}"));
     }
@@ -239,7 +291,7 @@ fn verification(report: &Report) -> String {
 }
 
 /// Describes the verification results, summary first.
-pub(crate) fn verdict_lines(report: &Report) -> Vec<String> {
+pub(crate) fn verification_lines(report: &Report) -> Vec<String> {
     let seen = &report.verification;
     let replicas = report.load_results.verified_replicas.or(report.conditions.copies);
     let replicas = plural(replicas.unwrap_or(report.conditions.replicas).into(), "replica");

@@ -106,8 +106,8 @@ fn committed(position: Option<Committed>) -> Outcome {
 fn proposed(result: Result<Committed, ProposeError>) -> Outcome {
     match result {
         Ok(position) => committed(Some(position)),
-        Err(ProposeError::Unknown) => Completion::Unknown.into(),
-        Err(_) => Completion::Refused.into(),
+        Err(ProposeError::Unknown) => Completion::UNKNOWN.into(),
+        Err(error) => Completion::refused(error.kind()).into(),
     }
 }
 
@@ -115,8 +115,10 @@ fn submitted(result: Result<Executed, SubmitError>) -> Outcome {
     match result {
         Ok(executed) => committed(Some(executed.committed)),
         Err(SubmitError::AnswerLost(position)) => committed(position),
-        Err(SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_)) => Completion::Refused.into(),
-        Err(_) => Completion::Unknown.into(),
+        Err(error @ (SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_))) => {
+            Completion::refused(error.kind()).into()
+        }
+        Err(_) => Completion::UNKNOWN.into(),
     }
 }
 
@@ -124,8 +126,8 @@ fn called(result: Result<Executed, CallError>) -> Outcome {
     match result {
         Ok(executed) => committed(Some(executed.committed)),
         Err(error) if error.kind() == ErrorKind::AnswerLost => committed(error.committed()),
-        Err(error) if error.kind() == ErrorKind::OutcomeUnknown => Completion::Unknown.into(),
-        Err(_) => Completion::Refused.into(),
+        Err(error) if error.kind() == ErrorKind::OutcomeUnknown => Completion::UNKNOWN.into(),
+        Err(error) => Completion::refused(error.kind()).into(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use synod::GroupId;
 
-use crate::account::{Ending, Ledger, Scope};
+use crate::account::{Availability, Ending, Ledger, Scope};
 use crate::messages::LoadPlan;
 use crate::pace::Schedule;
 use crate::stream::{Completion, Payloads, Stream};
@@ -60,6 +60,7 @@ struct Pending {
 
 struct Group {
     stream: Stream,
+    availability: Availability,
     /// The distance from the load's first group.
     offset: u64,
     /// Open loop: how many entries were taken from the schedule.
@@ -85,6 +86,7 @@ impl Calls {
     pub(super) fn new(plan: &LoadPlan, groups: &[GroupId], payloads: Payloads, scope: Scope, order: Order) -> Self {
         let group = |&id| Group {
             stream: Stream::new(id, plan.origin).with_order(order),
+            availability: Availability::new(id),
             offset: id - plan.first_group,
             scheduled: 0,
             acknowledged_index: 0,
@@ -182,7 +184,9 @@ impl Calls {
                 self.call_times.add(entry, 1, |_| CallTimes::of_call(due_ns, called_ns, now_ns));
             }
         }
-        self.ledger.record(&self.scope, outcome.completion.ending(), due_ns, now_ns, 1);
+        let ending = outcome.completion.ending();
+        group.availability.record(&self.scope, ending, due_ns, now_ns, &mut self.ledger);
+        self.ledger.record(&self.scope, ending, due_ns, now_ns, 1);
         if self.schedule.is_some() {
             self.free_ids.push(id);
         } else if now_ns < self.scope.end_ns {
@@ -199,12 +203,18 @@ impl Calls {
     /// Lets no further entry begin, and returns the last records.
     pub(super) fn close(&mut self, now_ns: u64) -> Ledger {
         self.is_closed = true;
-        for pending in self.tasks.iter().filter_map(|task| task.pending) {
-            self.ledger.record(&self.scope, Ending::Unfinished, pending.due_ns, now_ns, 1);
+        let (scope, ledger) = (&self.scope, &mut self.ledger);
+        for Pending { idx, due_ns, .. } in self.tasks.iter().filter_map(|task| task.pending) {
+            self.groups[idx].availability.record(scope, Ending::Unfinished, due_ns, now_ns, ledger);
+            ledger.record(scope, Ending::Unfinished, due_ns, now_ns, 1);
         }
         if let Some(schedule) = self.schedule {
-            for group in &self.groups {
-                schedule.of_group(group.offset).record_rest(group.scheduled, now_ns, &mut self.ledger);
+            for group in &mut self.groups {
+                let schedule = schedule.of_group(group.offset);
+                if let Some(due_ns) = schedule.try_due_ns(group.scheduled) {
+                    group.availability.record(scope, Ending::Unfinished, due_ns, now_ns, ledger);
+                }
+                schedule.record_rest(group.scheduled, now_ns, ledger);
             }
         }
         self.sample()

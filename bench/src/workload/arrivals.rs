@@ -2,8 +2,11 @@
 //!
 //! Invariant: a [`Timetable`] never depends on the cluster's responses, and its mean rate is the requested one.
 
+use std::ops::Range;
+
 use fastrand::Rng;
 
+use super::stages::Profile;
 use super::{Arrivals, Burst, Workload};
 
 /// Each group's share of the load. The first group is the busiest.
@@ -50,17 +53,26 @@ impl GroupChoice {
 pub(crate) struct Timetable {
     start_ns: u64,
     gap_ns: f64,
-    /// The next operation's time without bursts, in mean gaps since the start.
+    /// The next operation's time without bursts and stages, in mean gaps since the start.
     gaps: f64,
     arrivals: Arrivals,
     burst: Option<Burst>,
+    profile: Option<Profile>,
     rng: Rng,
 }
 
 impl Timetable {
-    /// `rate` operations per second. The first is due `phase` gaps after the start, so that threads can interleave.
-    pub(crate) fn new(workload: &Workload, rate: f64, start_ns: u64, phase: f64, rng: Rng) -> Self {
-        Self { start_ns, gap_ns: 1e9 / rate, gaps: phase, arrivals: workload.arrivals, burst: workload.burst, rng }
+    /// `rate` operations per second. The first is due `phase` gaps into the warm-up, so that threads can interleave.
+    pub(crate) fn new(workload: &Workload, rate: f64, warmup_ns: Range<u64>, phase: f64, rng: Rng) -> Self {
+        Self {
+            start_ns: warmup_ns.start,
+            gap_ns: 1e9 / rate,
+            gaps: phase,
+            arrivals: workload.arrivals,
+            burst: workload.burst,
+            profile: Profile::new(&workload.stages, (warmup_ns.end - warmup_ns.start) as f64 / 1e9),
+            rng,
+        }
     }
 
     /// When the next operation is due.
@@ -70,7 +82,12 @@ impl Timetable {
 
     fn time_ns(&self, gaps: f64) -> u64 {
         let even_ns = gaps * self.gap_ns;
-        self.start_ns.saturating_add(self.burst.map_or(even_ns, |burst| with_bursts(even_ns, burst)) as u64)
+        let since_ns = match (&self.profile, self.burst) {
+            (Some(profile), _) => (1e9 * profile.seconds(even_ns / 1e9)).round(),
+            (None, Some(burst)) => with_bursts(even_ns, burst),
+            (None, None) => even_ns,
+        };
+        self.start_ns.saturating_add(since_ns as u64)
     }
 
     /// Passes all operations that are due before `time_ns`, and returns their number. It takes logarithmic time, because
@@ -110,7 +127,7 @@ mod tests {
 
     /// The due times of ten seconds at 1,000 operations per second.
     fn times(workload: &Workload, seed: u64) -> Vec<u64> {
-        let mut timetable = Timetable::new(workload, 1000.0, 0, 0.5, Rng::with_seed(seed));
+        let mut timetable = Timetable::new(workload, 1000.0, 0..1_000_000_000, 0.5, Rng::with_seed(seed));
         let next = || {
             let due_ns = timetable.due_ns();
             timetable.advance();
@@ -126,6 +143,15 @@ mod tests {
         assert!(times.is_sorted());
         let in_bursts = times.iter().filter(|ns| *ns % 1_000_000_000 < 100_000_000).count();
         assert_eq!((times.len(), in_bursts), (10_000, 5000));
+    }
+
+    #[test]
+    fn stages_hold_ramp_and_pause_after_a_warm_up_at_their_first_rate() {
+        let stages = ["1s:2000", "2s:0..2000", "1s:0", "1s:2000..0"].map(|stage| stage.parse().unwrap()).into();
+        let times = times(&Workload { stages, ..Workload::default() }, 1);
+        assert!(times.is_sorted());
+        let in_second = |second| times.iter().filter(|ns| *ns / 1_000_000_000 == second).count();
+        assert_eq!([0, 1, 2, 3, 4, 5, 6].map(in_second), [2000, 2000, 500, 1500, 0, 1000, 0]);
     }
 
     #[test]

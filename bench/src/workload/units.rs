@@ -69,6 +69,25 @@ fn parse(text: &str, units: &[(&str, f64)]) -> Option<f64> {
     Some((number.trim().parse::<f64>().ok()? * size * 1e9).round() / 1e9)
 }
 
+/// The highest rate that a run accepts.
+pub(crate) const RATE_MAX: u64 = 1_000_000_000;
+
+/// Operations per second, such as `5000`, `20k` or `1.5M/s`.
+pub(crate) fn parse_rate(text: &str) -> Option<f64> {
+    let text = text.trim();
+    let rate = parse(text.strip_suffix("/s").unwrap_or(text), &[("k", 1e3), ("m", 1e6)]);
+    rate.filter(|rate| (0.0..=RATE_MAX as f64).contains(rate))
+}
+
+/// A latency in microseconds. It needs its unit: tools disagree on what a bare number means.
+pub(crate) fn parse_latency_us(text: &str) -> Option<f64> {
+    if !text.trim_end().ends_with(char::is_alphabetic) {
+        return None;
+    }
+    let us = parse(&text.replace(['\u{b5}', '\u{3bc}'], "u"), &[("us", 1.0), ("ms", 1e3), ("s", 1e6), ("min", 6e7)]);
+    us.filter(|us| 0.0 < *us && us.is_finite())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

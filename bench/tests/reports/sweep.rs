@@ -16,7 +16,11 @@ fn each_combination_gets_its_steps_and_a_missed_p99_is_explained() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     // The second curve has fewer groups than shards.
-    let text = bench(dir, &format!("sweep {SMALL} --p99 0.001us --rate 400,200 --payload 64 --shards 1,2"), 1);
+    let text = bench(
+        dir,
+        &format!("sweep {SMALL} --p99 0.001us --threshold max<0.001us --rate 400,200 --payload 64 --shards 1,2"),
+        1,
+    );
     assert_has(&text, "payload 64, groups 1, shards 1: no step counts");
     assert_has(&text, "each shard needs a group");
     let sweep = read_json(&dir.join("sweep/sweep.json")).unwrap();
@@ -28,6 +32,7 @@ fn each_combination_gets_its_steps_and_a_missed_p99_is_explained() {
         assert_eq!((&report["rate"], &report["payload"], &report["replicas"]), (&json!(rate), &json!(64), &json!(1)));
         assert_eq!(step["latency_us"], report["latency_us"]);
         assert_has(step["reason"].as_str().unwrap(), if report["commits"] == 0 { "nothing" } else { "p99 above" });
+        assert_has(step["reason"].as_str().unwrap(), "missed: max < 0.001us");
     }
     assert_eq!((&second["steps"][0]["verdict"], &second["steps"][1]), (&json!("failed"), &json!(null)));
     assert!(!dir.join("sweep/step-01/node-1").exists(), "the replicas' data is deleted");

@@ -1,12 +1,13 @@
 //! A comparison as text and as a page.
 
+use super::gate::loss;
 use super::statistics::Repeats;
-use super::{Comparison, Metric, Side};
+use super::{Comparison, Side};
 use crate::analysis::differences;
 use crate::analysis::table::Table;
-use crate::format::{ABSENT, decimal, micros, plural};
+use crate::format::{ABSENT, plural};
 use crate::html::{self, HtmlError, Tone, plot};
-use crate::report::{Phase, setting};
+use crate::report::{Metric, Phase, Statistic, Subject, date, setting};
 
 /// `A`, `B`, and so on: the names of sides are too long for the head of a column.
 fn letter(index: usize) -> String {
@@ -22,26 +23,33 @@ fn signed(percent: f64) -> String {
     }
 }
 
-impl Metric {
-    fn title(self) -> String {
-        match self {
-            Self::Throughput => self.name().to_owned(),
-            Self::Phase(phase) => format!("phase {}, us", phase.label()),
-            _ => format!("{}, us", self.name()),
-        }
-    }
+/// The rows of a table, if they were measured.
+fn metrics() -> impl Iterator<Item = Metric> {
+    let latencies = |subject| Statistic::USUAL.map(|statistic| Metric::Latency(subject, statistic));
+    let of_entries = [Metric::Throughput].into_iter().chain(latencies(Subject::Entries)).chain([Metric::Cpu]);
+    let of_reads = [Metric::ReadThroughput].into_iter().chain(latencies(Subject::Reads));
+    let of_tailers = [50.0, 99.0].map(|percent| Metric::percentile(Subject::Tailers, percent));
+    of_entries.chain(of_reads).chain(of_tailers).chain(Phase::ALL.map(Metric::Phase))
+}
 
-    /// The cells for the mean and the range of a side.
-    fn cells(self, side: &Side) -> Vec<String> {
-        let show = |value: f64| if self == Self::Throughput { decimal(value, 0) } else { micros(value) };
-        let repeats = self.repeats(side);
-        let mut cells = vec![repeats.as_ref().map_or_else(|| ABSENT.to_owned(), |repeats| show(repeats.mean()))];
-        if 1 < side.runs.len() {
-            let range = repeats.as_ref().and_then(Repeats::range);
-            cells.push(range.map_or_else(|| ABSENT.to_owned(), |(low, high)| format!("{}..{}", show(low), show(high))));
-        }
-        cells
+fn title(metric: Metric) -> String {
+    if metric == Metric::Cpu { "cpu per entry".to_owned() } else { metric.to_string() }
+}
+
+/// The cells for the mean and the range of a side.
+fn cells(metric: Metric, side: &Side) -> Vec<String> {
+    let repeats = side.repeats(metric);
+    let mut cells = vec![repeats.as_ref().map_or_else(|| ABSENT.to_owned(), |repeats| metric.show(repeats.mean()))];
+    if 1 < side.runs.len() {
+        let range = repeats.as_ref().and_then(Repeats::range);
+        cells.push(
+            range.map_or_else(
+                || ABSENT.to_owned(),
+                |(low, high)| format!("{}..{}", metric.show(low), metric.show(high)),
+            ),
+        );
     }
+    cells
 }
 
 impl Comparison {
@@ -58,18 +66,18 @@ impl Comparison {
         head.extend(is_repeated.then(|| "95% interval".into()));
         head.push("verdict".into());
         let (mut rows, mut verdicts) = (vec![head], Vec::new());
-        for metric in Metric::all().filter(|metric| metric.repeats(baseline).or(metric.repeats(side)).is_some()) {
-            let change = metric.change(baseline, side);
-            let interval = change.and_then(|change| change.interval);
+        for metric in metrics().filter(|metric| baseline.repeats(*metric).or(side.repeats(*metric)).is_some()) {
+            let change = side.change_from(baseline, metric);
+            let interval = change.and_then(|change| change.interval());
             let verdict = match change {
                 None => ABSENT,
                 Some(_) if interval.is_none() => "unrepeated",
                 Some(change) if change.is_noise() => "noise",
-                Some(change) if 0.0 < metric.loss(change.percent) => "worse",
+                Some(change) if 0.0 < loss(metric, change.percent()) => "worse",
                 Some(_) => "better",
             };
-            let mut row = [vec![metric.title()], metric.cells(baseline), metric.cells(side)].concat();
-            row.push(change.map_or_else(|| ABSENT.to_owned(), |change| signed(change.percent)));
+            let mut row = [vec![title(metric)], cells(metric, baseline), cells(metric, side)].concat();
+            row.push(change.map_or_else(|| ABSENT.to_owned(), |change| signed(change.percent())));
             if is_repeated {
                 row.push(
                     interval
@@ -85,7 +93,10 @@ impl Comparison {
 
     fn legend(&self) -> Vec<String> {
         let name = |(index, side): (usize, &Side)| {
-            format!("{}: {} ({})", letter(index), side.name, plural(side.runs.len() as u64, "run"))
+            let start = side.runs[0].report.started_unix_seconds.and_then(date);
+            let since = start.map(|start| format!(" from {start}")).unwrap_or_default();
+            let pairs = if side.took_turns_with(&self.sides[0]) && 0 < index { ", in pairs with A" } else { "" };
+            format!("{}: {} ({}{since}{pairs})", letter(index), side.name, plural(side.runs.len() as u64, "run"))
         };
         self.sides.iter().enumerate().map(name).collect()
     }
@@ -103,12 +114,8 @@ impl Comparison {
 
     /// The outcome of `--fail-if-worse`, summary first.
     fn outcome(&self) -> Option<(Tone, Vec<String>)> {
-        let (limit, failures) = self.gate.as_ref()?;
-        Some(if failures.is_empty() {
-            (Tone::Good, vec![format!("passed: no checked metric is clearly worse by more than {limit}%")])
-        } else {
-            (Tone::Bad, [&[format!("FAILED, with a limit of {limit}%")], &failures[..]].concat())
-        })
+        let gate = self.gate.as_ref()?;
+        Some((if gate.has_passed() { Tone::Good } else { Tone::Bad }, gate.lines()))
     }
 
     pub(super) fn text(&self) -> String {
@@ -126,22 +133,23 @@ impl Comparison {
         let mut body = self.outcome().map(|(tone, lines)| html::banner(tone, &lines)).unwrap_or_default();
         body += &html::notes(&self.notes);
         let legend = html::series_legend(&self.legend());
-        let mut curves = Vec::new();
+        let (mut curves, mut read_curves) = (Vec::new(), Vec::new());
         for (index, side) in self.sides.iter().enumerate() {
             for report in side.runs.iter().map(|run| &run.report) {
-                let points = report.histogram.as_ref().map(plot::percentile_points);
+                let points = report.entries().all_due().map(|times| plot::percentile_points(&times));
                 curves.push((index, points.unwrap_or_else(|| plot::summary_points(report))));
+                let of_reads = report.reads().and_then(|reads| reads.all_due());
+                read_curves.extend(of_reads.map(|times| (index, plot::percentile_points(&times))));
             }
         }
-        let means = |phase| self.sides.iter().map(|side| Some(Metric::Phase(phase).repeats(side)?.mean())).collect();
+        let means = |phase| self.sides.iter().map(|side| Some(side.repeats(Metric::Phase(phase))?.mean())).collect();
         let phases: Vec<_> = Phase::ALL.into_iter().map(|phase| (phase.label(), means(phase))).collect();
         body += "<div class=\"plots\">\n";
-        body += &html::figure(
-            "Latency by percentile",
-            "One line for each run: the gap between lines of one colour is noise. Both axes are logarithmic.",
-            &legend,
-            plot::percentiles(&curves)?,
-        );
+        let caption = "One line for each run: the gap between lines of one colour is noise. Both axes are logarithmic.";
+        body += &html::figure("Latency by percentile", caption, &legend, plot::percentiles(&curves)?);
+        if !read_curves.is_empty() {
+            body += &html::figure("Read latency by percentile", caption, &legend, plot::percentiles(&read_curves)?);
+        }
         body += &html::figure(
             "Where the time goes",
             "The mean of each phase. The rows between leader and return are parts of leader, and complete is a part of return.",

@@ -1,7 +1,11 @@
-//! Tells a change from noise: Welch's t-test on the logarithms of repeated measurements.
+//! Tells a change from noise: a t-test on the logarithms of repeated measurements.
 //!
 //! Logarithms, because latencies scatter by factors, and the change is wanted as a ratio.
 
+use distrs::StudentsT;
+
+/// Nobody would make more runs.
+const RUNS_MAX: u32 = 1000;
 /// Stands in for zero, which has no logarithm. No report has a smaller positive value.
 const VALUE_MIN: f64 = 1e-3;
 
@@ -10,13 +14,14 @@ const VALUE_MIN: f64 = 1e-3;
 pub(super) struct Repeats(Vec<f64>);
 
 impl Repeats {
-    pub(super) fn new(values: Vec<f64>) -> Option<Self> {
-        (!values.is_empty()).then_some(Self(values))
+    pub(super) fn new(values: Vec<f64>) -> Self {
+        assert!(!values.is_empty(), "a side has runs");
+        Self(values)
     }
 
     /// The geometric mean.
     pub(super) fn mean(&self) -> f64 {
-        self.log_mean().exp()
+        mean(&self.logs()).exp()
     }
 
     /// The lowest and the highest value, if there are several.
@@ -25,83 +30,102 @@ impl Repeats {
         (1 < self.0.len()).then(|| (values().fold(f64::MAX, f64::min), values().fold(0.0, f64::max)))
     }
 
-    /// The changes in percent from each run of `baseline` to each of these; `None` with fewer than three runs a side,
-    /// where all pairs can agree by chance.
-    pub(super) fn pairwise_changes(&self, baseline: &Self) -> Option<Vec<f64>> {
-        let changes = baseline.logs().flat_map(|from| self.logs().map(move |to| 100.0 * (to - from).exp_m1()));
-        (3 <= self.0.len().min(baseline.0.len())).then(|| changes.collect())
-    }
-
     fn runs(&self) -> f64 {
         self.0.len() as f64
     }
 
-    fn logs(&self) -> impl Iterator<Item = f64> {
-        self.0.iter().map(|value| value.max(VALUE_MIN).ln())
-    }
-
-    fn log_mean(&self) -> f64 {
-        self.logs().sum::<f64>() / self.runs()
-    }
-
-    fn log_variance(&self) -> Option<f64> {
-        let mean = self.log_mean();
-        (1 < self.0.len()).then(|| self.logs().map(|log| (log - mean).powi(2)).sum::<f64>() / (self.runs() - 1.0))
+    fn logs(&self) -> Vec<f64> {
+        self.0.iter().map(|value| value.max(VALUE_MIN).ln()).collect()
     }
 }
 
-/// A change from a baseline, in percent.
+fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
+}
+
+fn variance(values: &[f64]) -> Option<f64> {
+    let mean = mean(values);
+    let squares: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();
+    (1 < values.len()).then(|| squares / (values.len() - 1) as f64)
+}
+
+/// A change from a baseline.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Change {
-    pub(super) percent: f64,
-    /// The 95% confidence interval; `None` if neither side was repeated.
-    pub(super) interval: Option<(f64, f64)>,
+    /// The logarithm of the ratio.
+    shift: f64,
+    /// `None` if neither side was repeated.
+    noise: Option<Noise>,
+    /// Of the side that has fewer.
+    runs: f64,
+}
+
+/// The variance of a [`Change::shift`], and its degrees of freedom.
+#[derive(Debug, Clone, Copy)]
+struct Noise {
+    variance: f64,
+    freedom: f64,
+}
+
+impl Noise {
+    /// Half the width of the 95% confidence interval.
+    fn margin(self) -> f64 {
+        // `max` also replaces the NaN of two sides without any variance, and the sum covers rounding errors.
+        StudentsT::ppf(0.975, (self.freedom + 1e-9).floor().max(1.0)) * self.variance.sqrt() + 1e-9
+    }
 }
 
 impl Change {
+    /// Welch's test, for independent runs.
     pub(super) fn between(baseline: &Repeats, other: &Repeats) -> Self {
         let (n, m) = (baseline.runs(), other.runs());
-        let variance_and_freedom = match (baseline.log_variance(), other.log_variance()) {
+        let noise = match (variance(&baseline.logs()), variance(&other.logs())) {
             (None, None) => None,
             // A single run is assumed to scatter like the other side's runs.
-            (Some(variance), None) | (None, Some(variance)) => Some((variance / n + variance / m, n + m - 2.0)),
+            (Some(variance), None) | (None, Some(variance)) => {
+                Some(Noise { variance: variance / n + variance / m, freedom: n + m - 2.0 })
+            }
             (Some(first), Some(second)) => {
                 let (a, b) = (first / n, second / m);
-                Some((a + b, (a + b).powi(2) / (a * a / (n - 1.0) + b * b / (m - 1.0))))
+                Some(Noise { variance: a + b, freedom: (a + b).powi(2) / (a * a / (n - 1.0) + b * b / (m - 1.0)) })
             }
         };
-        let shift = other.log_mean() - baseline.log_mean();
-        let percent = |log: f64| 100.0 * log.exp_m1();
-        let margin = variance_and_freedom.map(|(variance, freedom)| student_975(freedom) * variance.sqrt() + 1e-9);
-        Self {
-            percent: percent(shift),
-            interval: margin.map(|margin| (percent(shift - margin), percent(shift + margin))),
-        }
+        Self { shift: mean(&other.logs()) - mean(&baseline.logs()), noise, runs: n.min(m) }
+    }
+
+    /// The paired test, for sides that took turns: a drift of the host affects both runs of a pair, and cancels.
+    pub(super) fn of_pairs(baseline: &Repeats, other: &Repeats) -> Self {
+        let shifts = Vec::from_iter(baseline.logs().into_iter().zip(other.logs()).map(|(from, to)| to - from));
+        let runs = shifts.len() as f64;
+        let noise = variance(&shifts).map(|variance| Noise { variance: variance / runs, freedom: runs - 1.0 });
+        Self { shift: mean(&shifts), noise, runs }
+    }
+
+    pub(super) fn percent(&self) -> f64 {
+        100.0 * self.shift.exp_m1()
+    }
+
+    /// The 95% confidence interval, in percent.
+    pub(super) fn interval(&self) -> Option<(f64, f64)> {
+        let margin = self.noise?.margin();
+        Some((100.0 * (self.shift - margin).exp_m1(), 100.0 * (self.shift + margin).exp_m1()))
     }
 
     pub(super) fn is_noise(&self) -> bool {
-        self.interval.is_some_and(|(low, high)| low <= 0.0 && 0.0 <= high)
+        self.interval().is_some_and(|(low, high)| low <= 0.0 && 0.0 <= high)
     }
-}
 
-/// The 97.5% quantile of Student's t distribution, interpolated in the reciprocal of the degrees of freedom.
-fn student_975(freedom: f64) -> f64 {
-    const TABLE: [(f64, f64); 9] = [
-        (1.0, 12.706),
-        (1.5, 6.017),
-        (2.0, 4.303),
-        (3.0, 3.182),
-        (4.0, 2.776),
-        (6.0, 2.447),
-        (10.0, 2.228),
-        (30.0, 2.042),
-        (f64::INFINITY, 1.960),
-    ];
-    // Also replaces the NaN of two sides without any variance.
-    let freedom = freedom.max(1.0);
-    let above = TABLE.partition_point(|(at, _)| *at <= freedom).min(TABLE.len() - 1);
-    let ((low, t_low), (high, t_high)) = (TABLE[above - 1], TABLE[above]);
-    t_low + (t_high - t_low) * (1.0 / low - 1.0 / freedom) / (1.0 / low - 1.0 / high)
+    /// The runs a side with which the interval is likely to exclude a change of `percent`, if further runs scatter alike.
+    pub(super) fn runs_to_tell_from(&self, percent: f64) -> Option<u32> {
+        // With the whole distance, the next estimate would be too close to the limit half of the time.
+        const SHARE_OF_DISTANCE: f64 = 0.7;
+        let Noise { variance, freedom } = self.noise?;
+        let distance = ((percent / 100.0).ln_1p() - self.shift).abs();
+        (self.runs as u32 + 1..=RUNS_MAX).find(|runs| {
+            let factor = f64::from(*runs) / self.runs;
+            Noise { variance: variance / factor, freedom: freedom * factor }.margin() <= SHARE_OF_DISTANCE * distance
+        })
+    }
 }
 
 #[cfg(test)]
@@ -113,18 +137,29 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_match_published_tables() {
-        for (freedom, t) in [(1.0, 12.706), (5.0, 2.571), (8.0, 2.306), (20.0, 2.086), (120.0, 1.980)] {
-            assert!((student_975(freedom) / t - 1.0).abs() < 0.005, "{freedom}: {}", student_975(freedom));
-        }
+    fn pairs_cancel_a_drift() {
+        let (baseline, other) = ([100.0, 200.0, 400.0], [110.0, 222.0, 436.0]);
+        assert!(change(&baseline, &other).is_noise());
+        let (low, high) = Change::of_pairs(&Repeats(baseline.into()), &Repeats(other.into())).interval().unwrap();
+        assert_eq!([low, high].map(|percent| (10.0 * percent).round()), [75.0, 125.0]);
+    }
+
+    #[test]
+    fn the_runs_that_are_asked_for_decide() {
+        let (baseline, other) = ([90.0, 100.0, 110.0], [92.0, 102.0, 112.0]);
+        let few = change(&baseline, &other);
+        assert!(10.0 < few.interval().unwrap().1);
+        let repeats = few.runs_to_tell_from(10.0).unwrap().div_ceil(3) as usize;
+        assert!(change(&baseline.repeat(repeats), &other.repeat(repeats)).interval().unwrap().1 < 10.0);
+        assert_eq!(few.runs_to_tell_from(few.percent()), None);
     }
 
     #[test]
     fn the_interval_is_that_of_welch() {
         // Both sides have a variance of 1 in their logarithms, so there are 4 degrees of freedom.
         let found = change(&[0.0, 1.0, 2.0].map(f64::exp), &[3.0, 4.0, 5.0].map(f64::exp));
-        let low = (found.interval.unwrap().0 / 100.0).ln_1p();
-        assert!((low - (3.0 - 2.776 * (2.0_f64 / 3.0).sqrt())).abs() < 1e-6, "{found:?}");
+        let low = (found.interval().unwrap().0 / 100.0).ln_1p();
+        assert!((low - (3.0 - 2.776 * (2.0_f64 / 3.0).sqrt())).abs() < 1e-3, "{found:?}");
     }
 
     #[test]
@@ -134,6 +169,6 @@ mod tests {
         assert!(change(&[80.0, 100.0, 125.0], &[110.0]).is_noise());
         assert!(!change(&[99.0, 100.0, 101.0], &[110.0]).is_noise());
         assert!(change(&[0.0, 0.0], &[0.0, 0.0, 0.0]).is_noise());
-        assert!(change(&[100.0], &[110.0]).interval.is_none());
+        assert!(change(&[100.0], &[110.0]).interval().is_none());
     }
 }

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser};
 
+use crate::workload::{parse_latency_us, parse_rate};
+
 /// The flags of `synod-bench sweep`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -84,21 +86,13 @@ pub(super) fn is_flag(word: &OsString, name: &str) -> bool {
     word.to_string_lossy().split('=').next().and_then(|flag| flag.strip_prefix("--")) == Some(name)
 }
 
-/// A number followed by one of `units`, multiplied by that unit's factor.
-fn scaled(text: &str, units: &[(&str, f64)]) -> Option<f64> {
-    let text = text.trim().replace('_', "");
-    units.iter().find_map(|(unit, factor)| Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * factor))
-}
-
 fn rate(text: &str) -> Result<u64, &'static str> {
-    let rate = scaled(text, &[("k", 1e3), ("K", 1e3), ("M", 1e6), ("", 1.0)]);
-    let rate = rate.filter(|rate| (1.0..=super::ladder::RATE_MAX as f64).contains(rate));
+    let rate = parse_rate(text).filter(|rate| 1.0 <= *rate);
     rate.map(|rate| rate.round() as u64).ok_or("give entries per second from 1 to 1000M, such as 5000, 20k or 1.5M")
 }
 
 fn latency_us(text: &str) -> Result<f64, &'static str> {
-    let us = scaled(text, &[("us", 1.0), ("\u{b5}s", 1.0), ("ms", 1e3), ("s", 1e6)]);
-    us.filter(|us| 0.0 < *us && us.is_finite()).ok_or("give a latency with its unit, such as 800us, 5ms or 1s")
+    parse_latency_us(text).ok_or("give a latency with its unit, such as 800us, 5ms or 1s")
 }
 
 #[cfg(test)]

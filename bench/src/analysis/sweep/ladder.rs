@@ -2,9 +2,6 @@
 
 use super::results::{Step, Verdict, best};
 
-/// The highest rate that a run accepts.
-pub(super) const RATE_MAX: u64 = 1_000_000_000;
-
 /// The rates of one curve.
 #[derive(Debug)]
 pub(super) struct Ladder {
@@ -48,6 +45,7 @@ impl Ladder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::workload::RATE_MAX;
 
     fn climb(ladder: &Ladder, verdict: impl Fn(u64) -> Verdict) -> (Vec<u64>, Option<u64>) {
         let mut steps = Vec::new();

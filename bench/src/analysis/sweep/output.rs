@@ -2,7 +2,7 @@
 
 use super::results::{Curve, Step, Sweep, Verdict, best};
 use crate::analysis::table::Table;
-use crate::format::{count, decimal, micros, printable, thousands};
+use crate::format::{count, decimal, duration, printable, thousands};
 use crate::html::plot::{self, LoadPoint};
 use crate::html::{self, HtmlError, Tone};
 
@@ -15,8 +15,8 @@ impl Step {
 
     /// The progress line after the step.
     pub(super) fn summary(&self) -> String {
-        let (rate, p99) = (decimal(self.commits_per_second, 0), micros(self.latency_us.p99));
-        format!("{rate} commits/s, p99 {p99} us: {}", self.result())
+        let (rate, p99) = (decimal(self.commits_per_second, 0), duration(self.latency_us.p99));
+        format!("{rate} commits/s, p99 {p99}: {}", self.result())
     }
 }
 
@@ -28,12 +28,12 @@ impl Curve {
     }
 
     fn table(&self) -> Table {
-        let head = ["step", "rate", "commits/s", "MB/s", "p50 us", "p99 us", "p99.9 us", "max us", "result"];
+        let head = ["step", "rate", "commits/s", "MB/s", "p50", "p99", "p99.9", "max", "result"];
         let row = |step: &Step| {
             let latency = step.latency_us;
             let mut row = vec![step.step.to_string(), count(step.rate)];
             row.extend([decimal(step.commits_per_second, 0), decimal(step.megabytes_per_second, 1)]);
-            row.extend([latency.p50, latency.p99, latency.p999, latency.max].map(micros));
+            row.extend([latency.p50, latency.p99, latency.p999, latency.max].map(duration));
             row.push(step.result());
             row
         };
@@ -42,16 +42,16 @@ impl Curve {
 
     fn conclusion(&self, p99_limit_us: Option<f64>) -> String {
         let goal = p99_limit_us
-            .map_or_else(|| "sustained rate".to_owned(), |us| format!("rate with a p99 within {} us", micros(us)));
+            .map_or_else(|| "sustained rate".to_owned(), |us| format!("rate with a p99 within {}", duration(us)));
         let Some(best) = best(&self.steps) else {
             let first = self.by_rate().first().map(|step| format!(" (step {}: {})", step.step, step.result()));
             return format!("no step counts{}", first.unwrap_or_default());
         };
-        let p99 = micros(best.latency_us.p99);
+        let p99 = duration(best.latency_us.p99);
         let Some(rate) = best.rate else {
-            return format!("{} commits/s at a p99 of {p99} us", decimal(best.commits_per_second, 0));
+            return format!("{} commits/s at a p99 of {p99}", decimal(best.commits_per_second, 0));
         };
-        let mut text = format!("highest {goal}: {} entries/s (p99 {p99} us)", thousands(rate));
+        let mut text = format!("highest {goal}: {} entries/s (p99 {p99})", thousands(rate));
         if self.steps.iter().all(|step| step.rate <= best.rate) {
             text += "; no higher rate was tried";
         }

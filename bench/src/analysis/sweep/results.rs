@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use crate::conditions::Conditions;
-use crate::format::micros;
+use crate::format::duration;
 use crate::report::{FindingKind, LatencyUs, Report};
 
 #[derive(Debug, Serialize)]
@@ -41,6 +41,7 @@ pub(super) struct Step {
     pub(super) rate: Option<u64>,
     pub(super) commits_per_second: Option<f64>,
     pub(super) megabytes_per_second: Option<f64>,
+    /// Of all due entries.
     pub(super) latency_us: LatencyUs,
     pub(super) verdict: Verdict,
     /// Why the step does not count.
@@ -54,6 +55,8 @@ pub(super) struct Step {
 pub(super) enum Verdict {
     Counts,
     P99Missed,
+    ThresholdMissed,
+    NodeHung,
     RateNotAchieved,
     Rejections,
     GeneratorLimit,
@@ -94,7 +97,7 @@ impl Step {
             rate: report.conditions.rate(),
             commits_per_second: report.commits_per_second,
             megabytes_per_second: report.megabytes_per_second,
-            latency_us: report.latency_us,
+            latency_us: report.entries().all_due_us(),
             verdict: objections.first().map_or(Verdict::Counts, |(verdict, _)| *verdict),
             reason: (!reasons.is_empty()).then(|| reasons.join("; ")),
             report: Some(path),
@@ -111,12 +114,14 @@ fn objections(report: &Report, p99_limit_us: Option<f64>) -> Vec<(Verdict, Strin
             FindingKind::Failed | FindingKind::Other => Verdict::Failed,
             FindingKind::RateMissed | FindingKind::Unfinished => Verdict::RateNotAchieved,
             FindingKind::Errors => Verdict::Rejections,
+            FindingKind::NodeHung => Verdict::NodeHung,
+            FindingKind::Threshold => Verdict::ThresholdMissed,
         };
         found.push((verdict, finding.text));
     }
     found.extend(report.load_results.generator_limit.iter().map(|why| (Verdict::GeneratorLimit, why.clone())));
-    if let Some((_, limit)) = report.latency_us.p99.zip(p99_limit_us).filter(|(p99, limit)| limit < p99) {
-        found.push((Verdict::P99Missed, format!("p99 above {} us", micros(limit))));
+    if let Some((_, limit)) = report.entries().all_due_us().p99.zip(p99_limit_us).filter(|(p99, limit)| limit < p99) {
+        found.push((Verdict::P99Missed, format!("p99 above {}", duration(limit))));
     }
     found
 }
@@ -143,7 +148,8 @@ mod tests {
     fn a_step_counts_only_without_any_objection() {
         assert_eq!(judge(|_| ()), (Verdict::Counts, String::new()));
         for ((verdict, reason), expected, part) in [
-            (judge(|run| run.latency_us.p99 = Some(1001.0)), Verdict::P99Missed, "p99 above 1,000 us"),
+            (judge(|run| run.latency_us.p99 = Some(1001.0)), Verdict::P99Missed, "p99 above 1.00 ms"),
+            (judge(|run| run.thresholds = vec!["p99 < 1ms".parse().unwrap()]), Verdict::ThresholdMissed, "missed: p99"),
             (judge(|run| run.commits = Some(90_000)), Verdict::RateNotAchieved, "achieved 90%"),
             (judge(|run| run.refused = Some(1)), Verdict::Rejections, "1 error among"),
             (judge(|run| run.timeline[2].errors = 2), Verdict::Rejections, "2 errors"),

@@ -7,7 +7,6 @@ use crate::workload::{Arrivals, Burst, Workload};
 
 struct Thread {
     backlog: Backlog,
-    scope: Scope,
     sample: Sample,
     /// The group and the due time of each entry.
     in_flight: Vec<(usize, u64)>,
@@ -18,7 +17,7 @@ impl Thread {
         let job = Job { groups: (1..=GROUPS).collect(), threads: 1, payload: 16, load, workload, seed: 0 };
         let (scope, mut sample) = (arithmetic::scope(load), Sample::default());
         let backlog = Backlog::new(&job, 0, scope, Rng::with_seed(1), 0, &mut sample);
-        Self { backlog, scope, sample, in_flight: Vec::new() }
+        Self { backlog, sample, in_flight: Vec::new() }
     }
 }
 
@@ -32,16 +31,16 @@ impl Driven for Thread {
 
     fn commit(&mut self, now_ns: u64) {
         for (group, due_ns) in self.in_flight.drain(..) {
-            self.sample.entries.record(&self.scope, Ending::Committed, due_ns, now_ns, 1);
+            self.backlog.record(group, Kind::Append, &[due_ns], Ending::Committed, now_ns, &mut self.sample);
             self.backlog.replace(group, 1, now_ns, &mut self.sample);
         }
     }
 
     fn close(mut self, now_ns: u64) -> Sample {
-        self.backlog.record_rest(now_ns, &mut self.sample);
-        for (_, due_ns) in self.in_flight {
-            self.sample.entries.record(&self.scope, Ending::Unfinished, due_ns, now_ns, 1);
+        for (group, due_ns) in self.in_flight {
+            self.backlog.record(group, Kind::Append, &[due_ns], Ending::Unfinished, now_ns, &mut self.sample);
         }
+        self.backlog.record_rest(now_ns, &mut self.sample);
         self.sample
     }
 }

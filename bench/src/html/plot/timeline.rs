@@ -5,9 +5,12 @@ use std::collections::BTreeSet;
 use plotters::prelude::*;
 
 use super::scale::{self, Axis, latency_axis, linear_axis, time_axis};
-use super::{Chart, Drawn, INK, Plot, SERIES, SIZE, WIDE, draw, frame, line, log, log_latency_label};
+use super::{
+    Area, Chart, Drawn, INK, OUTAGE, Plot, SERIES, SIZE, WIDE, colour, draw, frame, line, log, log_latency_label,
+};
+use crate::account::Reason;
 use crate::histogram::LatencyHistogram;
-use crate::report::{EventKind, Report, Second};
+use crate::report::{EventKind, Operations, Report, Second};
 
 const LINE_POINTS_MAX: u32 = 400;
 const HEAT_COLUMNS_MAX: u32 = 160;
@@ -34,38 +37,91 @@ pub(crate) fn seconds_per_point(report: &Report) -> u32 {
 }
 
 /// The timeline in columns of `width` seconds, each with its start and end.
-fn columns(report: &Report, width: u32) -> impl Iterator<Item = (f64, f64, &[Second])> {
-    let columns = report.timeline.chunk_by(move |a, b| a.second / width == b.second / width);
+fn columns(timeline: &[Second], width: u32) -> impl Iterator<Item = (f64, f64, &[Second])> {
+    let columns = timeline.chunk_by(move |a, b| a.second / width == b.second / width);
     columns.map(|seconds| (seconds[0].second.into(), f64::from(seconds[seconds.len() - 1].second) + 1.0, seconds))
 }
 
-/// Commits per second: the mean of each column, and its worst second if it has several.
-pub(crate) fn throughput(report: &Report) -> Plot {
+/// Axes over the time of a run, with its outages and rare events.
+fn time_frame<'a, 'b>(
+    root: &'a Area<'b>,
+    report: &Report,
+    operations: &Operations<'_>,
+    y: &Axis,
+    y_label: &dyn Fn(f64) -> String,
+) -> Result<Chart<'a, 'b>, Box<dyn std::error::Error>> {
+    let mut chart = frame(root, &time_axis(end(report)), y, &scale::time_label(end(report)), y_label)?;
+    let end = f64::from(end(report));
+    for time in operations.outages().iter().map(|outage| outage.time()).filter(|time| time.start < end) {
+        // Even in a long run, an outage is wide enough to be seen.
+        let corners = [(time.start, y.range.start), (time.end.max(time.start + end / MARKS_MAX).min(end), y.range.end)];
+        chart.draw_series([Rectangle::new(corners, OUTAGE.mix(0.2).filled())])?;
+    }
+    event_lines(&mut chart, report, y)?;
+    Ok(chart)
+}
+
+/// Successes per second: the mean of each column, its worst second if it has several, and the rate that it should have.
+pub(crate) fn throughput(
+    report: &Report,
+    operations: &Operations<'_>,
+    target: Option<&dyn Fn(u32) -> Option<f64>>,
+) -> Plot {
     let width = seconds_per_point(report);
+    let mut targets = Vec::new();
     let (mut means, mut lows) = (Vec::new(), Vec::new());
-    for (start, end, seconds) in columns(report, width) {
+    for (start, end, seconds) in columns(operations.timeline, width) {
+        let middle = seconds[seconds.len() / 2].second;
+        targets.extend(target.and_then(|target| target(middle)).map(|rate| (start.midpoint(end), rate)));
         let rates = || seconds.iter().map(|second| second.commits as f64 / report.length_of(second));
         means.push((start.midpoint(end), rates().sum::<f64>() / seconds.len() as f64));
         lows.push((start.midpoint(end), rates().fold(f64::MAX, f64::min)));
     }
     let (Some(&(first, _)), Some(&(last, _))) = (means.first(), means.last()) else { return Ok(None) };
-    let y = linear_axis(means.iter().map(|(_, rate)| *rate).fold(0.0, f64::max));
+    let y = linear_axis(means.iter().chain(&targets).map(|(_, rate)| *rate).fold(0.0, f64::max));
     draw("throughput over time", SIZE, |root| {
-        let mut chart = frame(root, &time_axis(end(report)), &y, &scale::time_label(end(report)), &scale::rate_label)?;
-        event_lines(&mut chart, report, &y)?;
+        let mut chart = time_frame(root, report, operations, &y, &scale::rate_label)?;
         chart
             .draw_series([Polygon::new([&[(first, 0.0)], &means[..], &[(last, 0.0)]].concat(), SERIES[0].mix(0.15))])?;
         if 1 < width {
             line(&mut chart, lows, SERIES[1])?;
         }
-        line(&mut chart, means, SERIES[0])
+        line(&mut chart, means, SERIES[0])?;
+        chart.draw_series(DashedLineSeries::new(targets, 4, 8, INK.stroke_width(4)))?;
+        Ok(())
+    })
+}
+
+/// The errors of each column, stacked in the order of `reasons`.
+pub(crate) fn errors(report: &Report, operations: &Operations<'_>, reasons: &[Reason]) -> Plot {
+    let columns = || columns(operations.timeline, seconds_per_point(report));
+    let count = |seconds: &[Second], reason| {
+        seconds.iter().map(|second| second.errors_by_reason.of(reason) as f64).sum::<f64>()
+    };
+    let heights = columns().map(|(.., seconds)| reasons.iter().map(|reason| count(seconds, *reason)).sum());
+    // With at least 5, every label is a whole number.
+    let y = linear_axis(heights.fold(5.0, f64::max));
+    draw("errors over time", SIZE, |root| {
+        let mut chart = time_frame(root, report, operations, &y, &scale::rate_label)?;
+        for (start, end, seconds) in columns() {
+            let mut low = 0.0;
+            for (series, reason) in reasons.iter().enumerate() {
+                let high = low + count(seconds, *reason);
+                if low < high {
+                    chart
+                        .draw_series([Rectangle::new([(start, low), (end, high)], colour(series).mix(0.8).filled())])?;
+                }
+                low = high;
+            }
+        }
+        Ok(())
     })
 }
 
 /// The p50 and the p99 of each column's worst second.
-pub(crate) fn latency(report: &Report) -> Plot {
+pub(crate) fn latency(report: &Report, operations: &Operations<'_>) -> Plot {
     let worst = |value: fn(&Second) -> Option<f64>| -> Vec<_> {
-        let columns = columns(report, seconds_per_point(report));
+        let columns = columns(operations.timeline, seconds_per_point(report));
         columns
             .map(|(start, end, seconds)| (start.midpoint(end), seconds.iter().filter_map(value).reduce(f64::max)))
             .collect()
@@ -77,10 +133,9 @@ pub(crate) fn latency(report: &Report) -> Plot {
     }
     let y = latency_axis(measured());
     draw("latency over time", SIZE, |root| {
-        let mut chart = frame(root, &time_axis(end(report)), &y, &scale::time_label(end(report)), &log_latency_label)?;
-        event_lines(&mut chart, report, &y)?;
+        let mut chart = time_frame(root, report, operations, &y, &log_latency_label)?;
         for (points, colour) in lines.iter().zip(SERIES) {
-            // A second without commits has no latency: the line breaks there.
+            // A second in which nothing ended has no latency: the line breaks there.
             for stretch in points.split(|(_, us)| us.is_none()).filter(|stretch| !stretch.is_empty()) {
                 line(&mut chart, stretch.iter().filter_map(|(x, us)| Some((*x, log((*us)?)))).collect(), colour)?;
             }
@@ -110,7 +165,7 @@ pub(crate) fn heat_map(report: &Report) -> Plot {
         }
         (start, end, rows)
     };
-    let cells: Vec<_> = columns(report, end(report).div_ceil(HEAT_COLUMNS_MAX)).map(count_rows).collect();
+    let cells: Vec<_> = columns(&report.timeline, end(report).div_ceil(HEAT_COLUMNS_MAX)).map(count_rows).collect();
     let fullest = cells.iter().flat_map(|(_, _, rows)| *rows).fold(1.0, f64::max);
     // Logarithmic and rounded up, so that a single slow entry among millions is visible.
     let shade = |count: f64| (HEAT_SHADES * count.ln_1p() / fullest.ln_1p()).ceil();
@@ -130,7 +185,7 @@ pub(crate) fn heat_map(report: &Report) -> Plot {
             .map_or_else(|| log_latency_label(y), |((_, name, _), _)| (*name).to_owned())
     };
     draw("the heat map", WIDE, |root| {
-        let mut chart = frame(root, &time_axis(end(report)), &y, &scale::time_label(end(report)), &label)?;
+        let mut chart = time_frame(root, report, &report.entries(), &y, &label)?;
         for (start, end, rows) in cells {
             let mut low = bottom;
             for alike in rows.map(shade).chunk_by(|a, b| a == b) {
@@ -142,7 +197,6 @@ pub(crate) fn heat_map(report: &Report) -> Plot {
                 low = high;
             }
         }
-        event_lines(&mut chart, report, &y)?;
         for &((kind, _, colour), y) in &lanes {
             let marks = event_times(report, |other| other == kind).into_iter();
             chart.draw_series(marks.map(|at| TriangleMarker::new((at, y), 13, SERIES[colour].filled())))?;

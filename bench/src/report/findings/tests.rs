@@ -1,11 +1,13 @@
 //! The verdict, and its place in the text, the page and the JSON.
 
-use super::FindingKind::{Errors, Failed, RateMissed, Unfinished};
+use super::FindingKind::{Errors, Failed, NodeHung, RateMissed, Threshold, Unfinished};
 use super::*;
 use crate::account::arithmetic::{self, MS, OPEN, kinds};
-use crate::account::{Ending, Ledger};
+use crate::account::{Ending, Ledger, Reason};
 use crate::histogram::VALUE_NS_MAX;
-use crate::load_results::{ClassResults, Reads, Tailers};
+use crate::load_results::{ClassResults, NodeFault, Reads, Tailers};
+
+const LOST: Ending = Ending::Error(Reason::ConnectionLost);
 
 /// A run of 4,000 entries, of which the first `count` end in this way after `wait_ms`. The others take no time.
 fn run(count: u64, ending: Ending, wait_ms: u64) -> Report {
@@ -21,7 +23,7 @@ fn calm() -> Report {
 }
 
 fn page(report: &Report) -> String {
-    let page = crate::html::render(report, report.histogram.as_ref().unwrap()).unwrap();
+    let page = crate::html::render(report).unwrap();
     page.split_once("</header>").unwrap().1.to_owned()
 }
 
@@ -44,7 +46,7 @@ fn the_rate_is_missed_below_97_percent_of_the_due_entries() {
 
 #[test]
 fn findings_come_first_and_once_in_every_output() {
-    let mut report = run(1000, Ending::Failed, 2000);
+    let mut report = run(1000, LOST, 2000);
     report.notes.push("another note".into());
     report.conclude();
     assert_eq!((report.passed, kinds(&report), report.notes.len()), (Some(false), vec![RateMissed, Errors], 3));
@@ -58,7 +60,98 @@ fn findings_come_first_and_once_in_every_output() {
     }
     let p90 = |label: &str| text.lines().find_map(|line| line.strip_prefix(label)?.split_whitespace().nth(1)).unwrap();
     assert!(p90("  errors").starts_with("2,00") && p90("  all due").starts_with("2,00"), "{text}");
-    assert!(page.contains("failed or refused, until the error"));
+    assert!(page.contains("entries, until their error"));
+}
+
+fn with_thresholds(mut report: Report, thresholds: &[&str]) -> Report {
+    report.thresholds = thresholds.iter().map(|text| text.parse().unwrap()).collect();
+    report
+}
+
+#[test]
+fn each_threshold_is_a_line_of_the_verdict_and_decides_the_exit_status() {
+    let thresholds = ["p99 < 1s", "p99.5 < 3s", "throughput >= 1000", "errors <= 0", "outage < 1s"];
+    let report = with_thresholds(run(60, Ending::Committed, 2000), &thresholds);
+    let lines = [
+        "THE RUN FAILED",
+        "missed: p99 < 1s (2.00 s)",
+        "met: p99.5 < 3s (2.00 s)",
+        "met: throughput >= 1000 (1,000/s)",
+        "met: errors <= 0 (0)",
+        "met: outage < 1s (none)",
+    ];
+    assert_eq!((report.verdict_lines(), kinds(&report)), (lines.map(String::from).into(), vec![Threshold]));
+    let report = with_thresholds(report, &thresholds[1..]);
+    assert_eq!((report.failure(), report.verdict_lines()[0].as_str()), (None, "THE RUN PASSED"));
+    assert_eq!(with_thresholds(calm(), &["cpu < 1s"]).verdict_lines()[1], "missed: cpu < 1s (not measured)");
+}
+
+#[test]
+fn only_a_budget_excuses_errors_and_their_waits_still_count() {
+    let judged = |thresholds| {
+        let report = with_thresholds(run(200, LOST, 2000), thresholds);
+        (kinds(&report), report.failure().is_some())
+    };
+    assert_eq!(judged(&[]), (vec![RateMissed, Errors], false));
+    assert_eq!(judged(&["p50 < 1s"]), (vec![RateMissed, Errors], true));
+    assert_eq!(judged(&["errors <= 5%"]), (vec![], false));
+    assert_eq!(judged(&["errors < 5%"]), (vec![RateMissed, Errors, Threshold], true));
+    assert_eq!(judged(&["errors < 201", "p99 < 1s"]), (vec![Threshold], true));
+
+    let mut report = with_thresholds(calm(), &["errors < 4%"]);
+    report.load_results.readers.reads = Some(Reads { account: run(200, LOST, 0).account, ..Reads::default() });
+    assert_eq!(kinds(&report), [Errors, Threshold], "the entries do not dilute the errors of reads");
+}
+
+#[test]
+fn a_stall_that_ends_in_errors_is_in_every_output() {
+    let mut report = run(1000, LOST, 2000);
+    report.conclude();
+    let max_us = report.all_due_us.max.unwrap();
+    assert_eq!((max_us / 1e4).round(), 200.0);
+    assert_eq!(report.timeline[2].max_us, Some(max_us));
+    let hgrm = crate::hgrm::render(&report.entries().all_due().unwrap());
+    assert!(hgrm.contains(&format!("Max     = {:12.6}", max_us / 1e3)), "{hgrm}");
+    let hlog = String::from_utf8(report.hlog().unwrap()).unwrap();
+    assert!(hlog.contains(&format!("\n2.000,1.000,{:.3},", max_us / 1e3)), "{hlog}");
+    let csv = report.csv().unwrap();
+    let rows: Vec<std::collections::HashMap<String, String>> =
+        csv::Reader::from_reader(&csv[..]).deserialize().map(Result::unwrap).collect();
+    let cells = ["second", "target_rate", "commits", "max_us", "errors_connection_lost", "read_errors"]
+        .map(|key| &*rows[2][key]);
+    assert_eq!((rows.len(), cells), (4, ["2", "1000", "0", &max_us.to_string(), "1000", ""]));
+    let page = page(&report);
+    for part in ["<b>2.00 s</b><small>p99 of all due entries", "Errors over time", "the connection broke"] {
+        assert!(page.contains(part), "{part}");
+    }
+}
+
+#[test]
+fn a_stage_that_missed_its_rate_is_not_hidden_by_the_next() {
+    let mut report = calm();
+    report.conditions.workload.stages = vec!["2s:1500".parse().unwrap(), "2s:500".parse().unwrap()];
+    let mut judge = |commits: [u64; 4]| {
+        for (second, commits) in report.timeline.iter_mut().zip(commits) {
+            second.commits = commits;
+        }
+        report.verdict_lines().pop()
+    };
+    assert_eq!(judge([1500, 1500, 500, 500]), None);
+    assert!(judge([1000; 4]).unwrap().starts_with("stage 1 (2s:1500) missed its rate: 2,000 commits"));
+}
+
+#[test]
+fn faulty_nodes_are_findings_unless_the_user_expects_as_many() {
+    let mut report = calm();
+    let mut judge = |node, state, allow_down| {
+        report.load_results.allow_down = allow_down;
+        report.load_results.add_fault(NodeFault { node, state, what: String::new() });
+        kinds(&report)
+    };
+    assert_eq!(judge(1, NodeState::Hung, 0), [NodeHung]);
+    assert_eq!(judge(1, NodeState::Down, 0), [Failed]);
+    assert_eq!(judge(1, NodeState::Hung, 1), []);
+    assert_eq!(judge(2, NodeState::Hung, 1), [Failed, NodeHung]);
 }
 
 #[test]

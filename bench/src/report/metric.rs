@@ -1,0 +1,163 @@
+//! The figures of a run that thresholds and `compare` judge, and their names.
+//!
+//! Invariant: a latency is that of all due operations, so errors cannot hide a stall.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::{LatencyUs, Operations, Phase, Report};
+use crate::format::{decimal, duration};
+use crate::histogram::LatencyHistogram;
+
+/// The names of metrics, for messages.
+pub(crate) const METRIC_NAMES: &str = "throughput, a percentile such as p50 or p99.9, max, mean or cpu; for reads, read-throughput, read-p99 and so on; for \
+     tailing readers, tailer-p99 and so on";
+
+/// A figure of a run.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Metric {
+    Throughput,
+    ReadThroughput,
+    Latency(Subject, Statistic),
+    /// The replicas' CPU time per entry.
+    Cpu,
+    /// The mean of a phase.
+    Phase(Phase),
+}
+
+/// The operations whose latency is meant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Subject {
+    Entries,
+    Reads,
+    Tailers,
+}
+
+impl Subject {
+    const fn prefix(self) -> &'static str {
+        match self {
+            Self::Entries => "",
+            Self::Reads => "read-",
+            Self::Tailers => "tailer-",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Statistic {
+    /// In percent.
+    Percentile(f64),
+    Max,
+    Mean,
+}
+
+impl Statistic {
+    /// Those of [`LatencyUs`].
+    pub(crate) const USUAL: [Self; 7] = [
+        Self::Percentile(50.0),
+        Self::Percentile(90.0),
+        Self::Percentile(99.0),
+        Self::Percentile(99.9),
+        Self::Percentile(99.99),
+        Self::Max,
+        Self::Mean,
+    ];
+
+    fn of_histogram(self, times: &LatencyHistogram) -> Option<f64> {
+        match self {
+            Self::Percentile(percent) => times.quantile_us(percent / 100.0),
+            Self::Max => times.max_us(),
+            Self::Mean => times.mean_us(),
+        }
+    }
+
+    /// The usual statistics are those of the tables, which reports without a histogram have too.
+    fn of(self, operations: &Operations<'_>) -> Option<f64> {
+        let LatencyUs { p50, p90, p99, p999, p9999, max, mean } = operations.all_due_us();
+        match Self::USUAL.iter().position(|usual| *usual == self) {
+            Some(position) => [p50, p90, p99, p999, p9999, max, mean][position],
+            None => self.of_histogram(&*operations.all_due()?),
+        }
+    }
+}
+
+impl Metric {
+    pub(crate) const fn percentile(subject: Subject, percent: f64) -> Self {
+        Self::Latency(subject, Statistic::Percentile(percent))
+    }
+
+    /// Whether more is better. All other metrics are times, in microseconds.
+    pub(crate) const fn is_rate(self) -> bool {
+        matches!(self, Self::Throughput | Self::ReadThroughput)
+    }
+
+    pub(crate) const fn subject(self) -> Subject {
+        match self {
+            Self::Latency(subject, _) => subject,
+            Self::ReadThroughput => Subject::Reads,
+            Self::Throughput | Self::Cpu | Self::Phase(_) => Subject::Entries,
+        }
+    }
+
+    /// `None` if the run did not measure it.
+    pub(crate) fn value(self, report: &Report) -> Option<f64> {
+        match self {
+            Self::Throughput => report.commits_per_second,
+            Self::ReadThroughput => report.reads()?.per_second,
+            Self::Latency(Subject::Entries, statistic) => statistic.of(&report.entries()),
+            Self::Latency(Subject::Reads, statistic) => statistic.of(&report.reads()?),
+            Self::Latency(Subject::Tailers, statistic) => {
+                statistic.of_histogram(&report.load_results.readers.tailers.as_ref()?.latencies)
+            }
+            Self::Cpu => Some(1e6 * report.cpu_seconds? / report.commits.filter(|commits| 0 < *commits)? as f64),
+            Self::Phase(phase) => report.phases_us[phase].mean,
+        }
+    }
+
+    /// A value with its unit.
+    pub(crate) fn show(self, value: f64) -> String {
+        if self.is_rate() { format!("{}/s", decimal(value, usize::from(value < 100.0))) } else { duration(value) }
+    }
+}
+
+impl FromStr for Metric {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let unknown = || format!("{text:?} is not a metric: give {METRIC_NAMES}");
+        let name = text.trim().to_lowercase().replace(['_', ' '], "-").replace(['(', ')'], "");
+        let split = |subject: Subject| Some((subject, name.strip_prefix(subject.prefix())?));
+        let (subject, rest) = split(Subject::Reads).or(split(Subject::Tailers)).unwrap_or((Subject::Entries, &name));
+        Ok(match (subject, rest) {
+            (Subject::Entries, "throughput") => Self::Throughput,
+            (Subject::Reads, "throughput") => Self::ReadThroughput,
+            (Subject::Entries, "cpu") => Self::Cpu,
+            (_, "max") => Self::Latency(subject, Statistic::Max),
+            (_, "mean") => Self::Latency(subject, Statistic::Mean),
+            // The keys of the JSON.
+            (_, "p999") => Self::percentile(subject, 99.9),
+            (_, "p9999") => Self::percentile(subject, 99.99),
+            _ => {
+                let percent = rest.strip_prefix('p').and_then(|percent| percent.parse().ok());
+                Self::percentile(
+                    subject,
+                    percent.filter(|percent| (1.0..=100.0).contains(percent)).ok_or_else(unknown)?,
+                )
+            }
+        })
+    }
+}
+
+impl fmt::Display for Metric {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.subject().prefix())?;
+        match self {
+            Self::Throughput | Self::ReadThroughput => f.write_str("throughput"),
+            Self::Latency(_, Statistic::Percentile(percent)) => write!(f, "p{percent}"),
+            Self::Latency(_, Statistic::Max) => f.write_str("max"),
+            Self::Latency(_, Statistic::Mean) => f.write_str("mean"),
+            Self::Cpu => f.write_str("cpu"),
+            Self::Phase(phase) => write!(f, "phase {}", phase.label()),
+        }
+    }
+}
