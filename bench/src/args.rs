@@ -77,8 +77,9 @@ Thresholds:
   cpu < 50us        the replicas' CPU time per entry
 
 A missed rate or threshold, errors and unfinished entries are findings, and are stated first. They set `passed` in the JSON to \
-false, and fail `sweep` and `compare --fail-if-worse`. The exit status is 1 after a violation or a failed run, and in a run with \
-thresholds after any finding. It is 2 on a usage error.";
+false, and fail `sweep` and `compare --fail-if-worse`.
+
+The exit status is 1 after a violation or a failed run, and in a run with thresholds after any finding. It is 2 on a usage error.";
 
 /// Measure Synod's throughput and latency, and verify that no entry is lost.
 #[derive(Debug, Parser)]

@@ -276,7 +276,8 @@ pub fn run_child(cluster: &Path) {
     let (mut prepared, mut generators) = (Vec::new(), Vec::new());
     for request in requests() {
         respond(&match request {
-            Request::Load(LoadPlan { first_group, groups, shards, payload, load, workload, seed, .. }) => {
+            Request::Load(plan) => {
+                let LoadPlan { first_group, groups, shards, payload, load, workload, seed, .. } = *plan;
                 let groups = Vec::from_iter(first_group..=groups);
                 let job = Job { threads: groups.len().min(shards as usize), groups, payload, load, workload, seed };
                 match Prepared::new(&cluster, job) {

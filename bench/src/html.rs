@@ -28,10 +28,7 @@ pub struct HtmlError {
 pub fn render(report: &Report) -> Result<String, HtmlError> {
     let mut body = banner(if report.judge().is_empty() { Tone::Good } else { Tone::Bad }, &report.verdict_lines());
     body += &verification(report);
-    let load = &report.load_results;
-    let faults =
-        load.node_faults.iter().map(|fault| &fault.what).filter(|_| load.node_faults.len() <= load.allow_down.into());
-    let caveats = load.generator_limit.iter().chain(faults).chain(&load.caveats).chain(report.other_notes());
+    let caveats = report.load_results.limits().chain(report.other_notes());
     body += &notes(&Vec::from_iter(caveats.cloned()));
     for operations in report.operations() {
         body += &cards(&operations);

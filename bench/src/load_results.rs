@@ -267,6 +267,18 @@ impl LoadResults {
         rows
     }
 
+    /// Whether more nodes were down or hung than the user expects.
+    pub(crate) fn has_unexpected_faults(&self) -> bool {
+        usize::from(self.allow_down) < self.node_faults.len()
+    }
+
+    /// The limits of the results that are no findings.
+    pub(crate) fn limits(&self) -> impl Iterator<Item = &String> {
+        let expected = if self.has_unexpected_faults() { &[] } else { &self.node_faults[..] };
+        let faults = expected.iter().map(|fault| &fault.what).filter(|what| !self.caveats.contains(what));
+        self.generator_limit.iter().chain(faults).chain(&self.caveats)
+    }
+
     /// Records a node's fault, unless the node already has one that is as bad. Returns whether it did.
     pub(crate) fn add_fault(&mut self, fault: NodeFault) -> bool {
         if self.node_faults.iter().any(|known| known.node == fault.node && fault.state <= known.state) {

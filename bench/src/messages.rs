@@ -22,7 +22,7 @@ use crate::workload::Workload;
 #[serde(rename_all = "snake_case")]
 pub enum Request {
     /// Prepare a load: first the main one, then each class. Response: [`Response::Done`].
-    Load(LoadPlan),
+    Load(Box<LoadPlan>),
     /// Start all loads. Response: [`Response::Done`].
     Start(Timing),
     /// Reset a replica's statistics, at the start of the measured time. Response: [`Response::Done`].
@@ -243,7 +243,7 @@ mod tests {
             shared_dir: None,
         };
         assert_eq!(plan.groups_of(0).collect::<Vec<_>>(), [2, 4, 6, 8]);
-        for request in [Request::Load(plan), Request::Measure, Request::Evidence] {
+        for request in [Request::Load(plan.into()), Request::Measure, Request::Evidence] {
             let line = serde_json::to_string(&request).unwrap();
             assert!(!line.contains('\n'));
             assert_eq!(serde_json::from_str::<Request>(&line).unwrap(), request);

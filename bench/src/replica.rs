@@ -154,7 +154,7 @@ impl Replica {
     fn handle_request(&mut self, request: Request) -> io::Result<Response> {
         Ok(match request {
             Request::Load(plan) => {
-                self.loads.push(Load::new(&self.handle, plan)?);
+                self.loads.push(Load::new(&self.handle, *plan)?);
                 Response::Done
             }
             Request::Start(timing) => {

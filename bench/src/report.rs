@@ -193,10 +193,11 @@ impl Report {
         self.megabytes_per_second = rate.map(|rate| round3(rate * f64::from(self.conditions.payload) / 1e6));
     }
 
-    /// Sets the histogram and its percentiles.
+    /// Sets the histogram and its percentiles. `account` must be set before.
     pub(crate) fn set_latencies(&mut self, latencies: LatencyHistogram) {
         self.latency_us = LatencyUs::from(&latencies);
         self.histogram = Some(latencies);
+        self.all_due_us = if self.account.is_some() { self.entries().all_due_us() } else { LatencyUs::default() };
     }
 
     /// Stores the verdict, and the figures that follow from others, for the readers of the JSON. The findings also lead
@@ -204,7 +205,6 @@ impl Report {
     pub(crate) fn conclude(&mut self) {
         self.date = self.started_unix_seconds.and_then(date);
         self.other_us = self.unexplained_us();
-        self.all_due_us = self.entries().all_due_us();
         let of_reads = self.reads().map(|reads| (reads.per_second, reads.latency_us, reads.all_due_us()));
         if let Some((reads, (per_second, latency_us, all_due_us))) =
             self.load_results.readers.reads.as_mut().zip(of_reads)

@@ -7,6 +7,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::analysis::{self, COMPARE_HTML, MERGED_JSON, sweep_dir};
@@ -35,7 +36,7 @@ pub fn earlier_reports(words: &[OsString]) -> Result<(), FilesError> {
         match &dir {
             // Only `RunDir::open` may change a directory that is not yet a run directory.
             Some(dir) if file.starts_with(dir) && !is_run_dir(dir) => {}
-            // `compare` would not miss this run in a directory of runs. A failure to write is reported before the load.
+            // The empty file tells `compare` that a run of its directory has failed. A failure to write is reported before the load.
             Some(_) if *kind == "json" && !file.exists() => _ = write(&file, ""),
             None if analysis::may_be_input(&file, *kind == "json") => {}
             _ => set_aside(&file)?,
@@ -46,15 +47,13 @@ pub fn earlier_reports(words: &[OsString]) -> Result<(), FilesError> {
 
 /// The last value of `--FLAG VALUE` or `--FLAG=VALUE`.
 fn value_of(words: &[OsString], flag: &str) -> Option<PathBuf> {
-    use std::os::unix::ffi::OsStrExt as _;
-    let value_at = |(position, word): (usize, &OsString)| match word
-        .as_bytes()
-        .strip_prefix(b"--")?
-        .strip_prefix(flag.as_bytes())?
-    {
-        [b'=', value @ ..] => Some(OsStr::from_bytes(value).into()),
-        [] => words.get(position + 1).filter(|next| !next.as_bytes().starts_with(b"-")).map(PathBuf::from),
-        _ => None,
+    let value_at = |(position, word): (usize, &OsString)| {
+        let rest = word.as_bytes().strip_prefix(b"--")?.strip_prefix(flag.as_bytes())?;
+        match rest {
+            [b'=', value @ ..] => Some(OsStr::from_bytes(value).into()),
+            [] => words.get(position + 1).filter(|next| !next.as_bytes().starts_with(b"-")).map(PathBuf::from),
+            _ => None,
+        }
     };
     words.iter().enumerate().rev().find_map(value_at)
 }

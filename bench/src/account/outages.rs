@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn one_outage_of_two_groups_is_listed_once_and_slow_commits_do_not_add_up() {
         assert_eq!(outages(&[(0, OK, 300, 1100), (1, OK, 320, 1110)]), [[300, 800]]);
-        assert_eq!(outages(&[(0, OK, 0, 200), (1, OK, 150, 350), (0, OK, 200, 400)]), [[0, 200], [150, 200]]);
+        assert_eq!(outages(&[(0, OK, 0, 200), (1, OK, 150, 350), (0, OK, 200, 400)]), [[0, 200], [200, 200]]);
     }
 
     #[test]

@@ -115,7 +115,7 @@ fn notes(sides: &[Side]) -> Vec<String> {
     let first = &sides[0].runs[0].report;
     for run in runs() {
         let load = &run.report.load_results;
-        let caveats = load.generator_limit.iter().chain(&load.caveats);
+        let caveats = load.limits();
         notes.extend(caveats.map(|caveat| format!("{}: {}", run.name(), printable(caveat))));
     }
     notes.extend(provenance_notes(sides));

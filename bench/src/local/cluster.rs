@@ -328,11 +328,11 @@ impl Cluster {
                 own_groups: own.map(|(group, _)| *group).collect(),
                 shared_dir: Some(dir.clone()),
             };
-            call(process, &Request::Load(plan.clone()), done)?;
+            call(process, &Request::Load(plan.clone().into()), done)?;
             for &Class { groups, payload, load } in &conditions.classes {
                 let (first_group, groups) = (plan.groups + 1, plan.groups + u64::from(groups));
                 plan = LoadPlan { first_group, groups, payload, load, workload: Workload::default(), ..plan };
-                call(process, &Request::Load(plan.clone()), done)?;
+                call(process, &Request::Load(plan.clone().into()), done)?;
             }
         }
         Ok(())

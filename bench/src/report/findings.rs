@@ -173,7 +173,7 @@ impl Findings {
     }
 
     fn check_nodes(&mut self, load: &LoadResults) {
-        if load.node_faults.len() <= load.allow_down.into() {
+        if !load.has_unexpected_faults() {
             return;
         }
         for fault in &load.node_faults {

@@ -111,7 +111,7 @@ fn the_manuals_recipe_for_ci_fails_a_slow_build() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     std::fs::write(dir.join("gate.toml"), block("toml")).unwrap();
-    for (build, disk_ms) in [("old", 2), ("new", 200)] {
+    for (build, disk_ms) in [("old", 2), ("new", 50)] {
         // A busy host could miss the manual's threshold.
         let small = "--replicas 1 --groups 1 --retain-mib 64 --warmup 0 --seconds 0.7 --threshold 'p99 < 60min'";
         let script = format!(
