@@ -29,9 +29,10 @@ Examples:
 
 Repeats:
   The reports in one directory are repeats, and so are files with the same
-  --label. Give three or more for each side, and let the sides take turns:
-  such runs are compared in pairs, which cancels a drift of the host. A change
-  is `noise` if its 95% confidence interval includes zero.
+  --label. Give three or more for each side, made in rounds with one run of
+  each side, in random order: such runs are compared in pairs, which cancels a
+  drift of the host. A change is `noise` if its 95% confidence interval
+  includes zero.
 
 --fail-if-worse passes only if the whole interval of each metric lies within the limit. If it lies beyond, that is a regression. \
 If it includes the limit, the result is undecided, and says how many runs would tell.

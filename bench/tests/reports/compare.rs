@@ -136,7 +136,7 @@ fn the_manuals_recipe_for_ci_fails_a_slow_build() {
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert_eq!(text.matches("THE RUN PASSED").count(), 6, "{text}");
     assert_has(&text, "in pairs with A");
-    assert_has(&text, "after: p50 is");
+    assert_has(&text, "new-runs: p50 is");
 }
 
 #[test]
