@@ -2,6 +2,7 @@
 
 use synod::admin::{MembershipChange, NodeRegistration};
 use synod::config::Member;
+use synod::error::MembershipError;
 use synod::propose::Outcome;
 
 use super::{Schedule, schedules};
@@ -142,10 +143,20 @@ fn a_node_that_knows_only_its_seed_learns_of_all_and_needs_the_seed_no_more() {
     world.agree(&[1, 2, 3]);
 }
 
+fn no_voter_is_removed_in_favour_of_one_that_has_just_died() {
+    let mut world = Shards::new(Setup::default()).led();
+    world.kill(1);
+    world.run(10);
+    let told = world.remove_voter(0, 3, 500);
+    world.run(600);
+    assert_eq!(*told.lock().unwrap(), Some(Err(MembershipError::WouldStop(3))));
+}
+
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_learner_of_an_idle_group_knows_its_leader_and_is_ready shows LearnersMeetNoLeader,
     a_node_that_is_introduced_under_load_becomes_a_voter,
     introductions_reach_who_was_away_and_one_of_them_counts,
     a_node_that_knows_only_its_seed_learns_of_all_and_needs_the_seed_no_more shows AddressesAreNotPassedOn,
+    no_voter_is_removed_in_favour_of_one_that_has_just_died shows DeadVotersAreReachable,
 };

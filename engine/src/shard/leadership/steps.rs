@@ -282,7 +282,7 @@ impl Shard {
             }
             let must_step_down = is_wal_stuck
                 || yields_leadership(group, &self.cx, &self.peers, &self.storage.wal)
-                || self.peers.reachable(group, replica.configuration(), &self.cx) < replica.quorums().phase_2;
+                || self.peers.heard_from(group, replica.configuration(), &self.cx) < replica.quorums().phase_2;
             if must_step_down {
                 self.step_replica(idx, |replica, out| replica.quorum_lost(out));
             }

@@ -12,7 +12,6 @@ use super::peer::Peer;
 use crate::api::shard_map::ReplicaIds;
 use crate::codec::wire;
 use crate::shard::context::Context;
-use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::routes::VoterRoutes;
 use crate::shard::group::{Group, GroupIds};
 use crate::state::payload::Payload;
@@ -119,14 +118,27 @@ impl Peers {
         self.peer_on(group, voter.node).filter(|peer| self.replica_of(group, *peer) == voter.replica)
     }
 
-    /// How many of a configuration's voters have responded recently, including this node.
+    /// How many of a configuration's voters are connected and respond, including this node.
     pub(crate) fn reachable(&self, group: &Group, configuration: &Configuration, cx: &Context) -> usize {
-        let has_responded = |node: u64, replica: ReplicaId| {
-            let is_recent = |peer: &Peer| cx.now_ns < peer.liveness.acked_ns + peer.timeouts(cx).scaled(QUORUM_LOST_NS);
-            node == cx.node
-                || self.peers_on(node).any(|peer| self.replica_on(group, peer) == replica && is_recent(peer))
+        self.count_voters(group, configuration, cx, |peer| peer.responds(cx))
+    }
+
+    /// How many of them have responded recently. A leader outlasts a connection that breaks and is dialled again.
+    pub(crate) fn heard_from(&self, group: &Group, configuration: &Configuration, cx: &Context) -> usize {
+        self.count_voters(group, configuration, cx, |peer| peer.has_responded(cx))
+    }
+
+    fn count_voters(
+        &self,
+        group: &Group,
+        configuration: &Configuration,
+        cx: &Context,
+        counts: impl Fn(&Peer) -> bool,
+    ) -> usize {
+        let is_counted = |node: u64, replica: ReplicaId| {
+            node == cx.node || self.peers_on(node).any(|peer| self.replica_on(group, peer) == replica && counts(peer))
         };
-        configuration.voters.iter().filter(|voter| has_responded(voter.node, voter.replica)).count()
+        configuration.voters.iter().filter(|voter| is_counted(voter.node, voter.replica)).count()
     }
 
     /// Whether the reachable voters of a configuration form both a phase-1 and a phase-2 quorum.

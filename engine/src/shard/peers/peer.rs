@@ -209,7 +209,11 @@ impl Peer {
 
     /// Whether heartbeats pass in both directions. A peer with a stalled WAL does not acknowledge them.
     pub(crate) fn responds(&self, cx: &Context) -> bool {
-        self.is_up() && cx.now_ns < self.liveness.acked_ns + self.timeouts(cx).scaled(QUORUM_LOST_NS)
+        self.is_up() && self.has_responded(cx)
+    }
+
+    pub(super) fn has_responded(&self, cx: &Context) -> bool {
+        cx.now_ns < self.liveness.acked_ns + self.timeouts(cx).scaled(QUORUM_LOST_NS)
     }
 
     /// The failure detector's timeouts for this peer. A distant peer does not delay the failover from a near one.
