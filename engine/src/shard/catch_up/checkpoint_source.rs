@@ -11,6 +11,7 @@ use crate::codec::checkpoints::{CheckpointMessage, PREPARING_VERSION};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
+use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
 
 /// How long the first peer may take, in case its checkpoint hangs. Each further peer gets twice as long.
@@ -52,12 +53,21 @@ impl CatchUp {
         // A learner must go on asking, or the peer would not retain the checkpoint for it.
         state.timeouts = 0;
         let patience_ns = match &mut state.preparer {
-            Some(known) if known.peer == peer => return known.unanswered = 0,
+            Some(known) if known.peer == peer && known.unanswered < UNANSWERED_MAX => return known.unanswered = 0,
             Some(known) if known.is_awaited(cx.now_ns) => return,
             Some(known) if known.is_overdue(cx.now_ns) => known.patience_ns.saturating_mul(2),
             Some(_) | None => PATIENCE_NS,
         };
         state.preparer = Some(Preparer { peer, since_ns: cx.now_ns, patience_ns, unanswered: 0 });
+    }
+
+    /// Ends a complete fetch. The next requests go to its peer: only that one has retained the log after the checkpoint.
+    pub(super) fn finish_fetch(&mut self, idx: GroupIdx, cx: &Context) {
+        let sender = |peer| Preparer { peer, since_ns: cx.now_ns, patience_ns: PATIENCE_NS, unanswered: 0 };
+        if self.learning[idx].preparer.is_some() {
+            self.learning[idx].preparer = self.fetch_source(idx).map(sender);
+        }
+        self.cancel_fetch(idx);
     }
 
     /// The peer that must get a replica's next request for slots or for a checkpoint, if any.

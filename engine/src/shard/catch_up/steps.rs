@@ -88,7 +88,6 @@ impl Shard {
     fn on_offer(&mut self, idx: GroupIdx, peer: PeerIdx, offer: CheckpointInfo) {
         self.groups[idx].record_offer(self.peers[peer].node, offer.index());
         self.keep_polling(idx, offer.slot());
-        self.catch_up.learning[idx].preparer = None;
         let group = &self.groups[idx];
         let is_behind = group.replica.can_install(offer.slot());
         if is_behind && !group.role.has_machine() {
@@ -137,7 +136,7 @@ impl Shard {
         match result {
             Ok(kept) => {
                 mark(Mark::FetchFinished);
-                self.catch_up.cancel_fetch(idx);
+                self.catch_up.finish_fetch(idx, &self.cx);
                 self.install_checkpoint(idx, kept);
             }
             Err(reason) => self.catch_up.fetch_failed(&self.groups[idx], &reason, &self.peers),
