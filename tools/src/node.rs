@@ -9,8 +9,9 @@ use synod::admin::{NodeChange, NodeProgress};
 use synod::config::{Member, hosts};
 
 use crate::error::ToolError;
+use crate::output::STDERR;
 use crate::target::ClusterFile;
-use crate::terminal::{complain, say};
+use crate::terminal::say;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -132,7 +133,7 @@ fn show_progress(reports: &Receiver<NodeProgress>) {
             Ok(report) => latest = Some(report),
             Err(RecvTimeoutError::Timeout) => {
                 if let Some(report) = latest.take() {
-                    complain(report);
+                    STDERR.print(format!("{report}\n").as_bytes());
                 }
                 due += PROGRESS_INTERVAL;
             }

@@ -219,8 +219,7 @@ impl Shared {
         infos
     }
 
-    /// Checks the address that a peer advertises. If this node has a different, unreachable address for the peer, its
-    /// config is stale: the cluster still works, but only as long as the peer does the dialing.
+    /// Checks the address that a peer advertises. If this node has a different, unreachable one, the peer has moved.
     fn check_address(&self, node: NodeId, address: SocketAddr, advertised: &str) {
         let known = || self.advertised.lock().expect("no holder panics");
         known().remove(&node);
@@ -233,22 +232,10 @@ impl Shared {
         known().insert(node, Advertised { address: now, has_moved: false });
         // A node may have several addresses, and each peer may use a different one.
         let hello = client_hello(self.cluster, node, 0, self.config.shards);
-        let reason = match self.dial(address, &hello, None, DIAL_TIMEOUT) {
-            Ok(Ok(_)) => return,
-            Ok(Err(DialError::Refused { reply, .. })) if reply.status == HelloStatus::Busy => return,
-            Ok(Err(error)) => error.to_string(),
-            Err(error) => error.to_string(),
-        };
-        known().insert(node, Advertised { address: now, has_moved: true });
-        let address = hosts::show(address);
-        let now = hosts::show(now);
-        if self.config.members.iter().any(|member| member.node == node) {
-            tracing::warn!(
-                node,
-                address,
-                reason,
-                "the configuration of this node is out of date: the line of that member must be `address = \"{now}\"`"
-            );
+        match self.dial(address, &hello, None, DIAL_TIMEOUT) {
+            Ok(Ok(_)) => {}
+            Ok(Err(DialError::Refused { reply, .. })) if reply.status == HelloStatus::Busy => {}
+            Ok(Err(_)) | Err(_) => drop(known().insert(node, Advertised { address: now, has_moved: true })),
         }
     }
 

@@ -80,14 +80,6 @@ fn a_node_with_an_old_file_goes_on_when_the_others_have_moved() {
         cluster.move_nodes(&moved);
         (1..=3).for_each(|node| cluster.serve(node));
         cluster.wait_whole();
-        for node in moved {
-            let now = cluster.client().cluster().members[node as usize - 1].address;
-            let line = format!("the line of that member must be `address = \"{now}\"`");
-            wait_for("the right line", || (!cluster.log_lines(stale, &[&line]).is_empty()).then_some(()));
-            assert_eq!(cluster.log_lines(stale, &[&line, &format!("node={node}")]).len(), 1, "it is said once");
-        }
-        // The others know where all nodes are, and have nothing to report.
-        assert!(cluster.log_lines(2, &["out of date"]).is_empty());
         // For the next round, all nodes know all addresses.
         cluster.tell_addresses();
     }
@@ -107,8 +99,6 @@ fn a_node_may_listen_elsewhere_than_it_is_dialled() {
     (1..=3).for_each(|node| cluster.serve(node));
     cluster.append_all(1, b"one\n").success();
     cluster.check_tails(1, b"one\n");
-    // The others may reach it at another address than its own configuration says: that does not concern them.
-    (1..=3).for_each(|node| assert!(cluster.log_lines(node, &["out of date"]).is_empty()));
 
     let file = cluster.config_file(3);
     let good = std::fs::read_to_string(&file).unwrap();

@@ -30,7 +30,7 @@ fn nodes_are_added_replaced_and_removed_with_one_command_each() {
     assert_eq!(text(&cluster, &format!("node add --node 3 --address {third}")), "node 3 is added\n");
 
     cluster.kill(2);
-    cluster.run("node remove --node 3 --timeout 3").check_failure(&["too few voters", "Run the command again"]);
+    cluster.run("node remove --node 3 --timeout 8").check_failure(&["too few voters", "Run the command again"]);
     let fourth = start_joining(&mut cluster, 4);
     let said = text(&cluster, &format!("node replace --node 2 --with 4 --address {fourth}"));
     assert!(said.starts_with("node 4 has taken over\nnode 2 is forgotten"), "{said}");
