@@ -8,9 +8,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is not responding. Start it, or check its log."
-      # With service discovery, a target that vanishes has no `up` series.
+      # With service discovery, a target that vanishes has no `up` series. A pod with a new address counts twice for a moment.
       - alert: SynodNodeMissing
-        expr: absent(up{job="synod"}) or count(up{job="synod"}) < max_over_time(count(up{job="synod"})[1h:1m])
+        expr: >
+          absent(up{job="synod"})
+          or count(up{job="synod"}) < max_over_time(min_over_time(count(up{job="synod"})[4m:1m])[1h:1m])
         for: 5m
         labels: { severity: critical }
         annotations:
