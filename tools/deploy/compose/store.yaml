@@ -15,6 +15,8 @@ x-common: &common
     SYNOD_LISTEN: 0.0.0.0:7000
     SYNOD_METRICS_LISTEN: 0.0.0.0:9417
     SYNOD_TLS_DIR: /var/lib/synod-secrets/nodes
+    # `synod kv restore -` stores its input there. Nothing else is writable.
+    TMPDIR: /var/lib/synod
   user: "10001:10001"
   read_only: true
   cap_drop: [ALL]

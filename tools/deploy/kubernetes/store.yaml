@@ -109,6 +109,8 @@ spec:
             - {name: SYNOD_LISTEN, value: "0.0.0.0:7000"}
             - {name: SYNOD_METRICS_LISTEN, value: "0.0.0.0:9417"}
             - {name: SYNOD_TLS_DIR, value: /var/lib/synod-secrets/nodes}
+            # `synod kv restore -` stores its input there. Nothing else is writable.
+            - {name: TMPDIR, value: /var/lib/synod}
           ports:
             - {name: log, containerPort: 7000}
             - {name: metrics, containerPort: 9417}
