@@ -70,6 +70,9 @@ pub(super) async fn run(args: &Args) -> Result<(), ToolError> {
             deleted.objects,
             mib(deleted.bytes)
         ));
+        if args.url.starts_with("s3://") && deleted.objects > 0 {
+            say("with versioning or Object Lock, only a lifecycle rule for noncurrent versions frees that space\n");
+        }
     }
     refusal.map_or(Ok(()), |why| Err(ToolError::Failed(format!("nothing was deleted: {why}"))))
 }
