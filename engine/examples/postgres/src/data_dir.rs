@@ -17,6 +17,8 @@ use crate::wal::{Position, Target};
 use crate::{Result, in_file, invalid};
 
 const SETTINGS: &str = "postgresql.auto.conf";
+/// Ends each line of [`SETTINGS`] that the end of the recovery removes.
+const FOR_RECOVERY: &str = "# until the recovery ends";
 /// Debian keeps these files in /etc, so its backups lack them: the name, the setting that moves it, and a default.
 const CONFIG_FILES: [(&str, &str, &str); 3] = [
     ("postgresql.conf", "config_file", ""),
@@ -116,7 +118,10 @@ impl DataDir {
         }
 
         let command = self.restore_command.replace('%', "%%").replace('\\', r"\\").replace('\'', "''");
-        let mut settings = format!("\nrestore_command = '{} %f %p'\n", command.replace('\n', r"\n"));
+        let mut settings = format!("\nrestore_command = '{} %f %p' {FOR_RECOVERY}\n", command.replace('\n', r"\n"));
+        // Later backups must not inherit the command: a standby on a host without this program would not start.
+        let remove = format!("sed -i \"/{FOR_RECOVERY}$/d\" {SETTINGS} && sync {SETTINGS} .");
+        settings += &format!("recovery_end_command = '{remove}' {FOR_RECOVERY}\n");
         settings += &format!("synod.generation = {generation}\n");
         let mut set = |name: &str, value: &str, default: &str| {
             settings += &format!("{name} = '{value}'\n");

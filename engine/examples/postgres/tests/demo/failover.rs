@@ -191,7 +191,7 @@ fn recover_sets_what_the_new_primary_needs() -> Result<()> {
     let _second = host.serve(2)?;
     assert_eq!(host.sql(2, "SHOW max_connections")?, "150");
     // Such a setting would reach later backups, and hide their own targets.
-    assert_eq!(host.sql(2, "SELECT count(*) FROM pg_file_settings WHERE name LIKE 'recovery_target%'")?, "0");
+    assert_eq!(host.sql(2, "SELECT count(*) FROM pg_file_settings WHERE name ~ '^(recovery_|restore_command)'")?, "0");
     host.write_wal(2, 3000)?;
     host.sql(2, "CHECKPOINT")?;
     let _late = host.spawn(2, &command("receive"))?;
