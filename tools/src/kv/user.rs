@@ -114,8 +114,9 @@ pub(super) fn run(Args { action, users }: Args) -> Result<(), ToolError> {
             let chosen = password_stdin.then(|| io::stdin().lock().lines().next().unwrap_or(Ok(String::new())));
             let chosen = chosen.transpose().map_err(|error| ToolError::Io { what: "standard input".into(), error })?;
             let role = [Access::Read, Access::Write, Access::Admin][role as usize];
-            let user =
-                NewUser::new(&name, role, chosen.as_deref()).map_err(|error| ToolError::Usage(error.to_string()))?;
+            // An editor's byte order mark is not part of what the file shows.
+            let typed = chosen.as_deref().map(|line| line.trim_start_matches('\u{feff}'));
+            let user = NewUser::new(&name, role, typed).map_err(|error| ToolError::Usage(error.to_string()))?;
             lines.push(user.line);
             replace(&users, &lines).map_err(at(&users))?;
             if chosen.is_none() {
