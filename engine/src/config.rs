@@ -22,8 +22,9 @@ mod metrics;
 #[cfg(test)]
 mod tests;
 mod tls;
-pub(crate) mod typed_file;
+mod typed_file;
 pub(crate) mod uids;
+mod units;
 mod validation;
 
 pub use crate::startup::*;
@@ -115,26 +116,32 @@ pub struct Config {
     /// WAL retained per shard for readers and lagging replicas, in MiB. Each group retains its newest entries, up to an
     /// equal share. Checkpoints are taken early enough to keep the WAL near this size.
     #[serde(default = "defaults::retain_mib")]
+    #[serde(deserialize_with = "units::mib")]
     pub retain_mib: u64,
     /// WAL size per shard, in MiB, at which new proposals are rejected as overloaded.
     #[serde(default = "defaults::wal_mib_max")]
+    #[serde(deserialize_with = "units::mib")]
     pub wal_mib_max: u64,
     /// Size of a WAL segment in MiB, at least 4.
     #[serde(default = "defaults::segment_mib")]
+    #[serde(deserialize_with = "units::mib")]
     pub segment_mib: u64,
     /// Spare segments that each shard preallocates and zeroes at startup. At least two are always kept ready.
     #[serde(default = "defaults::spare_segments")]
     pub spare_segments: usize,
     /// Size of each shard's cache of recent batches, in MiB.
     #[serde(default = "defaults::cache_mib")]
+    #[serde(deserialize_with = "units::mib")]
     pub cache_mib: usize,
     /// Memory per shard, in MiB, for entries between their proposal and their state machine: queues and replication
     /// windows. At least 72. It is used only under backlog, and a lower value brings backpressure sooner.
     #[serde(default = "defaults::buffer_mib", skip_serializing_if = "defaults::is_default_buffer_mib")]
+    #[serde(deserialize_with = "units::mib")]
     pub buffer_mib: usize,
     /// Memory per shard, in MiB, for the WAL index, which takes 40 bytes per slot. Above this, unneeded entries are
     /// trimmed even before `retain_mib` is reached; at twice this, new proposals are rejected as overloaded.
     #[serde(default = "defaults::index_mib")]
+    #[serde(deserialize_with = "units::mib")]
     pub index_mib: usize,
     /// Maximum entries per slot, from 1 to 65536. Proposals that arrive while a round is in flight are batched up to this
     /// limit. A batch that is proposed as a whole is never split.
@@ -142,24 +149,29 @@ pub struct Config {
     pub batch_entries_max: usize,
     /// How long a proposal may be queued, in milliseconds, before it is rejected as overloaded.
     #[serde(default = "defaults::queue_ms_max")]
+    #[serde(deserialize_with = "units::milliseconds")]
     pub queue_ms_max: u64,
     /// Failure detection timeout: after this many milliseconds without a heartbeat from a node, its groups elect new
     /// leaders. Election timeouts scale with it. It may differ between nodes.
     #[serde(default = "defaults::leader_timeout_ms", skip_serializing_if = "defaults::is_default_leader_timeout_ms")]
+    #[serde(deserialize_with = "units::milliseconds")]
     pub leader_timeout_ms: u64,
     /// Maximum client sessions per group, at most 1024. Opening another evicts the least recently used.
     #[serde(default = "defaults::sessions_max")]
     pub sessions_max: usize,
     /// The leader expires a session that has been idle for this many seconds, or at most twice as long.
     #[serde(default = "defaults::session_idle_seconds")]
+    #[serde(deserialize_with = "units::seconds")]
     pub session_idle_seconds: u64,
     /// A group remembers a client's last [request id](crate::RequestId) for this many seconds, and usually up to an
     /// eighth longer.
     #[serde(default = "defaults::request_id_seconds", skip_serializing_if = "defaults::is_default_request_id_seconds")]
+    #[serde(deserialize_with = "units::seconds")]
     pub request_id_seconds: u64,
     /// Memory per shard, in MiB, for remembered request ids, at 96 bytes for each client or idempotency key. At the
     /// limit, only new ones are rejected as overloaded.
     #[serde(default = "defaults::request_id_mib", skip_serializing_if = "defaults::is_default_request_id_mib")]
+    #[serde(deserialize_with = "units::mib")]
     pub request_id_mib: usize,
     /// The maximum difference between two nodes' clock rates, in percent. Only lease reads depend on it.
     #[serde(default = "defaults::clock_drift_percent")]
@@ -169,21 +181,25 @@ pub struct Config {
     pub checkpoint_entries: u64,
     /// Take a checkpoint once this many MiB of entries were applied since the last one; 0 disables this trigger.
     #[serde(default = "defaults::checkpoint_mib")]
+    #[serde(deserialize_with = "units::mib")]
     pub checkpoint_mib: u64,
     /// Take a checkpoint once the last one is this many seconds old and outdated; 0 disables this trigger.
     #[serde(default = "defaults::checkpoint_seconds")]
+    #[serde(deserialize_with = "units::seconds")]
     pub checkpoint_seconds: u64,
     /// Entries that each group retains before its newest checkpoint, while the WAL is below half of `wal_mib_max`.
     #[serde(default)]
     pub hold_entries: u64,
     /// Rate limit per shard for fetching checkpoints from other nodes, in MiB per second.
     #[serde(default = "defaults::catch_up_mib_per_second")]
+    #[serde(deserialize_with = "units::mib")]
     pub catch_up_mib_per_second: u64,
     /// Rate limit per shard for fetching missing log entries from other nodes, in MiB per second; 0 means unlimited.
     /// Small entries are fetched more slowly. The limit applies only while catch-up could slow down ongoing commits,
     /// and only to groups that can commit without this node's vote. It never drops below 1.25 times their commit rate,
     /// so the node always catches up.
     #[serde(default = "defaults::learn_mib_per_second")]
+    #[serde(deserialize_with = "units::mib")]
     pub learn_mib_per_second: u64,
     /// Rate limit per shard for the scrub, which reads the WAL and the checkpoints in the background to find damage
     /// while other nodes still have good copies, in MiB per second; 0 disables the scrub.
@@ -191,6 +207,7 @@ pub struct Config {
         default = "defaults::scrub_mib_per_second",
         skip_serializing_if = "defaults::is_default_scrub_mib_per_second"
     )]
+    #[serde(deserialize_with = "units::mib")]
     pub scrub_mib_per_second: u64,
     /// This node's failure domain, such as a rack. [Placement](crate::placement) spreads replicas across zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -200,6 +217,7 @@ pub struct Config {
     pub capacity: u16,
     /// How often to rebalance replicas across nodes, in seconds; 0 means never. Takes effect on catalog leaders.
     #[serde(default)]
+    #[serde(deserialize_with = "units::seconds")]
     pub balance_seconds: u64,
     /// Reject placement commands, for applications that need every group on every node.
     #[serde(default)]

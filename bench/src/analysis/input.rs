@@ -37,7 +37,7 @@ pub(super) enum Unreadable {
     NoReports,
     #[error("the file is empty: its run failed or has not finished")]
     Empty,
-    #[error("the file is neither UTF-8 nor UTF-16 text: if it is compressed, unpack it; otherwise save it as UTF-8")]
+    #[error("the file is not UTF-8 text: if it is compressed, unpack it; otherwise save it as UTF-8")]
     Encoding,
     #[error("the report is truncated after line {0}: copy it again")]
     Truncated(usize),
@@ -85,7 +85,7 @@ fn list(dir: &Path) -> Result<Vec<PathBuf>, Unreadable> {
 }
 
 fn parse(bytes: Vec<u8>) -> Result<Report, Unreadable> {
-    let text = decode(bytes).ok_or(Unreadable::Encoding)?;
+    let text = String::from_utf8(bytes).map_err(|_| Unreadable::Encoding)?;
     let text = text.trim_start_matches('\u{feff}');
     if text.trim().is_empty() {
         return Err(Unreadable::Empty);
@@ -113,16 +113,6 @@ fn invalid_key(text: &str) -> Option<Unreadable> {
         trial[&key] = value;
         serde_json::from_value::<Report>(trial).err().map(|error| Unreadable::Value(key, error))
     })
-}
-
-/// JSON begins with an ASCII character, so a zero byte reveals UTF-16 even without a byte-order mark.
-fn decode(bytes: Vec<u8>) -> Option<String> {
-    let unit = match bytes[..] {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(bytes).ok(),
-    };
-    char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit)).collect::<Result<_, _>>().ok()
 }
 
 fn check_ranges(report: &Report) -> Result<(), Unreadable> {
@@ -183,14 +173,11 @@ mod tests {
     }
 
     #[test]
-    fn byte_order_marks_and_utf_16_give_the_same_report() {
+    fn a_byte_order_mark_and_crlf_give_the_same_report() {
         let mut report = sample::full();
         report.label = Some("gr\u{fc}n \u{1f680}".into());
         let text = serde_json::to_string_pretty(&report).unwrap().replace('\n', "\r\n");
         for text in [format!("\u{feff}{text}"), text] {
-            for unit in [u16::to_le_bytes, u16::to_be_bytes] {
-                assert_eq!(parse(text.encode_utf16().flat_map(unit).collect()).unwrap(), report);
-            }
             assert_eq!(parse(text.into()).unwrap(), report);
         }
     }

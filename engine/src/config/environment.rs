@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
 use toml::{Table, Value};
 
-use super::typed_file::{self, TEXT_KEYS};
+use super::typed_file;
 use super::{ClusterConfig, Config, ConfigError, Member, MetricsConfig, TlsConfig, hosts};
 use crate::api::outcome::NodeId;
 
@@ -290,13 +290,18 @@ fn parse(key: &str, text: &str) -> Result<Value, String> {
     typed(key, value)
 }
 
-/// Converts strings that denote a number, size, duration or boolean.
+/// Keys whose values are text, even if they look like numbers.
+const TEXT_KEYS: [&str; 10] =
+    ["cluster", "dir", "wal_dirs", "checkpoint_dir", "zone", "certificate", "key", "ca", "revoked", "names"];
+
+/// Converts strings that denote a number or a boolean.
 fn typed(key: &str, value: Value) -> Result<Value, String> {
     Ok(match value {
         _ if TEXT_KEYS.contains(&key) => value,
-        Value::String(text) => match typed_file::number(key, &text)? {
-            Some(number) => number.parse().map_or(Value::Boolean(number == "true"), Value::Integer),
-            None => text.into(),
+        Value::String(text) => match text.trim().replace('_', "").to_ascii_lowercase().as_str() {
+            "true" => true.into(),
+            "false" => false.into(),
+            digits => digits.parse().map_or(text.into(), Value::Integer),
         },
         Value::Array(items) => Value::Array(items.into_iter().map(|item| typed(key, item)).collect::<Result<_, _>>()?),
         Value::Table(table) => {

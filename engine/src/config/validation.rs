@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use synod_core::Quorums;
 
@@ -50,6 +50,12 @@ impl Config {
     pub fn validate(&self) -> Result<(), ConfigError> {
         check(self.cluster_id().is_some(), "`cluster` must be 32 hexadecimal digits, not all zero")?;
         check_cluster(self.groups, self.shards, &self.members)?;
+        let dirs = [&self.dir].into_iter().chain(&self.wal_dirs).chain(&self.checkpoint_dir);
+        let is_tilde = |dir: &Path| dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"~"));
+        check(
+            dirs.flat_map(|dir| dir.ancestors()).all(|dir| !is_tilde(dir) || dir.exists()),
+            "a directory begins with `~`, which only a shell expands: write the full path",
+        )?;
         let is_member = |node| self.members.iter().any(|m| m.node == node);
         check(
             usize::from(self.phase_2) <= self.members.len(),

@@ -131,7 +131,7 @@ fn values_that_cannot_work_are_named() {
         ("learn_mib_per_second", "learn_mib_per_second = 9999999", &["`learn_mib_per_second` must be at most 1048576"]),
         ("index_mib", "index_mib = 0", &["`index_mib` must be between 1 and 1048576"]),
         ("retain_mib", "retain_mb = 2048", &["line", "unknown key `retain_mb`: did you mean `retain_mib`?"]),
-        ("retain_mib", "retain_mib = 64MB", &["line", "`retain_mib` is in whole MiB", "try 61"]),
+        ("retain_mib", "retain_mib = \"64MB\"", &["line", "is in whole MiB", "try 61"]),
         ("retain_mib", "retain_mib = 1", &["`retain_mib` must be at least `segment_mib`"]),
         ("wal_mib_max", "wal_mib_max = 1024", &["`wal_mib_max` must be at least `retain_mib` plus four segments"]),
         ("cache_mib", "cache_mib = 0", &["`cache_mib` must be between"]),

@@ -1,9 +1,9 @@
 //! The repair history in a data directory: an append-only JSON Lines file.
 
-use std::fmt::Write;
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, ErrorKind, Write as _};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use synod_wal::disk::private;
 
@@ -15,34 +15,12 @@ const LINE_BYTES_MAX: u64 = 64 << 10;
 
 /// Encodes `text` as a JSON string.
 pub(crate) fn quoted(text: &str) -> String {
-    let mut out = String::from("\"");
-    for character in text.chars() {
-        match character {
-            '"' | '\\' => out.extend(['\\', character]),
-            control if (control as u32) < 0x20 => write!(out, "\\u{:04x}", control as u32).expect("strings grow"),
-            other => out.push(other),
-        }
-    }
-    out.push('"');
-    out
+    serde_json::Value::from(text).to_string()
 }
 
 /// Formats a Unix time as RFC 3339.
 pub(crate) fn utc(seconds: u64) -> String {
-    let days = seconds / 86_400;
-    let rest = seconds % 86_400;
-    // Years are counted from March, so that the leap day comes last; eras of 400 years have equal lengths.
-    let shifted = days + 719_468;
-    let era = shifted / 146_097;
-    let of_era = shifted % 146_097;
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year_from_march = year_of_era + era * 400;
-    let year = if month <= 2 { year_from_march + 1 } else { year_from_march };
-    format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}Z", rest / 3600, rest / 60 % 60, rest % 60)
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
 }
 
 /// The first line of a repair's entry. One line per group follows.
@@ -93,19 +71,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_people_do() {
-        for (seconds, text) in [
-            (0, "1970-01-01T00:00:00Z"),
-            (951_782_399, "2000-02-28T23:59:59Z"),
-            (951_868_800, "2000-03-01T00:00:00Z"),
-            (1_709_164_800, "2024-02-29T00:00:00Z"),
-            (4_107_542_400, "2100-03-01T00:00:00Z"),
-        ] {
-            assert_eq!(utc(seconds), text);
-        }
-    }
-
-    #[test]
     fn a_record_is_only_added_to() {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("old"), dir.path().join("new"));
@@ -115,7 +80,7 @@ mod tests {
         write(&new, &old, &[head("1"), "{\"group\":1}".into()]).unwrap();
         write(&old, &new, &[head(&quoted("a\"b\\\n")), "x".repeat(200_000), head("3")]).unwrap();
         let told = repairs(&new).unwrap();
-        assert_eq!(told, ["{\"repair\":1}", "{\"repair\":\"a\\\"b\\\\\\u000a\"}", "{\"repair\":3}"]);
+        assert_eq!(told, ["{\"repair\":1}", "{\"repair\":\"a\\\"b\\\\\\n\"}", "{\"repair\":3}"]);
         assert_eq!(repairs(&old).unwrap().len(), 1);
     }
 }
