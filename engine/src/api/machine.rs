@@ -79,8 +79,8 @@ pub trait StateMachine: std::any::Any + Send {
     /// node. The index may fall inside a batch: the replay then begins with the rest of that batch.
     fn durable_index(&self) -> u64;
 
-    /// The uid that [`StateMachine::store_uid`] has stored. A node refuses data with another group's uid. Without a uid,
-    /// it refuses data only in a data directory that has never run this state machine.
+    /// The uid that [`StateMachine::store_uid`] has stored. A node refuses data with another group's uid, and any
+    /// data in a data directory that has never run this state machine.
     fn stored_uid(&self) -> Option<u128> {
         None
     }

@@ -50,13 +50,14 @@ impl Machines {
         let own = self.file.own_data(id);
         let stored = machine.stored_uid();
         let is_known = match own {
+            // A cluster that was founded again with the same id has the same uids.
+            None => stored.is_none_or(|stored| stored == uid) && (machine.durable_index() == 0 || has_records),
             _ if stored == Some(uid) => true,
             Some(OwnData::Unmarked) => true,
             Some(marked) => is_marked_or_empty(&*machine, marked) && (stored.is_none() || follows_other_groups),
-            None => stored.is_none() && (machine.durable_index() == 0 || has_records),
         };
         if !is_known {
-            return Err(foreign_data(id, &*machine));
+            return Err(foreign_data(id, uid, &*machine));
         }
         if follows_other_groups && (own.is_some() || stored.is_some()) {
             self.delete(id, &mut *machine);
@@ -119,9 +120,9 @@ fn is_marked_or_empty(machine: &dyn StateMachine, own: OwnData) -> bool {
     machine.stored_uid().map_or(machine.durable_index() == 0, |uid| own == OwnData::Marked(uid))
 }
 
-fn foreign_data(id: GroupId, machine: &dyn StateMachine) -> String {
+fn foreign_data(id: GroupId, own_uid: u128, machine: &dyn StateMachine) -> String {
     let remedy = "Move that data aside, and the node takes the group's state from the other replicas";
-    match machine.stored_uid() {
+    match machine.stored_uid().filter(|uid| *uid != own_uid) {
         Some(uid) => {
             format!(
                 "the state machine of group {id} has the data of another group or cluster (uid {uid:032x}). {remedy}"
