@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use synod_transport::Socket;
-use synod_transport::hello::{Hello, HelloStatus};
+use synod_transport::hello::{Founders, Hello, HelloStatus};
 use synod_transport::net::listen::DialError;
 use synod_transport::net::transport::Transport;
 use synod_transport::tls::Tls;
@@ -74,7 +74,7 @@ impl Connector {
     /// If a TLS file is unreadable or invalid.
     pub fn new(ClusterConfig { cluster, tls }: ClusterConfig) -> Result<Self, ConfigError> {
         let tls = tls.map(|tls| tls.load(cluster.id().unwrap_or(0), None)).transpose()?;
-        Ok(Self { contacts: Arc::new(Contacts::new(tls.map(Arc::new), None)), ..cluster.into() })
+        Ok(Self { contacts: Arc::new(Contacts::new(tls.map(Arc::new))), ..cluster.into() })
     }
 
     /// A connector with a node's own certificate and transport.
@@ -83,8 +83,9 @@ impl Connector {
         node: NodeId,
         tls: Option<Arc<Tls>>,
         transport: Option<Arc<dyn Transport>>,
+        founders: Founders,
     ) -> Self {
-        Self { contacts: Arc::new(Contacts::new(tls, transport)), node, ..cluster.into() }
+        Self { contacts: Arc::new(Contacts::of_node(tls, transport, founders)), node, ..cluster.into() }
     }
 
     /// A clone that shares what is learned about the nodes, but neither starts the thread for that nor keeps it running.

@@ -38,6 +38,8 @@ pub(super) struct Contacts {
     transport: Option<Arc<dyn Transport>>,
     nodes: Mutex<KnownNodes>,
     founders: Mutex<Founders>,
+    /// The founders are those of the connector's own node, so a node with others is a stray one.
+    has_own_founders: bool,
     /// A thread waits for the founders.
     is_settling: AtomicBool,
     /// Where the nodes are that have moved, or whose names lead elsewhere.
@@ -47,8 +49,14 @@ pub(super) struct Contacts {
 }
 
 impl Contacts {
-    pub(super) fn new(tls: Option<Arc<Tls>>, transport: Option<Arc<dyn Transport>>) -> Self {
-        Self { tls, transport, ..Self::default() }
+    pub(super) fn new(tls: Option<Arc<Tls>>) -> Self {
+        Self { tls, ..Self::default() }
+    }
+
+    pub(super) fn of_node(tls: Option<Arc<Tls>>, transport: Option<Arc<dyn Transport>>, founders: Founders) -> Self {
+        let has_own_founders = founders.is_settled();
+        let founders = Mutex::new(if has_own_founders { founders } else { Founders::default() });
+        Self { tls, transport, founders, has_own_founders, ..Self::default() }
     }
 
     pub(super) fn nodes(&self) -> MutexGuard<'_, KnownNodes> {
@@ -129,6 +137,9 @@ impl Contacts {
     ) -> Result<(), ClientError> {
         let mut known = lock(&self.founders);
         if known.excludes(presented) && presented.is_settled() {
+            if self.has_own_founders {
+                return Err(lost(member, "it has founded another cluster with the same id"));
+            }
             let node = member.node;
             return Err(ClientError::Failed(format!(
                 "node {node} {OTHER_BOOTSTRAP}, although the id is the same: one of the two began with empty volumes. \

@@ -160,7 +160,7 @@ mod tests {
     fn format_1_of_the_addresses_has_these_bytes() {
         let dir = tempfile::tempdir().unwrap();
         let introduced = IntroductionsFile::open(dir.path(), OWNER).unwrap();
-        for address in ["127.0.0.1:7001", "db-1.internal:7000"] {
+        for address in ["db-1.internal:7000", "127.0.0.1:7001", "db-1.internal:7000"] {
             let own = Member { node: 1, address: crate::config::hosts::parse(address).unwrap() };
             introduced.change(|known| known.advertise(&Config::new(7, 1, "", vec![own]))).unwrap();
         }

@@ -449,7 +449,8 @@ impl Network for Shared {
             }
             own.address = listen;
         }
-        Connector::of_node(cluster, self.config.node, self.tls.clone(), self.transport.clone())
+        let founders = self.founders.current(&self.peers);
+        Connector::of_node(cluster, self.config.node, self.tls.clone(), self.transport.clone(), founders)
     }
 
     fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool {

@@ -49,7 +49,7 @@ impl Node {
         if config.members.len() == 1 {
             return Err(ConfigError::Invalid(
                 "the only node of a cluster cannot be replaced, because no other node has its data: put its directory \
-                 back"
+                 back. If the cluster has grown, add a running node to `members`"
                     .into(),
             )
             .into());

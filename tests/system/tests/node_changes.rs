@@ -215,3 +215,36 @@ fn info_has_the_term_and_at_the_leader_each_followers_progress() {
         lags.filter(|lag| expected.contains(lag)).count() == 2 && terms == [info.epoch; 2]
     });
 }
+
+#[test]
+fn a_founder_that_has_founded_again_misleads_no_change() {
+    let mut cluster = Cluster::start(1, |_| ());
+    for _ in 0..2 {
+        let new = start_joining(&mut cluster, 1, |_| ());
+        change_at(&cluster, 1, NodeChange::Add(new));
+    }
+    cluster.stop_node(1);
+    std::fs::remove_dir_all(&cluster.configs[0].dir).unwrap();
+    Node::init(&cluster.configs[0]).unwrap();
+    cluster.start_node(1);
+    let refused = cluster.node(2).change_nodes(NodeChange::Replace(1, own(&cluster.configs[2])), PATIENCE, |_| ());
+    assert!(refused.wait().unwrap_err().to_string().contains("node 3 votes already"));
+    change_at(&cluster, 2, NodeChange::Remove(1));
+    cluster.stop_node(1);
+    assert_eq!(voters(&cluster, 1), [2, 3]);
+}
+
+#[test]
+fn of_two_replacements_of_one_node_only_a_complete_one_succeeds() {
+    let mut cluster = Cluster::start(3, |config| config.groups = 4);
+    let new = [1, 2].map(|seed| (seed, start_joining(&mut cluster, seed, |_| ())));
+    let calls =
+        new.map(|(at, new)| (new, cluster.node(at).change_nodes(NodeChange::Replace(3, new), PATIENCE, |_| ())));
+    let outcomes = calls.map(|(new, call)| (new, call.wait()));
+    cluster.stop_node(3);
+    for (new, outcome) in outcomes {
+        let votes = |group| voters(&cluster, group).contains(&new.node);
+        let has_all = [1, 2, 3, 4, catalog_group(0)].into_iter().all(votes);
+        assert_eq!(outcome.map_err(|error| error.kind()), if has_all { Ok(()) } else { Err(ErrorKind::Conflict) });
+    }
+}

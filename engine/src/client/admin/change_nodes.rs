@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use self::job::{Job, Outcome};
-use self::steps::{Goal, Step};
+use self::steps::{Goal, Step, Succession};
 use crate::api::error::{Error, ErrorKind};
 use crate::api::groups::catalog_group;
 use crate::api::outcome::NodeId;
@@ -83,7 +83,7 @@ impl Client {
         let job = Job::new(timeout, is_wanted);
         let mut client = self.cluster.client();
         job.run(progress, || {
-            let layout = job.retry(&mut client, Client::current_layout)?;
+            let layout = job.retry(&mut client, Self::current_layout)?;
             let goal = check(&job, &mut client, change, &layout).map_err(|error| error.with_effect(false))?;
             carry_out(&job, &mut client, goal).map_err(|error| error.with_effect(true))
         })
@@ -105,7 +105,7 @@ fn check(job: &Job<'_>, client: &mut Client, change: NodeChange, layout: &Layout
         if !forgotten.contains(&old) {
             return Err(Error::new(ErrorKind::NotFound, format!("the cluster has no node {old}")));
         }
-        if let Some(new) = joining.filter(|new| layout.node(new.node).is_none()) {
+        if let Some(new) = joining.filter(|new| new.node != old && layout.node(new.node).is_none()) {
             let text = format!("node {old} was removed earlier, so nothing replaces it: add node {} instead", new.node);
             return Err(Error::new(ErrorKind::Conflict, text));
         }
@@ -124,6 +124,13 @@ fn check(job: &Job<'_>, client: &mut Client, change: NodeChange, layout: &Layout
         }
     }
     moves(goal, layout)?;
+    if let (Some(old), Some(new)) = (goal.removed(), joining) {
+        let voters = job.retry(client, |client| client.membership(catalog_group(0)))?.voters;
+        if voters.contains(&old) && voters.contains(&new.node) {
+            let text = format!("node {} votes already: to have one voter less, remove node {old}", new.node);
+            return Err(Error::new(ErrorKind::Conflict, text));
+        }
+    }
     Ok(goal)
 }
 
@@ -148,6 +155,7 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
         register(job, client, new, goal.is_witness)?;
     }
     let mut is_drained = false;
+    let succession = Succession::default();
     loop {
         let layout = job.retry(client, Client::current_layout)?;
         let moves = moves(goal, &layout)?;
@@ -162,8 +170,9 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
             }
             is_drained = true;
         }
-        let groups = group_steps(goal, &layout, moves);
-        let catalogs = Vec::from_iter((0..layout.directories).map(|number| Step::Voters(catalog_group(number))));
+        let groups = group_steps(goal, &layout, moves, &succession);
+        let catalogs =
+            Vec::from_iter((0..layout.directories).map(|number| Step::Voters(catalog_group(number), &succession)));
         job.set_groups(groups.len() + catalogs.len());
         // The groups come first: they take the time, and may not fit. A new group inherits its catalog's voters, so the
         // pass after the catalogs' change sees each group that has the old ones.
@@ -173,10 +182,10 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
             break;
         }
     }
-    match goal.removed() {
-        Some(old) => job.retry(client, |client| client.forget(old)).map(drop),
-        None => Ok(()),
+    if let Some(old) = goal.removed() {
+        job.retry(client, |client| client.forget(old))?;
     }
+    succession.check(goal)
 }
 
 /// Registers the new node, and waits until the catalog's leader is connected to it.
@@ -197,12 +206,12 @@ fn register(job: &Job<'_>, client: &mut Client, new: Member, is_witness: bool) -
 }
 
 /// What each group needs. Placed groups that concern neither node need nothing.
-fn group_steps(goal: Goal, layout: &Layout, moves: Vec<Move>) -> Vec<Step> {
+fn group_steps<'a>(goal: Goal, layout: &Layout, moves: Vec<Move>, succession: &'a Succession) -> Vec<Step<'a>> {
     let mut moves = BTreeMap::from_iter(moves.into_iter().map(|step| (step.group, step)));
     let mut steps = Vec::new();
     for group in layout.groups.iter().filter(|group| !group.is_dropped()) {
         if group.policy.is_none() {
-            steps.push(Step::Voters(group.group));
+            steps.push(Step::Voters(group.group, succession));
         } else if let Some(step) = moves.remove(&group.group) {
             steps.push(Step::Move(step));
         } else if goal.nodes().any(|node| group.is_on(node)) {

@@ -99,7 +99,7 @@ impl<'a> Job<'a> {
     }
 
     /// Runs the steps, some at once. Returns whether any of them was not done at its first attempt.
-    pub(super) fn run_steps(&self, client: &Client, goal: Goal, steps: &[Step]) -> Result<bool, Error> {
+    pub(super) fn run_steps(&self, client: &Client, goal: Goal, steps: &[Step<'_>]) -> Result<bool, Error> {
         let before = lock(&self.state).repeats;
         let next = AtomicUsize::new(0);
         let failure = Mutex::new(None);
@@ -153,7 +153,10 @@ impl<'a> Job<'a> {
         let mut obstacle = about(&"no node has responded");
         let outcome = loop {
             if !(self.is_wanted)() || self.has_failed.load(Ordering::Relaxed) {
-                break Err(Error::new(ErrorKind::Stopping, "this node is stopping: repeat the call at another"));
+                break Err(Error::new(
+                    ErrorKind::Stopping,
+                    "this node is stopping, or was removed: repeat the call at another",
+                ));
             }
             if self.deadline.has_passed() {
                 break Err(Error::new(
