@@ -46,6 +46,7 @@ use synod_wal::ops::DiskDone;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_uids};
 use synod_wal::writer::{WalError, WalEvent, Writer};
 
+use self::catch_up::learners::learner_lacks_state;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::shard_table::ShardTable;
 use crate::codec::wire::{self, ACKS, Ack, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, Incoming, RECORDS, UDP_OFFER};
@@ -549,7 +550,8 @@ impl Shard {
                 leadership.follow(idx, peer);
             }
             Action::Reconfigured => on_reconfigured(&groups[idx], cx),
-            Action::CaughtUp { learner, lags } => self.promote_learner(idx, learner, lags),
+            Action::CaughtUp { from, bytes, .. } if learner_lacks_state(&groups[idx], from, bytes) => {}
+            Action::CaughtUp { learner, lags, .. } => self.promote_learner(idx, learner, lags),
             Action::RestartTimer => *rearm = true,
         }
     }

@@ -104,6 +104,10 @@ pub enum Action<P> {
         learner: MemberId,
         /// Whether it still lacks the last few chosen values.
         lags: bool,
+        /// The first slot of its request.
+        from: Slot,
+        /// The size limit of its request.
+        bytes: u32,
     },
     /// Restart the group's timer ([`crate::Replica::timer`]), even if its kind has not changed.
     RestartTimer,

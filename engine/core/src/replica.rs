@@ -620,7 +620,7 @@ impl<P: Payload> Replica<P> {
 
     /// Handles a catch-up request for the chosen values from `slot` on.
     fn on_learn_request(&mut self, from: MemberId, slot: Slot, bytes: u32, out: Out<'_, P>) {
-        self.report_caught_up(from, slot, out);
+        self.report_caught_up(from, slot, bytes, out);
         // A witness serves only voters, which may hold the payloads. The exception is an ended group: it has no
         // voters, and the witness may be the only replica that knows of the end.
         let serves = !self.is_witness() || self.is_voting_peer(from) || self.configuration.is_end();

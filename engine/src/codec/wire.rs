@@ -59,6 +59,8 @@ pub(crate) const ACCEPTS_DATAGRAMS: u64 = 1;
 /// The size limit that marks a catch-up request as one for repair: its sender wants no checkpoint, and understands
 /// [`kind::DAMAGED`] and [`kind::DOUBTFUL`].
 pub(crate) const REPAIR_REQUEST_BYTES: u32 = 1;
+/// The size limit with which a learner says that its state machine still waits for a checkpoint.
+pub(crate) const STATELESS_REQUEST_BYTES: u32 = 2;
 
 /// The version of all record layouts.
 pub(crate) const RECORD_VERSION: u16 = 8;

@@ -1,7 +1,7 @@
 //! The message fragments by which clients classify errors.
 //!
 //! Nodes report many errors only as text, which released clients and nodes match. So these fragments must never change,
-//! and each must remain part of its message. Only `client/error.rs` matches them.
+//! and each must remain part of its message. Only the client matches them.
 
 /// The entire response to an unknown request.
 pub(crate) const MALFORMED: &str = "malformed request";
@@ -24,6 +24,7 @@ pub(crate) const OVERLOADED: &str = "overloaded: ";
 pub(crate) const REFUSED: &str = "the group's state machine refuses the entry";
 pub(crate) const TOO_LARGE: &str = "an entry is larger than 64 MiB";
 pub(crate) const OUT_OF_SEQUENCE: &str = "retry the earlier entries first";
+pub(crate) const LEADER_RESTORES: &str = "the leader's state machine is restoring the checkpoint";
 /// The client adds this to a refusal that is not conclusive.
 pub(crate) const RESPONSE_LOST: &str = "(the response to an earlier attempt was lost: it may have been carried out)";
 /// The client has met a cluster that has its cluster's id, but other founders.

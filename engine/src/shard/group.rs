@@ -312,6 +312,12 @@ impl Group {
     pub(crate) fn lacks_state(&self) -> bool {
         self.checkpoints.needs_fetch && !self.is_loading()
     }
+
+    /// Whether the state machine must restore a checkpoint before it can go on.
+    pub(crate) fn awaits_restore(&self) -> bool {
+        let is_behind = self.checkpoints.is_restore_pending() || self.delivery.machine_next < self.first_index();
+        self.role.has_checkpoints() && is_behind
+    }
 }
 
 /// Whether a batch of this kind comes from a backup.

@@ -33,6 +33,7 @@ use crate::shard::storage::wal::cache::MemoryLimits;
 use crate::shard::writes::admission::Admission;
 use crate::shard::writes::sessions::Expiry;
 use crate::shard::{Shard, ShardParts};
+use crate::state::backup::Phase;
 use crate::state::catalog::CatalogState;
 use crate::state::large::SplitLimits;
 use crate::state::placements::replica_in;
@@ -140,7 +141,14 @@ fn restore(
         && durable < kept.index()
         && (durable == 0 || durable + 1 < first_index)
     {
-        restored = store.restore(uid, kept.slot().0, &mut **machine).map_err(refused)?;
+        match store.restore(uid, kept.slot().0, &mut **machine) {
+            Ok(index) => restored = index,
+            // An upload is a user's file. The group waits without its state, and can be dropped.
+            Err(reason) if kept.state.backup().phase() == Phase::Loading => {
+                tracing::error!(group = id, reason, "the state machine rejects the uploaded state");
+            }
+            Err(reason) => return Err(refused(reason)),
+        }
     }
     Ok(Restored { newest, index: restored })
 }

@@ -1,6 +1,7 @@
 //! Checkpoints that are taken only when a replica needs one.
 
 use synod::Config;
+use synod::admin::MembershipChange;
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards, member};
@@ -103,9 +104,28 @@ fn one_peer_takes_a_slow_checkpoint_and_another_one_that_may_hang() {
     }
 }
 
+fn a_learner_gets_no_vote_before_its_machine_has_the_state() {
+    let mut world = one_far_behind(false);
+    world.start(2);
+    world.run(3000);
+    let new = world.join();
+    world.introduce(0, member(4));
+    world.nodes[new].holds_store = true;
+    world.start(new);
+    let added = world.change_voters(0, MembershipChange::Add(4), 20_000);
+    world.run(5000);
+    assert!(added.lock().unwrap().is_none() && world.info(0).configuration == world.info(1).configuration);
+    assert_eq!(world.machine_index(new), 0);
+    world.nodes[new].holds_store = false;
+    world.run(5000);
+    assert_eq!(added.lock().unwrap().take().unwrap().unwrap().voters.len(), 4);
+    assert_eq!(world.machine_index(new), world.machine_index(0));
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_checkpoint_is_taken_for_a_replica_that_needs_it_and_deleted_afterwards,
     a_machine_ahead_of_its_log_gives_a_checkpoint_to_the_only_other_voter shows CheckpointsWaitForTheLog,
     a_checkpoint_stays_while_the_machine_has_not_synced_what_it_covers shows CheckpointsGoBeforeTheMachineSyncs,
     one_peer_takes_a_slow_checkpoint_and_another_one_that_may_hang shows EveryPeerTakesACheckpoint HungCheckpointsAreAwaited,
+    a_learner_gets_no_vote_before_its_machine_has_the_state shows StatelessLearnersVote,
 ];

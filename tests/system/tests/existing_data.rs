@@ -47,6 +47,8 @@ impl Disk {
     }
 }
 
+const NO_DUMP: &[u8] = b"the database itself";
+
 /// Concatenates its entries.
 struct Appends(Disk, GroupId);
 
@@ -86,6 +88,9 @@ impl StateMachine for Appends {
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
+        if bytes == NO_DUMP {
+            return Err("this is no dump".into());
+        }
         self.0.with(self.1, |stored| (stored.bytes, stored.index) = (bytes, index));
         Ok(())
     }
@@ -158,6 +163,28 @@ fn an_imported_state_reaches_every_replica_and_each_later_one() {
 }
 
 #[test]
+fn a_file_that_the_machine_rejects_stops_no_node() {
+    let (mut cluster, disks) = started(3, true);
+    let (wrong, dump) = (cluster.dir().join("wrong"), cluster.dir().join("dump"));
+    std::fs::write(&wrong, NO_DUMP).unwrap();
+    std::fs::write(&dump, b"rows").unwrap();
+    let import = |cluster: &Cluster, path| cluster.node(2).open_log(9).import_state(path, 1, |_, _| ());
+    cluster.node(1).create_group(9, PATIENCE).wait().unwrap();
+    let refusal = import(&cluster, &wrong).unwrap_err().to_string();
+    assert!(refusal.contains("this is no dump") && refusal.contains("drop the group"), "{refusal}");
+    for (node, disk) in (1..).zip(&disks) {
+        cluster.stop_node(node);
+        cluster.start_with(node, disk.options());
+    }
+    assert_eq!(import(&cluster, &wrong).unwrap_err().kind(), ErrorKind::Conflict);
+    cluster.node(3).drop_group(9, PATIENCE).wait().unwrap();
+    cluster.node(2).create_group(9, PATIENCE).wait().unwrap();
+    import(&cluster, &dump).unwrap();
+    assert!((1..=3).all(|node| read(&cluster, node, 9) == b"rows"));
+    assert!(disks.iter().all(|disk| disk.fatal.lock().unwrap().is_none()));
+}
+
+#[test]
 fn a_directory_is_imported_as_files_and_only_into_an_unused_group() {
     let (cluster, _disks) = started(1, false);
     let (node, dir) = (cluster.node(1), cluster.dir().join("old"));
@@ -209,15 +236,14 @@ fn a_new_group_deletes_no_database_that_is_in_its_place() {
 }
 
 #[test]
-fn a_new_data_directory_takes_a_database_by_its_uid_or_an_operators_word() {
+fn a_new_data_directory_takes_a_database_only_on_an_operators_word() {
     for stores_uids in [true, false] {
         let (mut cluster, disks) = started(3, stores_uids);
         cluster.node(3).submit(1, b"one", PATIENCE).wait().unwrap();
         lose_data_directory(&mut cluster, 3);
-        if !stores_uids {
-            assert!(refusal(&cluster, 3, &disks[2]).contains("add the line `1` to the file `machines`"));
-            std::fs::write(cluster.configs[2].dir.join("machines"), "1").unwrap();
-        }
+        // The uid proves nothing: the data may be of a cluster that was founded again with the same id.
+        assert!(refusal(&cluster, 3, &disks[2]).contains("add the line `1` to the file `machines`"));
+        std::fs::write(cluster.configs[2].dir.join("machines"), "1").unwrap();
         cluster.start_with(3, disks[2].options());
         cluster.node(1).submit(1, b" two", PATIENCE).wait().unwrap();
         assert_eq!(read(&cluster, 3, 1), b"one two");

@@ -25,6 +25,7 @@ tests! {
     a_lease_read_asks_nobody,
     a_node_that_knows_only_its_seed_learns_of_all_and_needs_the_seed_no_more,
     no_voter_is_removed_in_favour_of_one_that_has_just_died,
+    a_learner_gets_no_vote_before_its_machine_has_the_state,
     one_peer_takes_a_slow_checkpoint_and_another_one_that_may_hang,
     a_voter_under_a_lease_promise_finds_its_idle_leader_again,
     a_witness_finds_its_idle_leader_again,

@@ -229,13 +229,18 @@ impl<P: Payload> Replica<P> {
     }
 
     /// On the leader: emits [`Action::CaughtUp`] if a learner's catch-up request shows that it has caught up.
-    pub(crate) fn report_caught_up(&mut self, from: MemberId, requested: Slot, out: Out<'_, P>) {
+    pub(crate) fn report_caught_up(&mut self, from: MemberId, requested: Slot, bytes: u32, out: Out<'_, P>) {
         if let Role::Leader(leader) = &self.role
             && leader.takes_proposals()
             && from.learner_peer().is_some()
             && requested.0.saturating_add(CAUGHT_UP_SLOTS) > self.log().chosen().0
         {
-            out.push(Action::CaughtUp { learner: from, lags: requested <= self.log().chosen() });
+            out.push(Action::CaughtUp {
+                learner: from,
+                lags: requested <= self.log().chosen(),
+                from: requested,
+                bytes,
+            });
         }
     }
 

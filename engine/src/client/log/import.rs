@@ -20,7 +20,7 @@ const UPLOADS_MAX: usize = 5;
 
 impl Log {
     /// Gives an empty group the state of an existing database. Every replica restores it before it serves a read, and so
-    /// does each later replica. Blocks until a majority has it.
+    /// does each later replica. Blocks until the leader has restored it, and a majority has it.
     ///
     /// `path` is a file for [`StateMachine::restore`](crate::StateMachine::restore), or a directory for
     /// [`restore_files`](crate::StateMachine::restore_files). It is only read, and must not be the state machine's own
@@ -38,7 +38,7 @@ impl Log {
     ///
     /// # Errors
     /// If the files cannot be read, or change meanwhile; if the group has been used or has begun from other bytes, or its
-    /// state machine takes no checkpoints; or as for [`Log::bounds`].
+    /// state machine takes no checkpoints or rejects these bytes; or as for [`Log::bounds`].
     pub fn import_state(&self, path: &Path, index: u64, mut on_progress: impl FnMut(u64, u64)) -> Result<(), Error> {
         if !(1..1 << 48).contains(&index) {
             return Err(Error::new(ErrorKind::Invalid, format!("an imported state's index is 1 to 2^48, not {index}")));

@@ -10,6 +10,7 @@ use crate::api::backup::{Beginning, CheckpointFile, GroupState, LastRequest, Ope
 use crate::api::log::{Bounds, LogError};
 use crate::checkpoint::format::Chunker;
 use crate::codec::wire::log_calls::{BackupCall, REMEMBERED_MAX};
+use crate::protocol::texts::LEADER_RESTORES;
 use crate::random::random_u128;
 use crate::state::backup::{BackupCommand, RESTORER};
 use crate::state::requests::RequestKey;
@@ -70,16 +71,21 @@ impl Restore {
         self.is_open
     }
 
-    /// Whether the checkpoint must be uploaded. If the leader has it, waits until a majority of the replicas does.
+    /// Whether the checkpoint must be uploaded. If the leader has it, waits until its state machine has restored it,
+    /// however long that takes, and until a majority of the replicas has it.
     ///
     /// # Errors
-    /// As for [`Log::bounds`].
+    /// As for [`Log::bounds`]; or [`LogError::Conflict`] if the state machine rejects the checkpoint.
     pub async fn needs_checkpoint(&self) -> Result<bool, LogError> {
-        Ok(self.log.backup_command(BackupCommand::Loaded).await? == 0)
+        loop {
+            match self.log.backup_command(BackupCommand::Loaded).await {
+                Err(LogError::Unavailable(obstacle)) if obstacle.contains(LEADER_RESTORES) => {}
+                outcome => return Ok(outcome? == 0),
+            }
+        }
     }
 
-    /// Starts to upload the checkpoint: a stream, or the concatenated contents of these files, sorted by path. A state
-    /// machine that cannot restore the data stops its node.
+    /// Starts to upload the checkpoint: a stream, or the concatenated contents of these files, sorted by path.
     ///
     /// # Errors
     /// As for [`Log::bounds`]; or [`LogError::Conflict`] if a path could leave its directory.

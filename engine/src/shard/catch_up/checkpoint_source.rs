@@ -42,6 +42,8 @@ impl Preparer {
 pub(super) fn announce_checkpoint(group: &Group, peer: PeerIdx, peers: &mut Peers) {
     let checkpoints = &group.checkpoints;
     let is_coming = (checkpoints.queued || checkpoints.writing) && checkpoints.not_before_ns <= checkpoints.durable_ns;
+    // Two new replicas would wait for each other.
+    let is_coming = is_coming && !group.awaits_restore() && !checkpoints.needs_fetch;
     if group.role.checkpoints_on_demand() && is_coming && peers[peer].version >= PREPARING_VERSION {
         send_checkpoint(group, peer, &CheckpointMessage::Preparing, peers);
     }

@@ -10,6 +10,7 @@ use synod_core::replica::VOTERS_MAX;
 use synod_core::{MemberId, Message, Slot};
 
 use super::CatchUp;
+use crate::codec::wire::STATELESS_REQUEST_BYTES;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
@@ -35,6 +36,20 @@ pub(super) fn sources(group: &Group, peers: &Peers) -> Vec<PeerIdx> {
     let mut sources = peers.replica_peers(group);
     sources.retain(|peer| peers[*peer].connection.is_some() && !peers.replica_of(group, *peer).is_witness());
     sources
+}
+
+/// A replica's request for chosen values. A learner says if it is not ready for a vote, whatever its log has.
+pub(super) fn learn_request(group: &Group, from: Slot, bytes: usize) -> Message<Payload> {
+    let is_stateless = !group.replica.votes() && group.awaits_restore() && !group.is_loading();
+    Message::LearnRequest { from, bytes: if is_stateless { STATELESS_REQUEST_BYTES } else { bytes as u32 } }
+}
+
+/// Whether a learner with this request has yet to restore a checkpoint. With a vote, it could not lead until then, and a
+/// failed restore would cost the group that vote.
+pub(crate) fn learner_lacks_state(group: &Group, from: Slot, bytes: u32) -> bool {
+    // Before its first response, a learner does not know that the group has begun from a checkpoint.
+    let has_yet_to_notice = group.first_index() > 1 && from <= group.retention.reclaimed_to.max(Slot(1));
+    group.role.has_checkpoints() && (bytes == STATELESS_REQUEST_BYTES || has_yet_to_notice)
 }
 
 /// Sends the leader's progress to all learners.
@@ -82,7 +97,7 @@ impl CatchUp {
             let others = sources(group, peers).into_iter().map(|peer| peers.member_id_of(group, peer));
             let others = Vec::from_iter(others.filter(|other| *other != source));
             if let Some(turn) = self.learning[group.idx].redirects.turn.checked_rem(others.len()) {
-                peers.send_message(group, others[turn], &Message::LearnRequest { from, bytes: 0 });
+                peers.send_message(group, others[turn], &learn_request(group, from, 0));
             }
         }
     }

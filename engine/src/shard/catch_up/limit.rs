@@ -19,7 +19,7 @@ use synod_wal::record::RecordHeader;
 
 use super::CatchUp;
 use super::checkpoint_source::Preparer;
-use super::learners::Redirects;
+use super::learners::{Redirects, learn_request};
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::codec::wire::value_chosen;
 use crate::marks::{Mark, mark};
@@ -391,7 +391,7 @@ impl CatchUp {
         if has_room && has_more && self.learning[group.idx].ahead.is_none() {
             self.learning[group.idx].ahead = Some(through.next());
             group.replica.extend_learning(through.next());
-            peers.send_message(group, from, &Message::LearnRequest { from: through.next(), bytes: bytes as u32 });
+            peers.send_message(group, from, &learn_request(group, through.next(), bytes));
         }
     }
 
@@ -438,11 +438,7 @@ impl CatchUp {
             debug_assert!(self.limit.in_flight.len() < REQUESTS_MAX, "a throttled request waits for room");
             self.limit.in_flight.push(InFlightLearn { idx, bytes: last_bytes.max(share), ended_at: None });
         }
-        peers.send_message(
-            group,
-            to,
-            &Message::LearnRequest { from: chosen.next(), bytes: next_bytes.max(share) as u32 },
-        );
+        peers.send_message(group, to, &learn_request(group, chosen.next(), next_bytes.max(share)));
     }
 
     /// Accounts for a message of `bytes`, before the replica handles it.

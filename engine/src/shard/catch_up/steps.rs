@@ -111,7 +111,7 @@ impl Shard {
             // The state machine takes no checkpoints or already has these entries: install only the apply state.
             return self.on_peer_state(idx, peer, offer.state);
         }
-        if !group.checkpoints.is_restore_pending() {
+        if !group.checkpoints.is_restore_pending() && !group.has_rejected_upload() {
             self.catch_up.fetch_offer(idx, peer, offer, &self.cx, &self.groups, &mut self.peers);
         }
     }
@@ -208,6 +208,11 @@ impl Shard {
                 self.catch_up.retire_checkpoint(group, Slot(slot), &error);
                 group.checkpoints.needs_fetch = needs_trimmed_entries;
                 self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
+            }
+            // The upload is a user's file. The group must remain there to be dropped.
+            Err(RestoreError::Machine(reason)) if group.is_loading() => {
+                tracing::error!(group = id, reason, "the state machine rejects the uploaded state");
+                group.checkpoints.streams.rejection = Some(reason);
             }
             Err(reason) => {
                 self.cx.fail(format!("the state machine of group {id} cannot be restored from a checkpoint: {reason}"));

@@ -22,6 +22,12 @@ impl Group {
         self.is_loading() && self.restored_index() + 1 < self.apply.next_index
     }
 
+    /// Whether this replica has that checkpoint, and its state machine has failed to restore it.
+    pub(crate) fn has_rejected_upload(&self) -> bool {
+        let is_restored = self.delivery.machine_next >= self.apply.next_index;
+        self.is_loading() && !self.awaits_upload() && !self.checkpoints.is_restore_pending() && !is_restored
+    }
+
     pub(super) fn record_offer(&mut self, node: u64, index: u64) {
         let is_first_checkpoint = self.is_loading() && index + 1 >= self.apply.next_index;
         if is_first_checkpoint && !self.checkpoints.streams.holders.contains(&node) {

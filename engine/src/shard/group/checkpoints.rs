@@ -133,6 +133,8 @@ pub(crate) struct GroupStreams {
     downloads: Vec<Download>,
     /// The nodes that have offered the first checkpoint.
     pub(crate) holders: Vec<u64>,
+    /// Why the state machine has rejected the first checkpoint, unless that was before the node's start.
+    pub(crate) rejection: Option<String>,
 }
 
 impl GroupStreams {

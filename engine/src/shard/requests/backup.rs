@@ -13,6 +13,7 @@ use crate::checkpoint::streams::{StreamOp, Streamed};
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::codec::wire::log_calls::{BackupCall, LISTED_REQUESTS_MAX, LogOutcome, Operation, REMEMBERED_MAX};
 use crate::protocol::log_requests::{AdminReply, retry};
+use crate::protocol::texts;
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
@@ -194,6 +195,17 @@ impl Shard {
                 })
             }
             BackupCall::Command(BackupCommand::Loaded) if group.awaits_upload() => Err(LogOutcome::Done(0)),
+            BackupCall::Command(BackupCommand::Loaded) if group.checkpoints.is_restore_pending() => {
+                Err(pending(texts::LEADER_RESTORES))
+            }
+            BackupCall::Command(BackupCommand::Loaded) if group.has_rejected_upload() => {
+                let reason = group.checkpoints.streams.rejection.as_deref().unwrap_or("its log has the reason");
+                Err(conflict(&format!(
+                    "the state machine of node {} cannot restore the state ({reason}). If the fault is that node's, restart \
+                     it. Otherwise drop the group and create it again, or for a static group create a new cluster",
+                    cx.node
+                )))
+            }
             BackupCall::Command(BackupCommand::Loaded) => {
                 if group.spread_first_checkpoint(cx, peers) {
                     Ok(Work::Propose(vec![BackupCommand::Loaded]))
