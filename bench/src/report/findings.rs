@@ -59,6 +59,7 @@ impl Report {
             found.add(FindingKind::Threshold, missed.to_string());
         }
         found.check_run(self);
+        found.check_failover(self);
         found.check_nodes(&self.load_results);
         found.check_entries(self);
         found.check_stages(self);
@@ -169,6 +170,16 @@ impl Findings {
             Some(false) => self.add(FindingKind::Violation, "the run failed verification"),
             None if load.partial.is_none() => self.add(FindingKind::Failed, "the run was not verified"),
             None | Some(true) => {}
+        }
+    }
+
+    fn check_failover(&mut self, report: &Report) {
+        let mut kills = report.events.iter().filter(|event| event.what.starts_with("killed node"));
+        let has_recovered = |at: f64| report.timeline.iter().any(|later| at < later.second.into() && 0 < later.commits);
+        let is_measured = kills.any(|kill| has_recovered(kill.at_seconds));
+        if report.conditions.kill_leader_after.is_some() && !is_measured {
+            let text = "the failover did not end within the measured time: kill the leader earlier, or measure longer";
+            self.add(FindingKind::Unfinished, text);
         }
     }
 

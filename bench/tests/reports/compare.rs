@@ -144,6 +144,8 @@ fn a_defective_run_never_passes() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     std::fs::write(dir.join("released.json"), RELEASED).unwrap();
+    bench(dir, &format!("run --cluster missing.toml --dir {}", dir.join("side/1").display()), 1);
+    assert_has(&bench(dir, "compare released.json side --fail-if-worse 50", 2), "its run failed");
     bench(dir, "compare released.json released.json", 0);
     for (changes, status, cause) in [
         (json!({ "clean": false }), 1, "failed verification"),

@@ -72,6 +72,9 @@ impl Gate {
         }
         let metrics = if metrics.is_empty() { &default_metrics(baseline) } else { metrics };
         for &metric in metrics {
+            if metric.is_rate() && 100.0 <= self.limit {
+                return Err(Error::Usage(format!("{metric} cannot get 100% worse: half of it is --fail-if-worse 50")));
+            }
             let change = side.change_from(baseline, metric).ok_or_else(|| {
                 let lacking = if side.repeats(metric).is_none() { side } else { baseline };
                 Error::Usage(format!("--fail-if-worse cannot check {metric}: {} did not measure it", lacking.name))

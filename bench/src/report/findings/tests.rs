@@ -28,6 +28,17 @@ fn page(report: &Report) -> String {
 }
 
 #[test]
+fn a_failover_counts_only_if_commits_follow_it_in_the_measured_time() {
+    let is_unmeasured = |report: &Report| report.judge().iter().any(|finding| finding.text.contains("the failover"));
+    let mut report = crate::report::sample::full();
+    assert!(!is_unmeasured(&report));
+    report.events[0].at_seconds = 9.9;
+    assert!(is_unmeasured(&report));
+    report.events.clear();
+    assert!(is_unmeasured(&report));
+}
+
+#[test]
 fn a_calm_run_passes_without_a_word() {
     let mut report = calm();
     report.conclude();
