@@ -25,8 +25,8 @@ use crate::data_dir::bootstrap::attach_registrations;
 use crate::data_dir::peers::{Contact, LocalIdentity};
 use crate::shard::peers::peer::PeerHello;
 
-/// Begins the refusal of a forgotten node. That node matches the text, so it must not change.
-pub(super) const FORGOTTEN: &str = "the cluster has forgotten node";
+/// Part of the refusal of a forgotten node or of its certificate. That node matches the text, so it must not change.
+pub(super) const FORGOTTEN: &str = "the cluster has forgotten";
 
 /// The fields of a peer's handshake message that describe its shard.
 pub(super) struct PeerHandshake<'a> {
@@ -175,7 +175,7 @@ impl Shared {
             return Ok(None);
         }
         if !members.contains(&hello.node) && self.introduced.now().is_forgotten(hello.node) {
-            let text = format!("{FORGOTTEN} {}: stop it, and delete its directory", hello.node);
+            let text = format!("{FORGOTTEN} node {}: stop it, and delete its directory", hello.node);
             return Err(Refusal { status: HelloStatus::UnknownNode, text });
         }
         self.reject_clone(hello)?;
