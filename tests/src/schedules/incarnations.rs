@@ -3,6 +3,7 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
+use synod::machine::MachineFactory;
 use synod::{CommittedBatch, MachineError, StateMachine};
 
 use super::embedding::{outcome, submit};
@@ -10,8 +11,8 @@ use super::{Schedule, failure_of, schedules};
 use crate::shards::{Setup, Shards};
 use crate::sim::machine::{Kind, Machine};
 
-/// Has the data of an earlier cluster with the same id, and so the same uid.
-struct Restored(u128);
+/// Has the data of an earlier cluster with the same id, and so the same uid, from its second start on.
+struct Restored(u128, u64);
 
 impl StateMachine for Restored {
     fn stored_uid(&self) -> Option<u128> {
@@ -19,7 +20,7 @@ impl StateMachine for Restored {
     }
 
     fn durable_index(&self) -> u64 {
-        5
+        self.1
     }
 
     fn apply(&mut self, _: &CommittedBatch<'_>) -> Result<(), MachineError> {
@@ -30,8 +31,16 @@ impl StateMachine for Restored {
 fn a_machine_that_is_ahead_of_its_groups_history_stops_its_node() {
     let mut world = Shards::new(Setup::default());
     let uid = Shards::new(Setup::default()).led().shard(0).uid(1).expect("the group exists");
-    world.machines = Some(Arc::new(move |_| Ok(Some(Box::new(Restored(uid))))));
-    let failure = failure_of(AssertUnwindSafe(|| world.led().run(2000))).expect_err("a node stops");
+    let machines = |index| -> MachineFactory { Arc::new(move |_| Ok(Some(Box::new(Restored(uid, index))))) };
+    world.machines = Some(machines(0));
+    let mut world = world.led();
+    (0..3).for_each(|at| world.kill(at));
+    world.machines = Some(machines(5));
+    let restart = || {
+        (0..3).for_each(|at| world.start(at));
+        world.run(5000);
+    };
+    let failure = failure_of(AssertUnwindSafe(restart)).expect_err("a node stops");
     assert!(failure.contains("reports durable index 5, but the group's history ends at index 0"), "{failure}");
 }
 

@@ -55,6 +55,14 @@ impl CatchUp {
         }
     }
 
+    /// Restores a group's newest checkpoint, once the group's records so far are durable.
+    pub(crate) fn begin_restore(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        let group = &mut groups[idx];
+        group.checkpoints.restore = Some(group.records.appended);
+        self.installed.push(idx);
+        self.restore_state_machine(idx, groups);
+    }
+
     /// Sends the state machine to the checkpoint store to be restored, once the checkpoint's WAL record is durable.
     pub(crate) fn restore_state_machine(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];

@@ -157,10 +157,7 @@ impl Shard {
             return;
         }
         if is_needed {
-            let group = &mut self.groups[idx];
-            group.checkpoints.restore = Some(group.records.appended);
-            self.catch_up.installed.push(idx);
-            self.catch_up.restore_state_machine(idx, &mut self.groups);
+            self.catch_up.begin_restore(idx, &mut self.groups);
         }
     }
 

@@ -133,7 +133,7 @@ pub(crate) struct GroupStreams {
     downloads: Vec<Download>,
     /// The nodes that have offered the first checkpoint.
     pub(crate) holders: Vec<u64>,
-    /// Why the state machine has rejected the first checkpoint, unless that was before the node's start.
+    /// Why the state machine has rejected the first checkpoint, until a caller has heard it.
     pub(crate) rejection: Option<String>,
 }
 

@@ -199,10 +199,14 @@ impl Shard {
                 Err(pending(texts::LEADER_RESTORES))
             }
             BackupCall::Command(BackupCommand::Loaded) if group.has_rejected_upload() => {
-                let reason = group.checkpoints.streams.rejection.as_deref().unwrap_or("its log has the reason");
+                // Each failure is reported once. The next call tries again, since the cause may have passed.
+                let Some(reason) = group.checkpoints.streams.rejection.take() else {
+                    catch_up.begin_restore(idx, groups);
+                    return Err(pending(texts::LEADER_RESTORES));
+                };
                 Err(conflict(&format!(
-                    "the state machine of node {} cannot restore the state ({reason}). If the fault is that node's, restart \
-                     it. Otherwise drop the group and create it again, or for a static group create a new cluster",
+                    "the state machine of node {} cannot restore the state: {reason}. To upload another one, drop the group \
+                     and create it again, or for a static group create a new cluster",
                     cx.node
                 )))
             }
