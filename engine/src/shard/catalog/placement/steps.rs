@@ -738,8 +738,8 @@ impl Shard {
         for (_, index) in &mut cursors {
             *index = group.apply.control().first_index().max(*index);
         }
-        let is_complete =
-            group.has_cursors(&cursors) && !group.lacks_state() && group.missing_requests().is_none() && may_report;
+        let has_state = !group.lacks_state() && !group.checkpoints.is_restore_pending();
+        let is_complete = group.has_cursors(&cursors) && has_state && group.missing_requests().is_none() && may_report;
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
         if self.catch_up.is_current(group) {
