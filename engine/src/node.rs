@@ -58,6 +58,7 @@ mod listening;
 pub(crate) mod mailbox;
 mod memory_limit;
 mod monitor;
+mod newcomers;
 mod peer_watch;
 mod presence;
 pub(crate) mod registration;

@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - Only its node changes an entry. A node that hears another entry for its id, as a replacement does, overtakes it.
-//! - A node hears entries only from peers that it has admitted, so the book admits no node that nobody knows.
+//! - A node hears entries only from peers that it has admitted, or from a newcomer that a member has admitted. So the book
+//!   admits no node that nobody knows.
 
 use std::net::SocketAddr;
 
@@ -57,6 +58,11 @@ impl Advertisement {
 pub(crate) struct AddressBook(Vec<Advertisement>);
 
 impl AddressBook {
+    /// A book with one entry for another node, which loses to any that the node has spread itself.
+    pub(crate) fn of_hearsay(node: NodeId, address: SocketAddr, witness: bool) -> Self {
+        Self(vec![Advertisement { node, version: 0, address: hosts::show(address), witness, former: Vec::new() }])
+    }
+
     pub(crate) fn entries(&self) -> &[Advertisement] {
         &self.0
     }

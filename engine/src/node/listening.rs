@@ -11,6 +11,7 @@ use synod_transport::net::listen::{Listener, reply};
 use synod_transport::net::socket::Socket;
 use synod_transport::net::transport::Transport;
 
+use super::registration::RegistrarMessage;
 use super::{Node, Shared, descriptors};
 use crate::config::{Config, hosts};
 use crate::platform::threads;
@@ -36,6 +37,7 @@ impl Node {
         });
         let reserve = Arc::clone(&self.handle.descriptors);
         reserve.set_aside(shared.config.shards, shared.members().len() - 1);
+        let registrar = self.registrar.clone();
         let welcome = move |hello: Hello, extension: Extension<'_>, stream: Socket| {
             if hello.role == Role::Client
                 && let Some(Err(error)) = stream.tcp().map(|socket| reserve.check(socket))
@@ -44,6 +46,10 @@ impl Node {
                 let busy = HelloReply::bare(HelloStatus::Busy, shared.config.node, &error.to_string());
                 let _ = reply(&stream, &busy);
                 return;
+            }
+            // This attempt is still refused. The next one finds the node known.
+            if let Some(newcomer) = shared.newcomer(&hello, &extension) {
+                registrar.send(RegistrarMessage::Gossip(newcomer));
             }
             if let Some(event) = shared.welcome(&hello, extension, stream, &senders, &calls) {
                 dialers.notify(hello.node, event);

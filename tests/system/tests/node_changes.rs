@@ -248,3 +248,16 @@ fn of_two_replacements_of_one_node_only_a_complete_one_succeeds() {
         assert_eq!(outcome.map_err(|error| error.kind()), if has_all { Ok(()) } else { Err(ErrorKind::Conflict) });
     }
 }
+
+#[test]
+fn a_voter_that_has_missed_a_replacement_forms_a_quorum_with_the_new_node() {
+    let mut cluster = Cluster::start(3, |_| ());
+    submit(&cluster, 3, 1);
+    cluster.stop_node(3);
+    let fourth = start_joining(&mut cluster, 2, |_| ());
+    change_at(&cluster, 2, NodeChange::Replace(1, fourth));
+    cluster.stop_node(1);
+    cluster.stop_node(2);
+    cluster.start_node(3);
+    assert_eq!(submit(&cluster, 4, 1), 2);
+}
