@@ -312,8 +312,8 @@ typedef struct synod_machine {
     struct synod_error *(*write_snapshot)(void *snapshot, const char *directory);
     // Frees a snapshot, written or not: on any thread, beside the other callbacks, and before `destroy`.
     void (*free_snapshot)(void *snapshot);
-    // For a state on disk: durably stores the group's uid, 16 bytes, beside the data but in no checkpoint. A node then
-    // refuses the data of any other group. It runs right after `open_machine`, on its thread. Return an error if the
+    // For a state on disk: durably stores a uid, 16 bytes, beside the data but in no checkpoint. A node then
+    // refuses the data of any other replica. It runs right after `open_machine`, on its thread. Return an error if the
     // storage has data although `durable_index` is 0.
     struct synod_error *(*store_uid)(void *state, const uint8_t *uid);
     // Copies those 16 bytes to `uid`, or returns false if there are none.

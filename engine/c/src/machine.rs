@@ -81,8 +81,8 @@ pub struct synod_machine {
         Option<unsafe extern "C-unwind" fn(snapshot: *mut c_void, directory: *const c_char) -> *mut synod_error>,
     /// Frees a snapshot, written or not: on any thread, beside the other callbacks, and before `destroy`.
     free_snapshot: Option<unsafe extern "C-unwind" fn(snapshot: *mut c_void)>,
-    /// For a state on disk: durably stores the group's uid, 16 bytes, beside the data but in no checkpoint. A node then
-    /// refuses the data of any other group. It runs right after `open_machine`, on its thread. Return an error if the
+    /// For a state on disk: durably stores a uid, 16 bytes, beside the data but in no checkpoint. A node then
+    /// refuses the data of any other replica. It runs right after `open_machine`, on its thread. Return an error if the
     /// storage has data although `durable_index` is 0.
     store_uid: Option<unsafe extern "C-unwind" fn(state: *mut c_void, uid: *const u8) -> *mut synod_error>,
     /// Copies those 16 bytes to `uid`, or returns false if there are none.

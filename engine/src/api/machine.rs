@@ -79,15 +79,14 @@ pub trait StateMachine: std::any::Any + Send {
     /// node. The index may fall inside a batch: the replay then begins with the rest of that batch.
     fn durable_index(&self) -> u64;
 
-    /// The uid that [`StateMachine::store_uid`] has stored. A node refuses data with another group's uid, and any
-    /// data in a data directory that has never run this state machine.
+    /// The uid that [`StateMachine::store_uid`] has stored. A node refuses data with any other uid. Without a uid, it
+    /// refuses data only in a data directory that has never run this state machine.
     fn stored_uid(&self) -> Option<u128> {
         None
     }
 
-    /// Ties an on-disk state machine's data to its group: durably stores the group's uid, which no other group of its
-    /// cluster has, nor any of a cluster with another id. It is no part of a checkpoint, so `restore` leaves it as it is. Called right after the factory, on
-    /// its thread.
+    /// Ties an on-disk state machine's data to its group and to this node's data directory: durably stores a uid that names
+    /// both. It is no part of a checkpoint, so `restore` leaves it as it is. Called right after the factory, on its thread.
     ///
     /// # Errors
     /// An error stops the node. Return one if the storage has data although the durable index is 0: the other replicas

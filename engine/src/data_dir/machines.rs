@@ -40,6 +40,8 @@ type Groups = BTreeMap<GroupId, OwnData>;
 #[derive(Debug, Default)]
 pub(crate) struct MachinesFile {
     dir: PathBuf,
+    /// The data directory's random id.
+    incarnation: u128,
     static_groups: u64,
     /// The file's text when it was opened.
     found: Option<String>,
@@ -55,12 +57,12 @@ struct State {
 }
 
 impl MachinesFile {
-    pub(crate) fn open(dir: &Path, static_groups: u64) -> Result<Self, DataDirError> {
+    pub(crate) fn open(dir: &Path, incarnation: u128, static_groups: u64) -> Result<Self, DataDirError> {
         let found = read(dir).map_err(io_error(&dir.join(MACHINES)))?;
         let text = found.as_deref().unwrap_or_default();
         // A damaged line still shows that some group has a state machine.
         let state = Mutex::new(State { groups: parse(text), has_title: !text.is_empty(), appended: None });
-        Ok(Self { dir: dir.to_owned(), static_groups, found, state })
+        Ok(Self { dir: dir.to_owned(), incarnation, static_groups, found, state })
     }
 
     /// Fails if the node must not start without any state machines.
@@ -81,6 +83,11 @@ impl MachinesFile {
             return Err(DataDirError::MachineMissing(self.dir.clone()));
         }
         Ok(())
+    }
+
+    /// The uid that a group's state machine stores. A group's own would recur in a cluster that is founded again.
+    pub(crate) fn uid_of_data(&self, group_uid: u128) -> u128 {
+        group_uid ^ self.incarnation
     }
 
     pub(crate) fn own_data(&self, group: GroupId) -> Option<OwnData> {
@@ -194,7 +201,7 @@ mod tests {
     #[test]
     fn a_group_is_refused_without_its_state_machine_until_the_file_is_emptied() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || MachinesFile::open(dir.path(), 2).unwrap();
+        let open = || MachinesFile::open(dir.path(), 7, 2).unwrap();
         let refuses = |group, has_checkpoint| open().check_bare_group(group, has_checkpoint).is_err();
         assert!(refuses(1, true) && !refuses(1, false) && open().check_bare_node().is_ok());
 
@@ -218,7 +225,7 @@ mod tests {
     #[test]
     fn the_file_of_a_running_node_is_current_and_stays_short() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || MachinesFile::open(dir.path(), 2).unwrap();
+        let open = || MachinesFile::open(dir.path(), 7, 2).unwrap();
         let running = open();
         running.finish_start();
         running.record(1, Some(OwnData::Marked(u128::MAX)));
@@ -235,7 +242,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for text in ["9", "\u{feff}9\r\n", "9 a1\n 9 \n\n", "9 deleted\r\n9"] {
             std::fs::write(dir.path().join(MACHINES), text).unwrap();
-            assert_eq!(MachinesFile::open(dir.path(), 2).unwrap().own_data(9), Some(OwnData::Unmarked), "{text:?}");
+            assert_eq!(MachinesFile::open(dir.path(), 7, 2).unwrap().own_data(9), Some(OwnData::Unmarked), "{text:?}");
         }
     }
 }

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use synod::admin::NodeChange;
 use synod::client::ErrorKind;
 use synod::machine::ReceivedFiles;
 use synod::{Checkpoint, CommittedBatch, Consistency, GroupId, MachineError, Node, Options, StateMachine};
@@ -21,6 +23,8 @@ struct Stored {
 struct Disk {
     groups: Arc<Mutex<BTreeMap<GroupId, Stored>>>,
     stores_uids: bool,
+    /// A restore waits for this lock.
+    restoring: Arc<Mutex<()>>,
     fatal: Arc<Mutex<Option<String>>>,
 }
 
@@ -86,6 +90,7 @@ impl StateMachine for Appends {
     }
 
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
+        drop(self.0.restoring.lock().unwrap());
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
         if bytes == NO_DUMP {
@@ -241,13 +246,48 @@ fn a_new_data_directory_takes_a_database_only_on_an_operators_word() {
         let (mut cluster, disks) = started(3, stores_uids);
         cluster.node(3).submit(1, b"one", PATIENCE).wait().unwrap();
         lose_data_directory(&mut cluster, 3);
-        // The uid proves nothing: the data may be of a cluster that was founded again with the same id.
         assert!(refusal(&cluster, 3, &disks[2]).contains("add the line `1` to the file `machines`"));
         std::fs::write(cluster.configs[2].dir.join("machines"), "1").unwrap();
         cluster.start_with(3, disks[2].options());
         cluster.node(1).submit(1, b" two", PATIENCE).wait().unwrap();
         assert_eq!(read(&cluster, 3, 1), b"one two");
     }
+}
+
+#[test]
+fn the_data_of_a_cluster_that_was_founded_again_is_refused() {
+    let (mut cluster, disks) = started(1, true);
+    let config = cluster.configs[0].clone();
+    cluster.node(1).submit(1, b"first", PATIENCE).wait().unwrap();
+    cluster.stop_node(1);
+    let first = disks[0].get(1);
+    disks[0].put(1, &Stored::default());
+    std::fs::remove_dir_all(&config.dir).unwrap();
+    Node::init(&config).unwrap();
+    cluster.start_with(1, disks[0].options());
+    cluster.node(1).submit(1, b"second", PATIENCE).wait().unwrap();
+    cluster.stop_node(1);
+    disks[0].put(1, &first);
+    assert!(refusal(&cluster, 1, &disks[0]).contains("group 1 has data up to index 1"));
+}
+
+#[test]
+fn a_new_node_gets_no_vote_at_all_while_one_of_its_restores_hangs() {
+    let (mut cluster, _disks) = started(1, true);
+    let dump = cluster.dir().join("dump");
+    std::fs::write(&dump, b"rows").unwrap();
+    cluster.node(1).create_group(9, PATIENCE).wait().unwrap();
+    cluster.node(1).open_log(9).import_state(&dump, 1, |_, _| ()).unwrap();
+    let new = crate::node_changes::prepare_joining(&mut cluster, 1, |_| ());
+    let disk = Disk::default();
+    let held = disk.restoring.lock().unwrap();
+    cluster.start_with(2, disk.options());
+    let add = |timeout| cluster.node(1).change_nodes(NodeChange::Add(new), timeout, |_| ()).wait();
+    assert_eq!(add(Duration::from_secs(3)).unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!([1, 9].into_iter().all(|group| cluster.node(1).membership(group).unwrap().voters == [1]));
+    drop(held);
+    add(PATIENCE).unwrap();
+    assert_eq!(disk.get(9).bytes, b"rows");
 }
 
 #[test]

@@ -12,6 +12,12 @@ use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 
 /// Starts the next node, whose config lists only itself and `seed`.
 pub(crate) fn start_joining(cluster: &mut Cluster, seed: NodeId, change: impl FnOnce(&mut Config)) -> Member {
+    let member = prepare_joining(cluster, seed, change);
+    cluster.start_node(member.node);
+    member
+}
+
+pub(crate) fn prepare_joining(cluster: &mut Cluster, seed: NodeId, change: impl FnOnce(&mut Config)) -> Member {
     let node = cluster.configs.len() as u64 + 1;
     let model = &cluster.configs[seed as usize - 1];
     let members = vec![own(model), Member { node, address: free_addresses(1)[0] }];
@@ -22,7 +28,6 @@ pub(crate) fn start_joining(cluster: &mut Cluster, seed: NodeId, change: impl Fn
     let member = own(&config);
     cluster.configs.push(config);
     cluster.nodes.push(None);
-    cluster.start_node(node);
     member
 }
 

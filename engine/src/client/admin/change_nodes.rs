@@ -154,6 +154,12 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
     if let Some(new) = goal.joining {
         register(job, client, new, goal.is_witness)?;
     }
+    // A failed restore stops its node, and so would cost the quorum of any group in which that node is needed already.
+    let layout = job.retry(client, Client::current_layout)?;
+    let unplaced = layout.groups.iter().filter(|group| !group.is_dropped() && group.policy.is_none());
+    let states = Vec::from_iter(unplaced.map(|group| Step::AwaitState(group.group)));
+    job.set_groups(states.len() + layout.directories as usize);
+    job.run_steps(client, goal, &states)?;
     let mut is_drained = false;
     let succession = Succession::default();
     loop {

@@ -20,7 +20,8 @@ const UPLOADS_MAX: usize = 5;
 
 impl Log {
     /// Gives an empty group the state of an existing database. Every replica restores it before it serves a read, and so
-    /// does each later replica. Blocks until the leader has restored it, and a majority has it.
+    /// does each later replica. Blocks until the leader has restored it, which no timeout
+    /// limits, and a majority has it.
     ///
     /// `path` is a file for [`StateMachine::restore`](crate::StateMachine::restore), or a directory for
     /// [`restore_files`](crate::StateMachine::restore_files). It is only read, and must not be the state machine's own

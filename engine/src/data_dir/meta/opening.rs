@@ -82,7 +82,7 @@ impl DataDir {
             sealed::reserve(path, name);
         }
         renewal::finish_interrupted(path, &mut meta)?;
-        let machines = Arc::new(MachinesFile::open(path, groups)?);
+        let machines = Arc::new(MachinesFile::open(path, meta.incarnation, groups)?);
         let directory = Self { path: path.to_owned(), meta: Arc::new(Mutex::new(meta)), machines };
         directory.remove_other_eras();
         directory.restrict_access();

@@ -47,17 +47,17 @@ impl Machines {
         Opener { id, uid, has_records, follows_other_groups }: Opener,
     ) -> Result<Machine, String> {
         let Some(mut machine) = self.create(id)? else { return Ok(None) };
+        let uid = self.file.uid_of_data(uid);
         let own = self.file.own_data(id);
         let stored = machine.stored_uid();
         let is_known = match own {
-            // A cluster that was founded again with the same id has the same uids.
-            None => stored.is_none_or(|stored| stored == uid) && (machine.durable_index() == 0 || has_records),
             _ if stored == Some(uid) => true,
             Some(OwnData::Unmarked) => true,
             Some(marked) => is_marked_or_empty(&*machine, marked) && (stored.is_none() || follows_other_groups),
+            None => stored.is_none() && (machine.durable_index() == 0 || has_records),
         };
         if !is_known {
-            return Err(foreign_data(id, uid, &*machine));
+            return Err(foreign_data(id, &*machine));
         }
         if follows_other_groups && (own.is_some() || stored.is_some()) {
             self.delete(id, &mut *machine);
@@ -120,19 +120,12 @@ fn is_marked_or_empty(machine: &dyn StateMachine, own: OwnData) -> bool {
     machine.stored_uid().map_or(machine.durable_index() == 0, |uid| own == OwnData::Marked(uid))
 }
 
-fn foreign_data(id: GroupId, own_uid: u128, machine: &dyn StateMachine) -> String {
-    let remedy = "Move that data aside, and the node takes the group's state from the other replicas";
-    match machine.stored_uid().filter(|uid| *uid != own_uid) {
-        Some(uid) => {
-            format!(
-                "the state machine of group {id} has the data of another group or cluster (uid {uid:032x}). {remedy}"
-            )
-        }
-        None => format!(
-            "the state machine of group {id} has data up to index {} that this data directory has not seen. {remedy}. \
-             To replicate an existing database, import it with `Log::import_state` (docs/embedding.md). If you are sure \
-             that the data is this very group's, add the line `{id}` to the file `machines` in the data directory",
-            machine.durable_index()
-        ),
-    }
+fn foreign_data(id: GroupId, machine: &dyn StateMachine) -> String {
+    format!(
+        "the state machine of group {id} has data up to index {} that this data directory has not created for this group. \
+         Move that data aside, and the node takes the group's state from the other replicas. To replicate an existing \
+         database, import it with `Log::import_state` (docs/embedding.md). If you are sure that the data is this very \
+         group's, add the line `{id}` to the file `machines` in the data directory",
+        machine.durable_index()
+    )
 }

@@ -40,7 +40,10 @@ pub(super) fn sources(group: &Group, peers: &Peers) -> Vec<PeerIdx> {
 
 /// A replica's request for chosen values. A learner says if it is not ready for a vote, whatever its log has.
 pub(super) fn learn_request(group: &Group, from: Slot, bytes: usize) -> Message<Payload> {
-    let is_stateless = !group.replica.votes() && group.awaits_restore() && !group.is_loading();
+    // Only the slots' effects show whether the group has begun from a checkpoint.
+    let cannot_tell = group.delivery.machine_next == 1 && group.apply.slot < group.replica.log().chosen();
+    let may_lack_state = group.awaits_restore() || cannot_tell && group.role.has_checkpoints();
+    let is_stateless = may_lack_state && !group.replica.votes() && !group.is_loading();
     Message::LearnRequest { from, bytes: if is_stateless { STATELESS_REQUEST_BYTES } else { bytes as u32 } }
 }
 
@@ -48,8 +51,9 @@ pub(super) fn learn_request(group: &Group, from: Slot, bytes: usize) -> Message<
 /// failed restore would cost the group that vote.
 pub(crate) fn learner_lacks_state(group: &Group, from: Slot, bytes: u32) -> bool {
     // Before its first response, a learner does not know that the group has begun from a checkpoint.
-    let has_yet_to_notice = group.first_index() > 1 && from <= group.retention.reclaimed_to.max(Slot(1));
-    group.role.has_checkpoints() && (bytes == STATELESS_REQUEST_BYTES || has_yet_to_notice)
+    let has_yet_to_notice = from <= group.retention.reclaimed_to.max(Slot(1));
+    let needs_checkpoint = group.role.has_checkpoints() && group.first_index() > 1;
+    needs_checkpoint && (bytes == STATELESS_REQUEST_BYTES || has_yet_to_notice)
 }
 
 /// Sends the leader's progress to all learners.

@@ -205,8 +205,8 @@ impl Shard {
                     return Err(pending(texts::LEADER_RESTORES));
                 };
                 Err(conflict(&format!(
-                    "the state machine of node {} cannot restore the state: {reason}. To upload another one, drop the group \
-                     and create it again, or for a static group create a new cluster",
+                    "the state machine of node {} cannot restore the state: {reason}. Repeat the call if the cause has passed. \
+                     To upload another state, drop the group and create it again, or for a static group create a new cluster",
                     cx.node
                 )))
             }

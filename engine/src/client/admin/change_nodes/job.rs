@@ -112,7 +112,9 @@ impl<'a> Job<'a> {
                     lock(&failure).get_or_insert(error);
                     return self.has_failed.store(true, Ordering::Relaxed);
                 }
-                lock(&self.state).done.insert(step.group());
+                if !matches!(step, Step::AwaitState(_)) {
+                    lock(&self.state).done.insert(step.group());
+                }
             }
         };
         thread::scope(|scope| {

@@ -11,6 +11,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{Move, PlacementCommand};
 use crate::client::{CONNECT_TIMEOUT, Client, ClientError, ErrorKind, lock};
 use crate::config::Member;
+use crate::protocol::log_requests::LogInfo;
 
 /// The nodes of a change. In the replacement of a data directory, both are the same.
 #[derive(Clone, Copy)]
@@ -77,6 +78,8 @@ impl Succession {
 }
 
 pub(super) enum Step<'a> {
+    /// Wait until the nodes on which a group's quorum will depend have its state.
+    AwaitState(GroupId),
     /// Change the voters of a catalog, or of a group that has a replica on every node.
     Voters(GroupId, &'a Succession),
     /// Move a placed group.
@@ -88,6 +91,7 @@ pub(super) enum Step<'a> {
 impl Step<'_> {
     pub(super) fn group(&self) -> GroupId {
         match self {
+            Self::AwaitState(group) => *group,
             Self::Voters(group, _) | Self::Settle(group) | Self::Move(Move { group, .. }) => *group,
         }
     }
@@ -95,6 +99,7 @@ impl Step<'_> {
     /// Does what is missing, or says what the step waits for.
     pub(super) fn attempt(&self, client: &mut Client, goal: Goal) -> Attempt<()> {
         let outcome = match self {
+            Self::AwaitState(group) => await_state(client, goal, *group),
             Self::Voters(group, succession) => change_voters(client, goal, *group, succession),
             Self::Move(step) => start_move(client, goal, step),
             Self::Settle(group) => settle(client, goal, *group),
@@ -109,6 +114,33 @@ impl Step<'_> {
             }
             outcome => outcome,
         }
+    }
+}
+
+fn await_state(client: &mut Client, goal: Goal, group: GroupId) -> Attempt<()> {
+    // The leader refuses a node that is full, and says why. During an import, no replica need have the state.
+    let is_exempt = |log: &LogInfo| log.refuses.is_some() || log.backup.is_restoring;
+    if let Some(new) = goal.joining {
+        let (_, leader) = client.leader(group)?;
+        let has_state =
+            |log: LogInfo| is_exempt(&log) || !log.health.catching_up && leader.first_index <= log.next_index;
+        if goal.is_witness || client.log(new.node, group, CONNECT_TIMEOUT)?.is_some_and(has_state) {
+            return Ok(Outcome::Done(()));
+        }
+        let restores = || format!("node {} has yet to restore the state", new.node);
+        return Ok(Outcome::Waits(lag(client, goal, group).unwrap_or_else(restores)));
+    }
+    let mut staying = client.membership(group)?.voters;
+    let votes = staying.extract_if(.., |node| goal.leaving == Some(*node)).count() > 0;
+    // The leader accounts for the nodes that are down.
+    let mut is_behind = |node| {
+        let log = client.log(node, group, CONNECT_TIMEOUT).ok().flatten();
+        log.is_some_and(|log| log.health.catching_up && !is_exempt(&log))
+    };
+    let behind = Vec::from_iter(staying.iter().copied().filter(|node| votes && is_behind(*node)));
+    match behind.first() {
+        Some(node) if 2 * behind.len() >= staying.len() => Ok(Outcome::Waits(format!("node {node} is catching up"))),
+        _ => Ok(Outcome::Done(())),
     }
 }
 
