@@ -58,9 +58,7 @@ pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
         Err(Undecided::Alone)
     } else if answers.contains(&Some(Answer::KnowsNode)) {
         let running = answers.iter().flatten().filter(|answer| **answer != Answer::Empty).count();
-        // A config may list only one other node.
-        let has_majority = 2 * running > answers.len() + 1 || running == answers.len();
-        if has_majority { Ok(Origin::Replacement) } else { Err(Undecided::NoMajority) }
+        if 2 * running > answers.len() + 1 { Ok(Origin::Replacement) } else { Err(Undecided::NoMajority) }
     } else if answers.contains(&None) {
         Err(Undecided::Unanswered)
     } else if answers.contains(&Some(Answer::Established)) {

@@ -164,8 +164,8 @@ fn obstacle(undecided: Undecided, silent: &[String], empty: &[String]) -> Obstac
         Undecided::NoMajority => {
             let missing: String = silent.iter().chain(empty).map(|member| format!("; waiting for {member}")).collect();
             Obstacle::Undecided(format!(
-                "this node's volume is lost, and replacing it takes a majority of running members{missing}. Remove a \
-                 member that is gone for good with `synod member forget`. If no majority is left, \
+                "this node's volume is lost, and replacing it takes a majority of running members{missing}. If \
+                 `members` lacks nodes, list them all. Remove a member that is gone for good with `synod member forget`. If no majority is left, \
                  restore a lost volume, or see `synod help repair`"
             ))
         }
