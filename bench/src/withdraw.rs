@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use crate::analysis::{self, COMPARE_HTML, MERGED_JSON, sweep_dir};
 use crate::args::{Outputs, run_dir};
-use crate::files::{FilesError, RunDir, is_run_dir, write};
+use crate::files::{FilesError, is_run_dir, write};
 
 /// Empties the files of the command line with these words, which begin with the subcommand.
 ///
@@ -31,13 +31,6 @@ pub fn earlier_reports(words: &[OsString]) -> Result<(), FilesError> {
         Some("compare") => (None, COMPARE_HTML.into(), &["html"]),
         _ => return Ok(()),
     };
-    // A run that fails before it has a directory must not be missing from its side of a comparison.
-    if let Some(dir) = value_of(words, "dir").filter(|dir| kinds == Outputs::KINDS && !dir.exists())
-        && words[0] != "merge"
-    {
-        // The run reports a directory that cannot be created.
-        _ = RunDir::open(&dir);
-    }
     for kind in kinds {
         let file = or(kind, dir.clone().unwrap_or_default().join(&base).with_extension(kind));
         match &dir {

@@ -41,6 +41,9 @@ fn the_gate_passes_only_what_the_runs_show() {
     for line in ["main twice", "twice main", "main/0.json slow/0.json"] {
         assert_has(&bench(dir, &format!("compare {line} --fail-if-worse 10"), 1), "at least 3 runs a side are needed");
     }
+    write_side(dir, "more", &[991, 1001, 1011, 1002]);
+    assert_has(&bench(dir, "compare more main --fail-if-worse 10", 1), "one may have failed");
+    assert_has(&bench(dir, "compare main slow --fail-if-worse 100", 2), "half of it is");
     assert_has(&bench(dir, "compare main ./main --fail-if-worse 10", 1), "is also a run of the baseline");
     let text = bench(dir, "compare main/0.json slow/0.json main/1.json slow/1.json slow/2.json", 0);
     assert_has(&text, "A: main (2 runs)\n  B: slow (3 runs)");
@@ -144,8 +147,6 @@ fn a_defective_run_never_passes() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     std::fs::write(dir.join("released.json"), RELEASED).unwrap();
-    bench(dir, &format!("run --cluster missing.toml --dir {}", dir.join("side/1").display()), 1);
-    assert_has(&bench(dir, "compare released.json side --fail-if-worse 50", 2), "its run failed");
     bench(dir, "compare released.json released.json", 0);
     for (changes, status, cause) in [
         (json!({ "clean": false }), 1, "failed verification"),

@@ -70,6 +70,12 @@ impl Gate {
             self.lines
                 .push((Grade::Undecided, format!("{first} and {second}: at least {RUNS_MIN} runs a side are needed")));
         }
+        // A run that fails early may leave no report.
+        if has_enough_runs && baseline.runs.len() != side.runs.len() {
+            let [first, second] = [baseline, side].map(|side| format!("{} has {}", side.name, side.runs.len()));
+            let text = format!("{first} runs and {second}: one may have failed. Give each side as many runs");
+            self.lines.push((Grade::Unsound, text));
+        }
         let metrics = if metrics.is_empty() { &default_metrics(baseline) } else { metrics };
         for &metric in metrics {
             if metric.is_rate() && 100.0 <= self.limit {
