@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use self::job::{Job, Outcome};
-use self::steps::{Goal, Step, Succession};
+use self::steps::{Goal, Step};
 use crate::api::error::{Error, ErrorKind};
 use crate::api::groups::catalog_group;
 use crate::api::outcome::NodeId;
@@ -110,7 +110,7 @@ fn check(job: &Job<'_>, client: &mut Client, change: NodeChange, layout: &Layout
             return Err(Error::new(ErrorKind::Conflict, text));
         }
     }
-    let mut goal = Goal { leaving, joining, is_witness: false };
+    let mut goal = Goal { leaving, joining, is_witness: false, inherits_catalog: false };
     if let Some(new) = joining {
         if forgotten.contains(&new.node) {
             let text = format!("node {} was forgotten, which is permanent: a new node needs a new id", new.node);
@@ -126,7 +126,8 @@ fn check(job: &Job<'_>, client: &mut Client, change: NodeChange, layout: &Layout
     moves(goal, layout)?;
     if let (Some(old), Some(new)) = (goal.removed(), joining) {
         let voters = job.retry(client, |client| client.membership(catalog_group(0)))?.voters;
-        if voters.contains(&old) && voters.contains(&new.node) {
+        goal.inherits_catalog = voters.contains(&old);
+        if goal.inherits_catalog && voters.contains(&new.node) {
             let text = format!("node {} votes already: to have one voter less, remove node {old}", new.node);
             return Err(Error::new(ErrorKind::Conflict, text));
         }
@@ -160,8 +161,8 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
     let states = Vec::from_iter(unplaced.map(|group| Step::AwaitState(group.group)));
     job.set_groups(states.len() + layout.directories as usize);
     job.run_steps(client, goal, &states)?;
+    claim_succession(job, client, goal, &states)?;
     let mut is_drained = false;
-    let succession = Succession::default();
     loop {
         let layout = job.retry(client, Client::current_layout)?;
         let moves = moves(goal, &layout)?;
@@ -176,11 +177,10 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
             }
             is_drained = true;
         }
-        let groups = group_steps(goal, &layout, moves, &succession);
-        let catalogs =
-            Vec::from_iter((0..layout.directories).map(|number| Step::Voters(catalog_group(number), &succession)));
+        let groups = group_steps(goal, &layout, moves);
+        let catalogs = Vec::from_iter((0..layout.directories).map(|number| Step::Voters(catalog_group(number))));
         job.set_groups(groups.len() + catalogs.len());
-        // The groups come first: they take the time, and may not fit. A new group inherits its catalog's voters, so the
+        // The groups come first: they may not fit. A new group inherits its catalog's voters, so the
         // pass after the catalogs' change sees each group that has the old ones.
         let had_groups_to_do = job.run_steps(client, goal, &groups)?;
         let had_catalogs_to_do = job.run_steps(client, goal, &catalogs)?;
@@ -188,10 +188,35 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
             break;
         }
     }
-    if let Some(old) = goal.removed() {
-        job.retry(client, |client| client.forget(old))?;
+    match goal.removed() {
+        Some(old) => job.retry(client, |client| client.forget(old)).map(drop),
+        None => Ok(()),
     }
-    succession.check(goal)
+}
+
+/// Decides between rival replacements of one node: the successor is whoever gets its vote in the first catalog.
+fn claim_succession(job: &Job<'_>, client: &mut Client, goal: Goal, groups: &[Step]) -> Result<(), Error> {
+    let (Some(old), Some(new)) = (goal.removed(), goal.joining) else { return Ok(()) };
+    job.run_steps(client, goal, &[Step::Voters(catalog_group(0))])?;
+    let mut votes_in =
+        |group, node| job.retry(client, |client| client.membership(group)).map(|of| of.voters.contains(&node));
+    if votes_in(catalog_group(0), new.node)? {
+        return Ok(());
+    }
+    // A node that has only placed groups has no such vote.
+    let mut has_rival = goal.inherits_catalog;
+    for step in groups {
+        has_rival = has_rival || votes_in(step.group(), old)?;
+    }
+    if !has_rival {
+        return Ok(());
+    }
+    let text = format!(
+        "node {old} has lost its vote in the catalog, perhaps to another replacement. Let that one finish, or add node {} \
+         and remove node {old} separately",
+        new.node
+    );
+    Err(Error::new(ErrorKind::Conflict, text))
 }
 
 /// Registers the new node, and waits until the catalog's leader is connected to it.
@@ -212,12 +237,12 @@ fn register(job: &Job<'_>, client: &mut Client, new: Member, is_witness: bool) -
 }
 
 /// What each group needs. Placed groups that concern neither node need nothing.
-fn group_steps<'a>(goal: Goal, layout: &Layout, moves: Vec<Move>, succession: &'a Succession) -> Vec<Step<'a>> {
+fn group_steps(goal: Goal, layout: &Layout, moves: Vec<Move>) -> Vec<Step> {
     let mut moves = BTreeMap::from_iter(moves.into_iter().map(|step| (step.group, step)));
     let mut steps = Vec::new();
     for group in layout.groups.iter().filter(|group| !group.is_dropped()) {
         if group.policy.is_none() {
-            steps.push(Step::Voters(group.group, succession));
+            steps.push(Step::Voters(group.group));
         } else if let Some(step) = moves.remove(&group.group) {
             steps.push(Step::Move(step));
         } else if goal.nodes().any(|node| group.is_on(node)) {

@@ -99,7 +99,7 @@ impl<'a> Job<'a> {
     }
 
     /// Runs the steps, some at once. Returns whether any of them was not done at its first attempt.
-    pub(super) fn run_steps(&self, client: &Client, goal: Goal, steps: &[Step<'_>]) -> Result<bool, Error> {
+    pub(super) fn run_steps(&self, client: &Client, goal: Goal, steps: &[Step]) -> Result<bool, Error> {
         let before = lock(&self.state).repeats;
         let next = AtomicUsize::new(0);
         let failure = Mutex::new(None);

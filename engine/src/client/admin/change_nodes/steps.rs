@@ -1,15 +1,11 @@
 //! What a change of nodes does to one group or catalog.
 
-use std::collections::BTreeSet;
-use std::sync::Mutex;
-
 use super::job::{Attempt, Outcome};
-use crate::api::error::Error;
 use crate::api::groups::name_of;
 use crate::api::membership::MembershipChange;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{Move, PlacementCommand};
-use crate::client::{CONNECT_TIMEOUT, Client, ClientError, ErrorKind, lock};
+use crate::client::{CONNECT_TIMEOUT, Client, ClientError, ErrorKind};
 use crate::config::Member;
 use crate::protocol::log_requests::LogInfo;
 
@@ -20,6 +16,8 @@ pub(super) struct Goal {
     pub(super) joining: Option<Member>,
     /// The joining node is a witness.
     pub(super) is_witness: bool,
+    /// In a replacement, the old node voted in the first catalog when the call began.
+    pub(super) inherits_catalog: bool,
 }
 
 impl Goal {
@@ -48,51 +46,23 @@ impl Goal {
     }
 }
 
-/// Notices that another change has taken the old node's votes before the new node got them.
-#[derive(Default)]
-pub(super) struct Succession {
-    /// The groups in which the old node was seen to vote, and the new one not yet.
-    owed: Mutex<BTreeSet<GroupId>>,
-}
-
-impl Succession {
-    fn note(&self, goal: Goal, group: GroupId, voters: &[NodeId]) {
-        let (Some(old), Some(new)) = (goal.removed(), goal.joining) else { return };
-        if voters.contains(&new.node) {
-            lock(&self.owed).remove(&group);
-        } else if voters.contains(&old) {
-            lock(&self.owed).insert(group);
-        }
-    }
-
-    /// Call it when all steps are done.
-    pub(super) fn check(&self, goal: Goal) -> Result<(), Error> {
-        let (Some(group), Some(new)) = (lock(&self.owed).pop_first(), goal.joining) else { return Ok(()) };
-        let text = format!(
-            "another change has taken the old node's vote in {}: add node {} to give it all votes, or remove it",
-            name_of(group),
-            new.node
-        );
-        Err(Error::new(ErrorKind::Conflict, text))
-    }
-}
-
-pub(super) enum Step<'a> {
+pub(super) enum Step {
     /// Wait until the nodes on which a group's quorum will depend have its state.
     AwaitState(GroupId),
     /// Change the voters of a catalog, or of a group that has a replica on every node.
-    Voters(GroupId, &'a Succession),
+    Voters(GroupId),
     /// Move a placed group.
     Move(Move),
     /// Wait for a placed group's move.
     Settle(GroupId),
 }
 
-impl Step<'_> {
+impl Step {
     pub(super) fn group(&self) -> GroupId {
         match self {
-            Self::AwaitState(group) => *group,
-            Self::Voters(group, _) | Self::Settle(group) | Self::Move(Move { group, .. }) => *group,
+            Self::AwaitState(group) | Self::Voters(group) | Self::Settle(group) | Self::Move(Move { group, .. }) => {
+                *group
+            }
         }
     }
 
@@ -100,18 +70,13 @@ impl Step<'_> {
     pub(super) fn attempt(&self, client: &mut Client, goal: Goal) -> Attempt<()> {
         let outcome = match self {
             Self::AwaitState(group) => await_state(client, goal, *group),
-            Self::Voters(group, succession) => change_voters(client, goal, *group, succession),
+            Self::Voters(group) => change_voters(client, goal, *group),
             Self::Move(step) => start_move(client, goal, step),
             Self::Settle(group) => settle(client, goal, *group),
         };
         match outcome {
             // The group was dropped.
-            Err(ClientError::Unknown(name)) if name == name_of(self.group()) => {
-                if let Self::Voters(group, succession) = self {
-                    lock(&succession.owed).remove(group);
-                }
-                Ok(Outcome::Done(()))
-            }
+            Err(ClientError::Unknown(name)) if name == name_of(self.group()) => Ok(Outcome::Done(())),
             outcome => outcome,
         }
     }
@@ -144,9 +109,8 @@ fn await_state(client: &mut Client, goal: Goal, group: GroupId) -> Attempt<()> {
     }
 }
 
-fn change_voters(client: &mut Client, goal: Goal, group: GroupId, succession: &Succession) -> Attempt<()> {
+fn change_voters(client: &mut Client, goal: Goal, group: GroupId) -> Attempt<()> {
     let membership = client.membership(group)?;
-    succession.note(goal, group, &membership.voters);
     let Some(change) = goal.change_of(&membership.voters) else {
         return await_vote(client, goal, group, &membership.voters);
     };
