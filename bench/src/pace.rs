@@ -157,6 +157,8 @@ impl Window {
         self.count += chunk.count;
         match self.chunks.back_mut() {
             Some(last) if last.due_ns == chunk.due_ns => last.count += chunk.count,
+            // An empty chunk would pass for the oldest entry.
+            _ if chunk.count == 0 => {}
             _ => self.chunks.push_back(chunk),
         }
     }
@@ -212,6 +214,13 @@ mod tests {
     fn schedule(rate: u64, groups: u64, warmup: Duration, measured: Duration) -> Schedule {
         let load = Load::Open { rate };
         Schedule::new(load, Scope::new(load, 77, warmup, measured), groups).unwrap()
+    }
+
+    #[test]
+    fn a_window_that_was_handed_over_empty_has_no_oldest_entry() {
+        let mut window = Window::default();
+        window.push(Chunk { due_ns: 77, count: 0 });
+        assert_eq!(window.oldest_due_ns(), None);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Report;
-use super::timeline::sum;
+use super::timeline::{Second, sum};
 use crate::account::Account;
 use crate::conditions::Load;
 use crate::format::{decimal, duration, plural, thousands};
@@ -14,6 +14,8 @@ use crate::load_results::{LoadResults, NodeState};
 
 /// The share of an open loop's due entries that must be committed within the measured time.
 const ACHIEVED_MIN: f64 = 0.97;
+/// No election is faster, so a shorter wait has not met one.
+const FAILOVER_US_MIN: f64 = 20_000.0;
 
 /// A reason why a run does not pass.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +77,9 @@ impl Report {
                 found.check_rate(answered, account.errors(), account.due, "reads");
             }
             found.check_range(&reads.latencies, "reads");
+        }
+        if self.conditions.workload.catch_up.is_some() && readers.catch_up.as_ref().is_none_or(|of| of.entries == 0) {
+            found.add(FindingKind::Unfinished, "the catch-up readers have read nothing: lower --catch-up-lag");
         }
         if let Some(tailers) = &readers.tailers {
             if 0 < tailers.unfinished {
@@ -174,11 +179,16 @@ impl Findings {
     }
 
     fn check_failover(&mut self, report: &Report) {
+        let is_measured = |at: f64| {
+            let since = || report.timeline.iter().filter(|second| at < f64::from(second.second + 1));
+            let has_waited = |second: &Second| second.max_us.is_some_and(|us| FAILOVER_US_MIN <= us);
+            since().any(|second| 0 < second.errors || has_waited(second))
+                && since().skip(1).any(|later| 0 < later.commits)
+        };
         let mut kills = report.events.iter().filter(|event| event.what.starts_with("killed node"));
-        let has_recovered = |at: f64| report.timeline.iter().any(|later| at < later.second.into() && 0 < later.commits);
-        let is_measured = kills.any(|kill| has_recovered(kill.at_seconds));
-        if report.conditions.kill_leader_after.is_some() && !is_measured {
-            let text = "the failover did not end within the measured time: kill the leader earlier, or measure longer";
+        if report.conditions.kill_leader_after.is_some() && !kills.any(|kill| is_measured(kill.at_seconds)) {
+            let text =
+                "the failover was not measured: kill the leader while entries are due, and a second before the end";
             self.add(FindingKind::Unfinished, text);
         }
     }

@@ -28,10 +28,21 @@ fn page(report: &Report) -> String {
 }
 
 #[test]
+fn catch_up_readers_that_have_read_nothing_are_a_finding() {
+    let mut report = calm();
+    report.conditions.workload.catch_up = Some(crate::workload::CatchUp { readers: 1, lag: 30.0 });
+    assert_eq!(kinds(&report), [Unfinished]);
+}
+
+#[test]
 fn a_failover_counts_only_if_commits_follow_it_in_the_measured_time() {
     let is_unmeasured = |report: &Report| report.judge().iter().any(|finding| finding.text.contains("the failover"));
     let mut report = crate::report::sample::full();
     assert!(!is_unmeasured(&report));
+    // No entry waits or fails after this kill.
+    report.events[0].at_seconds = 7.5;
+    assert!(is_unmeasured(&report));
+    report.timeline[9].errors = 1;
     report.events[0].at_seconds = 9.9;
     assert!(is_unmeasured(&report));
     report.events.clear();
