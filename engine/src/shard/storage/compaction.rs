@@ -375,7 +375,7 @@ impl Compaction {
         }
         let pause_ns =
             if wal.pressure() >= Pressure::High { 0 } else { (3 * (cx.now_ns - since_ns)).min(PAUSE_NS_MAX) };
-        self.resume_ns = cx.now_ns + pause_ns;
+        self.resume_ns = self.resume_ns.max(cx.now_ns + pause_ns);
         if self.queue.is_empty() {
             scan.schedule();
         }
@@ -523,7 +523,13 @@ impl Compaction {
             match copied {
                 Ok(Some(id)) => frame = id,
                 Ok(None) => {}
-                Err(reason) => return self.fail_compaction(idx, &reason, cx, groups),
+                Err(reason) => {
+                    self.fail_compaction(idx, &reason, cx, groups);
+                    // The index must learn of the copies so far: their originals may be damaged before a retry.
+                    let since_ns = cx.now_ns;
+                    self.batch = Some(CompactionBatch { since_ns, frame: Some(frame), ..CompactionBatch::default() });
+                    return;
+                }
             }
         }
         if let Some(batch) = &mut self.batch {

@@ -74,9 +74,10 @@ fn random_rot_loses_no_intact_entry() {
     // value below the floor is lost everywhere, twice a lone replica loses the start of its log, a log is trimmed
     // past a hole to a summary within a large entry, the others have trimmed a part of a damaged span, and a learner that
     // has skipped entries polls the wrong peer.
-    for seed in
-        [1, 2, 3, 4, 12_501_197, 12_502_916, 12_560_766, 12_580_590, 12_620_427, 12_622_681, 12_623_580, 12_650_267]
-    {
+    for seed in [
+        1, 2, 3, 4, 12_501_197, 12_502_916, 12_560_766, 12_580_590, 12_620_427, 12_622_681, 12_623_580, 12_650_267,
+        14_003_462,
+    ] {
         super::run(seed);
     }
 }
