@@ -181,7 +181,7 @@ impl Findings {
     fn check_failover(&mut self, report: &Report) {
         let is_measured = |at: f64| {
             let since = || report.timeline.iter().filter(|second| at < f64::from(second.second + 1));
-            let has_waited = |second: &Second| second.max_us.is_some_and(|us| FAILOVER_US_MIN <= us);
+            let has_waited = |second: &Second| second.max_us.or(second.p99_us).is_some_and(|us| FAILOVER_US_MIN <= us);
             since().any(|second| 0 < second.errors || has_waited(second))
                 && since().skip(1).any(|later| 0 < later.commits)
         };
