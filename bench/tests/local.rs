@@ -307,6 +307,7 @@ fn wrong_usage_ends_with_status_2_and_touches_nothing() {
         ("--payload 15", "at least 16"),
         ("--rate 5 --window 6", "drop --window"),
         ("--client inside --kill-leader-after 1", "--client process"),
+        ("--workload a.toml --workload b.toml", "give one file"),
         ("--groups 1 --shards 2", "each shard needs a group"),
     ] {
         assert!(fails(&dir, line, 2).contains(word), "{line}");

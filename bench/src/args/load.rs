@@ -95,7 +95,7 @@ pub struct LoadArgs {
     flags: WorkloadArgs,
     /// A TOML file with any of these settings, such as `rate = 5000` or `thresholds = ["p99 < 5ms"]`; flags override it
     #[arg(long, value_name = "FILE")]
-    workload: Option<PathBuf>,
+    workload: Vec<PathBuf>,
 
     /// For the reports, and the data of `local`: a new or empty directory, or that of an earlier run, whose files are
     /// deleted
@@ -123,12 +123,17 @@ pub struct LoadArgs {
 
 impl LoadArgs {
     /// A plan whose conditions say nothing about the cluster yet.
-    pub(super) fn plan(self) -> Result<Plan, UsageError> {
-        let settings = match &self.workload {
+    pub(super) fn plan(mut self) -> Result<Plan, UsageError> {
+        let workload = self.workload.pop();
+        // The last one would win, as with other flags, and the first one's thresholds would go unchecked.
+        if let Some(first) = self.workload.first() {
+            return Err(UsageError::WorkloadFile(format!("{} is followed by another: give one file", first.display())));
+        }
+        let settings = match &workload {
             Some(path) => self.flags.over(WorkloadArgs::read(path)?),
             None => self.flags,
         };
-        let conditions = settings.conditions().map_err(|error| match self.workload {
+        let conditions = settings.conditions().map_err(|error| match workload {
             Some(path) => UsageError::WithWorkloadFile { error: Box::new(error), path },
             None => error,
         })?;

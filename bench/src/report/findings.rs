@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Report;
-use super::timeline::{Second, sum};
+use super::timeline::sum;
 use crate::account::Account;
 use crate::conditions::Load;
 use crate::format::{decimal, duration, plural, thousands};
@@ -14,8 +14,6 @@ use crate::load_results::{LoadResults, NodeState};
 
 /// The share of an open loop's due entries that must be committed within the measured time.
 const ACHIEVED_MIN: f64 = 0.97;
-/// No election is faster, so a shorter wait has not met one.
-const FAILOVER_US_MIN: f64 = 20_000.0;
 
 /// A reason why a run does not pass.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +73,9 @@ impl Report {
                 && self.conditions.rate().is_some()
             {
                 found.check_rate(answered, account.errors(), account.due, "reads");
+            }
+            if reads.account.as_ref().is_some_and(|account| account.due == 0) {
+                found.add(FindingKind::RateMissed, "no read was due in the measured time");
             }
             found.check_range(&reads.latencies, "reads");
         }
@@ -181,9 +182,10 @@ impl Findings {
     fn check_failover(&mut self, report: &Report) {
         let is_measured = |at: f64| {
             let since = || report.timeline.iter().filter(|second| at < f64::from(second.second + 1));
-            let has_waited = |second: &Second| second.max_us.or(second.p99_us).is_some_and(|us| FAILOVER_US_MIN <= us);
-            since().any(|second| 0 < second.errors || has_waited(second))
-                && since().skip(1).any(|later| 0 < later.commits)
+            let outages = report.account.iter().flat_map(|account| account.outages.iter().flatten());
+            let has_waited = outages.clone().any(|outage| 0.0 < outage.seconds_within(&(at..at + 1.0)));
+            let was_met = has_waited || since().take(2).any(|second| 0 < second.errors);
+            was_met && since().skip(1).any(|later| 0 < later.commits)
         };
         let mut kills = report.events.iter().filter(|event| event.what.starts_with("killed node"));
         if report.conditions.kill_leader_after.is_some() && !kills.any(|kill| is_measured(kill.at_seconds)) {

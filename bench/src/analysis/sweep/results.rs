@@ -137,6 +137,7 @@ mod tests {
     fn judge(change: impl FnOnce(&mut Report)) -> (Verdict, String) {
         let mut report = sample::full();
         report.conditions.load = Load::Open { rate: 10_000 };
+        report.conditions.kill_leader_after = None;
         report.measured(99_000, Duration::from_secs(10));
         (report.refused, report.timeline[6].errors, report.latency_us.p99) = (Some(0), 0, Some(1000.0));
         change(&mut report);
