@@ -68,8 +68,8 @@ After each run, the logs of all replicas are verified: each acknowledged entry m
 and in order. Violations are printed.
 
 Thresholds:
-  p99 < 5ms         any percentile, max or mean, of all due entries; read-p99
-                    and tailer-p99 likewise
+  p99 < 5ms         any percentile, max or mean, of all due entries; read-p99,
+                    tailer-p99 and class-p99 likewise
   throughput > 20k  commits per second; read-throughput likewise
   errors < 0.1%     failed and refused operations, as a share or a number;
                     without this budget, any error is a finding

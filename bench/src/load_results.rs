@@ -28,7 +28,7 @@ pub struct LoadResults {
     pub trimmed_unread: u64,
     /// The fewest replicas of a group that `run` could verify.
     pub verified_replicas: Option<u16>,
-    /// The nodes of a running cluster that were down or hung, each once.
+    /// The nodes that were down or hung, each once.
     pub node_faults: Vec<NodeFault>,
     /// How many such nodes the user expects.
     pub allow_down: u16,
@@ -42,7 +42,7 @@ pub struct LoadResults {
 }
 
 /// A node that did not take part in the whole run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeFault {
     /// The node id.
     pub node: u64,
@@ -50,16 +50,24 @@ pub struct NodeFault {
     pub state: NodeState,
     /// A description that names the node.
     pub what: String,
+    /// When it was first seen so, in seconds of the measurement: 0 if before, and `None` if only after it.
+    #[serde(default)]
+    pub at_seconds: Option<f64>,
 }
 
 /// The state of a faulty node, from the milder to the worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It did not respond to a query.
+    /// It did not respond to a query, or did not run.
     Hung,
     /// It was down at some time, or could not be verified.
     Down,
+}
+
+impl NodeState {
+    /// How long a node is silent before it counts as hung.
+    pub(crate) const HANG_TIME_MIN: std::time::Duration = std::time::Duration::from_secs(3);
 }
 
 /// The results of one `--class`.
@@ -73,6 +81,9 @@ pub struct ClassResults {
     pub errors: u64,
     /// The latency of the committed entries, and the age of the unfinished ones.
     pub latency_us: LatencyUs,
+    /// The histogram behind `latency_us`.
+    #[serde(default)]
+    pub latencies: Option<LatencyHistogram>,
     /// Entries committed within the measured time.
     #[serde(default)]
     pub commits: Option<u64>,
@@ -280,9 +291,12 @@ impl LoadResults {
     }
 
     /// Records a node's fault, unless the node already has one that is as bad. Returns whether it did.
-    pub(crate) fn add_fault(&mut self, fault: NodeFault) -> bool {
-        if self.node_faults.iter().any(|known| known.node == fault.node && fault.state <= known.state) {
-            return false;
+    pub(crate) fn add_fault(&mut self, mut fault: NodeFault) -> bool {
+        if let Some(known) = self.node_faults.iter().find(|known| known.node == fault.node) {
+            if fault.state <= known.state {
+                return false;
+            }
+            fault.at_seconds = known.at_seconds.or(fault.at_seconds);
         }
         self.node_faults.retain(|known| known.node != fault.node);
         self.node_faults.push(fault);

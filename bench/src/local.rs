@@ -20,6 +20,7 @@ use crate::args::Plan;
 use crate::conditions::{Conditions, Io};
 use crate::files::{FilesError, RunDir, prepare_reports};
 use crate::live::Stage;
+use crate::load_results::{NodeFault, NodeState};
 use crate::measure::{Measurement, NodeEvent, Outcome, Target};
 use crate::messages::{Request, Sample};
 use crate::output;
@@ -202,6 +203,10 @@ impl Loaded<'_> {
         for &(node, ref times) in &replicas {
             let event = |&(unix_seconds, group)| NodeEvent { unix_seconds, kind: EventKind::Election, node, group };
             events.extend(times.takeovers.iter().map(event));
+            if NodeState::HANG_TIME_MIN <= times.longest_pause {
+                let what = format!("node {node} did not run for {:.1} s", times.longest_pause.as_secs_f64());
+                run.node_fault(NodeFault { node, state: NodeState::Hung, what, at_seconds: None });
+            }
         }
         run.node_events(events);
         run.report.phases_us = replicas.into_iter().flat_map(|(_, times)| times.phases).collect();

@@ -188,6 +188,8 @@ pub struct PhaseTimes {
     pub elections: u64,
     /// When this replica became a leader, in seconds since 1970, and of which group.
     pub takeovers: Vec<(f64, u64)>,
+    /// The longest time for which the process did not run, since its start.
+    pub longest_pause: std::time::Duration,
 }
 
 /// One group's progress on one replica.

@@ -27,10 +27,11 @@ use crate::conditions::{Durability, Leaders};
 use crate::files::{FilesError, RunDir, prepare_reports};
 use crate::generator::{Generator, Job, Prepared, Survey};
 use crate::live::Stage;
+use crate::load_results::{NodeFault, NodeState};
 use crate::measure::{Measurement, Outcome, Target, unix_seconds};
 use crate::messages::Sample;
 use crate::output;
-use crate::report::{EventKind, Host, Report};
+use crate::report::{EventKind, Host, Report, round3};
 use crate::trace::Traces;
 use crate::verify::Verdict;
 use crate::workload::SamplesError;
@@ -40,7 +41,7 @@ use verification::Verifier;
 use watcher::{Watched, Watcher};
 
 /// The timeout of a query to one node.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = NodeState::HANG_TIME_MIN;
 
 /// A run on a cluster failed.
 #[derive(Debug, thiserror::Error)]
@@ -210,8 +211,9 @@ fn measure(run: &mut Measurement<'_>, nodes: &Nodes, groups: &[GroupId], prepare
         let Watched { mut events, faults } = join(watched);
         let start = run.report.started_unix_seconds.unwrap_or(0.0);
         for (unix_seconds, fault) in faults {
-            run.event((unix_seconds - start).max(0.0), EventKind::Other, fault.what.clone());
-            run.node_fault(fault);
+            let at_seconds = round3((unix_seconds - start).max(0.0));
+            run.event(at_seconds, EventKind::Other, fault.what.clone());
+            run.node_fault(NodeFault { at_seconds: Some(at_seconds), ..fault });
         }
         Snapshots { at_start: join(before), at_end: join(at_end), closed }.report(run);
         run.report.conditions.leaders = leaders(&join(survey), groups);

@@ -1,5 +1,7 @@
 //! A replica process: a node whose state machines record the applied entries, and its in-process load generator.
 
+mod pulse;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -8,6 +10,7 @@ use std::time::Duration;
 use synod::config::OnEvent;
 use synod::{Config, Event, Handle, Node, Options};
 
+use self::pulse::Pulse;
 use crate::account::Timing;
 use crate::args::ChildArgs;
 use crate::child::{log, requests, respond};
@@ -109,6 +112,7 @@ struct Replica {
     /// Elections won before the measurement.
     elections: u64,
     takeovers: Receiver<(f64, u64)>,
+    pulse: Pulse,
 }
 
 impl Replica {
@@ -148,6 +152,7 @@ impl Replica {
             loads: Vec::new(),
             elections: 0,
             takeovers,
+            pulse: Pulse::start(),
         })
     }
 
@@ -203,7 +208,8 @@ impl Replica {
             }
         }
         let elections = self.elections_won().saturating_sub(self.elections);
-        PhaseTimes { phases, elections, takeovers: self.takeovers.try_iter().collect() }
+        let takeovers = self.takeovers.try_iter().collect();
+        PhaseTimes { phases, elections, takeovers, longest_pause: self.pulse.longest_gap() }
     }
 
     fn status(&self) -> Vec<GroupStatus> {

@@ -395,6 +395,19 @@ fn no_entry_is_left_out_when_the_leader_freezes_across_the_end() {
 }
 
 #[test]
+fn a_frozen_follower_fails_a_gate() {
+    let _turn = turn();
+    let root = tempfile::tempdir().unwrap();
+    let run = start_measuring(root.path(), "--seconds 1 --rate 100 --threshold errors<=100");
+    let follower = processes(&root.path().join("node-3.toml"), "replica");
+    signal(&follower, Signal::STOP);
+    std::thread::sleep(Duration::from_secs(3));
+    signal(&follower, Signal::CONT);
+    let output = run.wait_with_output().unwrap();
+    assert!(!output.status.success() && text(&output.stdout).contains("node 3 did not run for"), "{output:?}");
+}
+
+#[test]
 fn results_survive_a_full_file_a_closed_pipe_and_a_dead_replica() {
     let _turn = turn();
     let root = tempfile::tempdir().unwrap();

@@ -265,7 +265,9 @@ fn a_node_that_is_down_is_named_and_a_cluster_that_is_down_is_an_error() {
     assert!(text.contains("would cost group 9 entries: a node is down"), "{text}");
     let short = "run --groups 1 --seconds 0.3 --warmup 0 --dir out --accept-shorter-windows";
     assert!(ends_with(1, cluster.spawn(short)).contains("the run failed: node 3 was down at the start"));
-    let text = ends_with(0, cluster.spawn(&format!("{short} --allow-down 1")));
+    let text = ends_with(1, cluster.spawn(&format!("{short} --allow-down 2 --threshold errors<=0")));
+    assert!(text.contains("--allow-down is 2, but 1 node went down"), "{text}");
+    let text = ends_with(0, cluster.spawn(&format!("{short} --allow-down 1 --threshold errors<=0")));
     assert!(text.contains("neither measured nor verified") && text.contains("on 2 replicas that agree"), "{text}");
     cluster.nodes.clear();
     let text = ends_with(1, cluster.spawn("run --dir untouched --json out/report.json"));

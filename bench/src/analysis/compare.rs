@@ -11,7 +11,8 @@ use std::process::ExitCode;
 
 use self::gate::Gate;
 use self::sides::{Side, Sides};
-use super::{COMPARE_HTML, Error, differences, input};
+use super::input::{self, Input};
+use super::{COMPARE_HTML, Error, differences};
 use crate::format::printable;
 use crate::output::print;
 use crate::report::{Metric, Report};
@@ -46,7 +47,7 @@ pub struct Args {
     /// JSON reports, or directories of repeated runs; without --baseline, the first is the baseline
     #[arg(value_name = "REPORT", required = true)]
     reports: Vec<PathBuf>,
-    /// The label of the baseline's reports, or else its directory or file; --fail-if-worse needs it if labels form the sides
+    /// The label of the baseline's reports, or else its directory or file; always give it with --fail-if-worse
     #[arg(long, value_name = "LABEL|PATH")]
     baseline: Option<String>,
     /// Parameters that differ on purpose, such as `tls,shards`, or `all`
@@ -56,7 +57,7 @@ pub struct Args {
     #[arg(long, value_name = "PERCENT", value_parser = percent, allow_negative_numbers = true)]
     fail_if_worse: Option<f64>,
     /// The metrics that --fail-if-worse checks: throughput, any percentile, max, mean, cpu, read-throughput, read-p99,
-    /// tailer-p99 and so on [default: throughput,p50,p99; with reads also read-p50,read-p99]
+    /// tailer-p99 and so on [default: throughput,p50,p99; also the p50 and p99 of any reads, tailing readers and classes]
     #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "fail_if_worse")]
     metrics: Vec<Metric>,
     /// Where to write the page
@@ -122,6 +123,12 @@ fn notes(sides: &[Side]) -> Vec<String> {
     notes.extend(provenance_notes(sides));
     if runs().any(|run| run.report.conditions.seconds != first.conditions.seconds) {
         notes.push("the runs differ in length, and longer runs tend to have a higher maximum".into());
+    }
+    let start = |run: Option<&Input>| run.and_then(|run| run.report.started_unix_seconds);
+    for side in &sides[1..] {
+        if start(side.runs.last()).zip(start(sides[0].runs.first())).is_some_and(|(last, first)| last < first) {
+            notes.push(format!("all runs of {} are older than those of the baseline: are they stale?", side.name));
+        }
     }
     if sides[0].runs.len() == 1 && sides[1..].iter().any(|side| side.runs.len() == 1) {
         notes.push(

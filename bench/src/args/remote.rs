@@ -62,7 +62,7 @@ pub struct RunArgs {
     /// Run even if other groups can lose their oldest entries, because the new groups shorten their retention windows
     #[arg(long)]
     accept_shorter_windows: bool,
-    /// Up to N nodes may be down, die or hang, as in a test of failover
+    /// A test of failover: N nodes are down, or die or hang at least a second before the end; fewer or more are a finding
     #[arg(long, value_name = "N", default_value_t = 0)]
     allow_down: u16,
     /// The workload and the report files.

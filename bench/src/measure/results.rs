@@ -102,6 +102,7 @@ impl Results {
             commits_per_second: round3(totals.commits() as f64 / time.as_secs_f64()),
             errors: totals.account().errors(),
             latency_us: LatencyUs::from(totals.latencies()),
+            latencies: Some(totals.latencies().clone()),
             commits: Some(totals.commits()),
             account: account(totals),
         });

@@ -96,7 +96,7 @@ impl Nodes {
 
         for &(node, ref error) in &self.down {
             let what = format!("node {node} was down at the start, and is neither measured nor verified ({error})");
-            run.node_fault(NodeFault { node, state: NodeState::Down, what });
+            run.node_fault(NodeFault { node, state: NodeState::Down, what, at_seconds: Some(0.0) });
         }
         if common(self.shards.values()).is_none() {
             run.caveat("the nodes' shard counts differ; the report states the highest".to_owned());
@@ -207,11 +207,8 @@ impl Snapshots {
                 cpu_ns = cpu_ns.map(|sum| sum + used_ns);
             } else {
                 run.caveat(format!("node {node} restarted, so its phases and CPU time are missing"));
-                run.node_fault(NodeFault {
-                    node: *node,
-                    state: NodeState::Down,
-                    what: format!("node {node} restarted"),
-                });
+                let what = format!("node {node} restarted");
+                run.node_fault(NodeFault { node: *node, state: NodeState::Down, what, at_seconds: None });
                 cpu_ns = None;
             }
         }

@@ -34,7 +34,8 @@ impl Watched {
     /// Records a fault of the one node that is watched, if it is worse than the earlier ones.
     fn add_fault(&mut self, unix_seconds: f64, node: NodeId, state: NodeState, what: &str) {
         if self.faults.iter().all(|(_, fault)| fault.state < state) {
-            self.faults.push((unix_seconds, NodeFault { node, state, what: format!("node {node} {what}") }));
+            let what = format!("node {node} {what}");
+            self.faults.push((unix_seconds, NodeFault { node, state, what, at_seconds: None }));
         }
     }
 }

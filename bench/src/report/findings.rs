@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Report;
 use super::timeline::sum;
-use crate::account::Account;
+use crate::account::{Account, Outage};
 use crate::conditions::Load;
 use crate::format::{decimal, duration, plural, thousands};
 use crate::histogram::LatencyHistogram;
@@ -60,7 +60,7 @@ impl Report {
         }
         found.check_run(self);
         found.check_failover(self);
-        found.check_nodes(&self.load_results);
+        found.check_nodes(self);
         found.check_entries(self);
         found.check_stages(self);
         let readers = &self.load_results.readers;
@@ -179,29 +179,45 @@ impl Findings {
         }
     }
 
+    /// A test of failover shows nothing unless its faults fell into the load, and the load went on after them.
     fn check_failover(&mut self, report: &Report) {
-        let is_measured = |at: f64| {
-            let since = || report.timeline.iter().filter(|second| at < f64::from(second.second + 1));
-            let outages = report.account.iter().flat_map(|account| account.outages.iter().flatten());
-            let has_waited = outages.clone().any(|outage| 0.0 < outage.seconds_within(&(at..at + 1.0)));
-            let was_met = has_waited || since().take(2).any(|second| 0 < second.errors);
-            was_met && since().skip(1).any(|later| 0 < later.commits)
-        };
-        let mut kills = report.events.iter().filter(|event| event.what.starts_with("killed node"));
-        if report.conditions.kill_leader_after.is_some() && !kills.any(|kill| is_measured(kill.at_seconds)) {
-            let text =
-                "the failover was not measured: kill the leader while entries are due, and a second before the end";
+        let since = |at: f64| report.timeline.iter().filter(move |second| at < f64::from(second.second + 1));
+        let was_outlasted = |at| since(at).skip(1).any(|later| 0 < later.commits);
+        if let Some(at) = report.conditions.kill_leader_after {
+            let has_waited = |outage: &Outage| 0.0 < outage.seconds_within(&(at..at + 1.0));
+            let was_met =
+                report.entries().outages().iter().any(has_waited) || since(at).take(2).any(|of| 0 < of.errors);
+            if !(was_met && was_outlasted(at)) {
+                let text =
+                    "the failover was not measured: kill the leader while entries are due, and a second before the end";
+                self.add(FindingKind::Unfinished, text);
+            }
+        }
+        let LoadResults { node_faults, allow_down, .. } = &report.load_results;
+        let times = node_faults.iter().filter_map(|fault| fault.at_seconds);
+        let measured = times.filter(|at| *at == 0.0 || was_outlasted(*at)).count();
+        if measured < usize::from(*allow_down) {
+            let text = format!(
+                "the failover was not measured: --allow-down is {allow_down}, but {} went down, or hung for 3 s, at least a \
+                 second before the end",
+                plural(measured as u64, "node")
+            );
             self.add(FindingKind::Unfinished, text);
         }
     }
 
-    fn check_nodes(&mut self, load: &LoadResults) {
+    fn check_nodes(&mut self, report: &Report) {
+        let load = &report.load_results;
         if !load.has_unexpected_faults() {
             return;
         }
+        let advice = match report.conditions.cluster {
+            Some(_) => format!("; if that is intended, add --allow-down {}", load.node_faults.len()),
+            None => String::new(),
+        };
         for fault in &load.node_faults {
             let kind = if fault.state == NodeState::Down { FindingKind::Failed } else { FindingKind::NodeHung };
-            self.add(kind, format!("{}; if that is intended, add --allow-down {}", fault.what, load.node_faults.len()));
+            self.add(kind, format!("{}{advice}", fault.what));
         }
     }
 

@@ -11,7 +11,7 @@ use crate::histogram::LatencyHistogram;
 
 /// The names of metrics, for messages.
 pub(crate) const METRIC_NAMES: &str = "throughput, a percentile such as p50 or p99.9, max, mean or cpu; for reads, read-throughput, read-p99 and so on; for \
-     tailing readers, tailer-p99 and so on";
+     tailing readers, tailer-p99 and so on; for the slowest class, class-p99 and so on";
 
 /// A figure of a run.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -31,6 +31,8 @@ pub(crate) enum Subject {
     Entries,
     Reads,
     Tailers,
+    /// The entries of the class for which the figure is highest.
+    Classes,
 }
 
 impl Subject {
@@ -39,6 +41,7 @@ impl Subject {
             Self::Entries => "",
             Self::Reads => "read-",
             Self::Tailers => "tailer-",
+            Self::Classes => "class-",
         }
     }
 }
@@ -109,6 +112,10 @@ impl Metric {
             Self::Latency(Subject::Tailers, statistic) => {
                 statistic.of_histogram(&report.load_results.readers.tailers.as_ref()?.latencies)
             }
+            Self::Latency(Subject::Classes, statistic) => {
+                let each = report.classes().map(|class| statistic.of(&class));
+                each.collect::<Option<Vec<_>>>()?.into_iter().reduce(f64::max)
+            }
             Self::Cpu => Some(1e6 * report.cpu_seconds? / report.commits.filter(|commits| 0 < *commits)? as f64),
             Self::Phase(phase) => report.phases_us[phase].mean,
         }
@@ -127,7 +134,10 @@ impl FromStr for Metric {
         let unknown = || format!("{text:?} is not a metric: give {METRIC_NAMES}");
         let name = text.trim().to_lowercase().replace(['_', ' '], "-").replace(['(', ')'], "");
         let split = |subject: Subject| Some((subject, name.strip_prefix(subject.prefix())?));
-        let (subject, rest) = split(Subject::Reads).or(split(Subject::Tailers)).unwrap_or((Subject::Entries, &name));
+        let (subject, rest) = [Subject::Reads, Subject::Tailers, Subject::Classes]
+            .into_iter()
+            .find_map(split)
+            .unwrap_or((Subject::Entries, &name));
         Ok(match (subject, rest) {
             (Subject::Entries, "throughput") => Self::Throughput,
             (Subject::Reads, "throughput") => Self::ReadThroughput,

@@ -73,6 +73,18 @@ impl Report {
         })
     }
 
+    /// The entries of each class.
+    pub(crate) fn classes(&self) -> impl Iterator<Item = Operations<'_>> {
+        self.load_results.class_results.iter().map(|class| Operations {
+            per_second: Some(class.commits_per_second),
+            latency_us: class.latency_us,
+            latencies: class.latencies.as_ref(),
+            account: class.account.as_ref(),
+            timeline: &[],
+            ..self.entries()
+        })
+    }
+
     /// The entries, and the reads if there are any.
     pub(crate) fn operations(&self) -> impl Iterator<Item = Operations<'_>> {
         [self.entries()].into_iter().chain(self.reads())

@@ -40,8 +40,7 @@ enum Figure {
 impl Figure {
     /// Times are in microseconds.
     fn value(self, report: &Report) -> Option<f64> {
-        let classes = report.load_results.class_results.iter().map(|class| class.account.as_ref());
-        let accounts = report.operations().map(|operations| operations.account).chain(classes);
+        let accounts = report.operations().chain(report.classes()).map(|operations| operations.account);
         let each = |of: fn(&Account) -> Option<f64>| accounts.map(|account| of(account?)).collect::<Option<Vec<_>>>();
         match self {
             Self::Metric(metric) => metric.value(report),

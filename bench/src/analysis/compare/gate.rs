@@ -26,13 +26,15 @@ pub(super) struct Gate {
     limit: f64,
     baseline: String,
     lines: Vec<(Grade, String)>,
+    /// Why the verdict may be for the wrong baseline.
+    unnamed: Option<String>,
 }
 
 impl Gate {
     /// Without `metrics`, it checks the default ones.
     pub(super) fn judge(sides: &Sides, limit: f64, metrics: &[Metric]) -> Result<Self, Error> {
         let (baseline, others) = sides.all.split_first().expect("there are two sides");
-        let mut gate = Self { limit, baseline: baseline.name.clone(), lines: Vec::new() };
+        let mut gate = Self { limit, baseline: baseline.name.clone(), lines: Vec::new(), unnamed: None };
         // A baseline counts too: against one that stalled, any regression would pass.
         for side in &sides.all {
             gate.check_runs(side);
@@ -43,8 +45,15 @@ impl Gate {
             }
         }
         if !sides.is_baseline_named {
-            let labels = Vec::from_iter(sides.all.iter().map(|side| side.name.as_str())).join(", ");
-            gate.lines.push((Grade::Unsound, format!("no baseline is named: add --baseline with one of {labels}")));
+            let mut reversed = Self { limit, baseline: String::new(), lines: Vec::new(), unnamed: None };
+            if let (true, [other]) = (gate.has_passed(), others) {
+                reversed.check_side(other, baseline, metrics)?;
+            }
+            // A pass stands only if it holds whichever side is meant.
+            if reversed.lines.is_empty() || !reversed.has_passed() {
+                let names = Vec::from_iter(sides.all.iter().map(|side| side.name.as_str())).join(", ");
+                gate.unnamed = Some(format!("no baseline is named: add --baseline with one of {names}"));
+            }
         }
         Ok(gate)
     }
@@ -77,6 +86,11 @@ impl Gate {
             self.lines.push((Grade::Unsound, text));
         }
         let metrics = if metrics.is_empty() { &default_metrics(baseline) } else { metrics };
+        if baseline.runs[0].report.conditions.rate().is_some() && metrics.iter().all(|metric| metric.is_rate()) {
+            return Err(Error::Usage(
+                "at a fixed rate, a slower build has the same throughput: add p50 to --metrics".into(),
+            ));
+        }
         for &metric in metrics {
             if metric.is_rate() && 100.0 <= self.limit {
                 return Err(Error::Usage(format!("{metric} cannot get 100% worse: half of it is --fail-if-worse 50")));
@@ -111,7 +125,10 @@ impl Gate {
     }
 
     fn grade(&self) -> Grade {
-        self.lines.iter().map(|(grade, _)| *grade).max().unwrap_or(Grade::Passed)
+        match self.lines.iter().map(|(grade, _)| *grade).max().unwrap_or(Grade::Passed) {
+            Grade::Passed if self.unnamed.is_some() => Grade::Unsound,
+            grade => grade,
+        }
     }
 
     pub(super) fn has_passed(&self) -> bool {
@@ -139,14 +156,15 @@ impl Gate {
             Grade::Regression => format!("regression: {text}"),
             Grade::Unsound => text.clone(),
         };
-        [summary].into_iter().chain(self.lines.iter().map(line)).collect()
+        [summary].into_iter().chain(self.lines.iter().map(line)).chain(self.unnamed.clone()).collect()
     }
 }
 
-/// The rate of reads is left out: the workload ties it to that of entries.
+/// The rates of reads and classes are left out: in a closed loop they show in the latencies, and an open one must meet them.
 fn default_metrics(baseline: &Side) -> Vec<Metric> {
-    let has_reads = baseline.runs[0].report.reads().is_some();
-    let subjects = [Subject::Entries].into_iter().chain(has_reads.then_some(Subject::Reads));
+    let is_measured = |subject: &Subject| baseline.repeats(Metric::percentile(*subject, 50.0)).is_some();
+    let others = [Subject::Reads, Subject::Tailers, Subject::Classes].into_iter().filter(is_measured);
+    let subjects = [Subject::Entries].into_iter().chain(others);
     let latencies = subjects.flat_map(|subject| [50.0, 99.0].map(|percent| Metric::percentile(subject, percent)));
     [Metric::Throughput].into_iter().chain(latencies).collect()
 }

@@ -28,8 +28,9 @@ fn metrics() -> impl Iterator<Item = Metric> {
     let latencies = |subject| Statistic::USUAL.map(|statistic| Metric::Latency(subject, statistic));
     let of_entries = [Metric::Throughput].into_iter().chain(latencies(Subject::Entries)).chain([Metric::Cpu]);
     let of_reads = [Metric::ReadThroughput].into_iter().chain(latencies(Subject::Reads));
-    let of_tailers = [50.0, 99.0].map(|percent| Metric::percentile(Subject::Tailers, percent));
-    of_entries.chain(of_reads).chain(of_tailers).chain(Phase::ALL.map(Metric::Phase))
+    let of_others = [Subject::Tailers, Subject::Classes]
+        .map(|subject| [50.0, 99.0].map(|percent| Metric::percentile(subject, percent)));
+    of_entries.chain(of_reads).chain(of_others.into_iter().flatten()).chain(Phase::ALL.map(Metric::Phase))
 }
 
 fn title(metric: Metric) -> String {

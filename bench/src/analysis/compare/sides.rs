@@ -53,7 +53,7 @@ impl Side {
 /// At least two sides, of which the first is the baseline.
 pub(super) struct Sides {
     pub(super) all: Vec<Side>,
-    /// False if the baseline is only the label that happened to come first, as in a directory or after a shell's `*`.
+    /// False if the baseline may have come first by its name alone, as in a directory or after a shell's `*`.
     pub(super) is_baseline_named: bool,
 }
 
@@ -99,7 +99,11 @@ impl Sides {
             side.runs.sort_by(|one, other| start(one).total_cmp(&start(other)));
         }
         let is_first_a_side = 1 < paths.len() && (paths[0].is_dir() || all[0].runs.len() == 1);
-        Ok(Self { is_baseline_named: baseline.is_some() || is_first_a_side, all })
+        // A shell sorts by the locale, which may ignore case and punctuation.
+        let letters =
+            |path: &PathBuf| path.to_string_lossy().to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+        let is_order_chosen = is_first_a_side && !paths.is_sorted() && !paths.is_sorted_by_key(letters);
+        Ok(Self { is_baseline_named: baseline.is_some() || is_order_chosen, all })
     }
 }
 

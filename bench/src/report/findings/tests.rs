@@ -40,12 +40,10 @@ fn a_failover_counts_only_if_commits_follow_it_in_the_measured_time() {
     let mut report = crate::report::sample::full();
     assert!(!is_unmeasured(&report));
     // No entry waits or fails after this kill.
-    report.events[0].at_seconds = 7.5;
+    report.conditions.kill_leader_after = Some(7.5);
     assert!(is_unmeasured(&report));
     report.timeline[9].errors = 1;
-    report.events[0].at_seconds = 9.9;
-    assert!(is_unmeasured(&report));
-    report.events.clear();
+    report.conditions.kill_leader_after = Some(9.9);
     assert!(is_unmeasured(&report));
 }
 
@@ -167,13 +165,33 @@ fn faulty_nodes_are_findings_unless_the_user_expects_as_many() {
     let mut report = calm();
     let mut judge = |node, state, allow_down| {
         report.load_results.allow_down = allow_down;
-        report.load_results.add_fault(NodeFault { node, state, what: String::new() });
+        report.load_results.add_fault(NodeFault { node, state, what: String::new(), at_seconds: Some(0.0) });
         kinds(&report)
     };
     assert_eq!(judge(1, NodeState::Hung, 0), [NodeHung]);
     assert_eq!(judge(1, NodeState::Down, 0), [Failed]);
     assert_eq!(judge(1, NodeState::Hung, 1), []);
     assert_eq!(judge(2, NodeState::Hung, 1), [Failed, NodeHung]);
+}
+
+#[test]
+fn a_test_of_failover_needs_a_fault_that_the_load_outlasts() {
+    let is_measured = |fault: Option<Option<f64>>| {
+        let mut report = crate::report::sample::full();
+        report.load_results.allow_down = 1;
+        let down = |at_seconds| NodeFault { node: 1, state: NodeState::Down, what: String::new(), at_seconds };
+        report.load_results.node_faults.extend(fault.map(down));
+        !report.judge().iter().any(|finding| finding.text.contains("--allow-down is 1"))
+    };
+    assert_eq!([Some(Some(0.0)), Some(Some(8.9))].map(is_measured), [true; 2]);
+    assert_eq!([None, Some(None), Some(Some(9.9))].map(is_measured), [false; 3]);
+}
+
+#[test]
+fn reads_that_were_never_due_miss_the_workload() {
+    let mut report = calm();
+    report.load_results.readers.reads = Some(Reads { account: Some(Default::default()), ..Reads::default() });
+    assert_eq!(kinds(&report), [RateMissed]);
 }
 
 #[test]
@@ -201,10 +219,13 @@ fn reads_readers_and_classes_are_judged_too() {
         commits_per_second: 750.0,
         errors: 0,
         latency_us: stalled.latency_us,
+        latencies: stalled.histogram,
         commits: stalled.commits,
         account: stalled.account,
     });
     assert_eq!(kinds(&report), [RateMissed, Unfinished]);
+    report.thresholds = ["p99 < 1s", "class-p99 < 1s"].map(|text| text.parse().unwrap()).into();
+    assert_eq!(Vec::from_iter(report.check_thresholds().iter().map(|result| result.met)), [true, false]);
 }
 
 #[test]
