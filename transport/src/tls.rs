@@ -9,6 +9,7 @@ mod certificate;
 mod credentials;
 mod dev;
 mod principal;
+mod provider;
 mod session;
 mod settings;
 

@@ -84,6 +84,20 @@ fn the_certificates_of_the_page_work_and_weak_or_revoked_ones_do_not() {
     let [pem, key, ca] = ["me.pem", "me.key", "ca.pem"].map(|name| file.with_file_name(name));
     let flags = ["--cluster", arg(&file), "--tls-certificate", arg(&pem), "--tls-key", arg(&key), "--tls-ca", arg(&ca)];
     output(&[&["status", "--wait", "50"], &flags[..]].concat());
+    // Each kind of key signs, in the older formats too, and another implementation agrees on each key exchange.
+    let address = Cluster::read(&file).unwrap().members[0].address;
+    for (kind, group) in [
+        ("ec -pkeyopt ec_paramgen_curve:P-256", "X25519"),
+        ("ec -pkeyopt ec_paramgen_curve:P-384", "P-256"),
+        ("rsa:2048", "P-384"),
+    ] {
+        shell(&recipe.replace("node-1", "me").replace("node/1", "client/read").replace("rsa:2048", kind));
+        output(&[&["status"], &flags[..]].concat());
+        shell("openssl pkey -traditional -in me.key -out old.key; mv old.key me.key; grep -E 'BEGIN (EC|RSA)' me.key");
+        output(&[&["status"], &flags[..]].concat());
+        let client = format!("openssl s_client -brief -connect {address} -groups {group} -cert me.pem -key me.key");
+        shell(&format!("{client} -CAfile ca.pem </dev/null 2>&1 | grep 'Verification: OK'"));
+    }
     check(
         &[&["trim", "--node", "1", "--group", "1", "--before", "1"], &flags[..]].concat(),
         &["needs the role `admin`"],

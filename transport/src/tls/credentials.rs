@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CipherSuite, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme};
 
 use super::certificate::{Expiry, Proof, Revoked};
+use super::provider::provider;
 use super::session::explain;
 use super::{Principal, Settings, TlsError};
 
@@ -78,11 +79,7 @@ pub(super) struct Credentials {
 
 impl Credentials {
     pub(super) fn new(settings: &Settings, contents: &Contents) -> Result<Self, TlsError> {
-        #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
-        let mut provider = ring::default_provider();
-        // Prefer the fastest cipher suite on CPUs with AES instructions.
-        provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-        let provider = Arc::new(provider);
+        let provider = Arc::new(provider());
         let mut roots = RootCertStore::empty();
         for ca in certificates(&settings.ca, &contents.ca)? {
             roots.add(ca).map_err(|error| file_error(&settings.ca, error))?;
@@ -130,10 +127,13 @@ impl Credentials {
 
         let versions = &[&rustls::version::TLS13];
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions);
-        let server =
-            server.expect("ring has TLS 1.3").with_client_cert_verifier(dialers).with_cert_resolver(own.clone());
+        let server = server
+            .expect("the provider has TLS 1.3")
+            .with_client_cert_verifier(dialers)
+            .with_cert_resolver(own.clone());
         let client = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
-        let client = client.expect("ring has TLS 1.3").dangerous().with_custom_certificate_verifier(Arc::new(nodes));
+        let client =
+            client.expect("the provider has TLS 1.3").dangerous().with_custom_certificate_verifier(Arc::new(nodes));
         let mut client = client.with_client_cert_resolver(own);
         client.enable_sni = false;
         Ok(Self { client: Arc::new(client), server: Arc::new(server), expiry })
