@@ -12,7 +12,7 @@ use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use crate::checkpoint;
 use crate::database::{self, DatabaseError, Outcome};
-use crate::rules::{Guard, Verdict};
+use crate::rules::{Guard, Verdict, refusal_of_text};
 use crate::statement::Transaction;
 
 /// An SQLite database as a Synod state machine.
@@ -119,6 +119,9 @@ impl SqliteMachine {
             Ok(transaction) => transaction,
             Err(reason) => return Ok(EntryResult::Finished(Outcome::refused(index, reason))),
         };
+        if let Some(reason) = transaction.statements.iter().find_map(|statement| refusal_of_text(&statement.sql)) {
+            return Ok(EntryResult::Finished(Outcome::refused(index, reason)));
+        }
         let connection = &self.connection;
         connection.execute_batch("SAVEPOINT synod_entry")?;
         let before = connection.total_changes();

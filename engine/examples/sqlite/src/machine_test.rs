@@ -193,6 +193,8 @@ fn what_may_differ_between_nodes_is_refused() {
         "INSERT INTO t (b) SELECT rootpage FROM sqlite_schema",
         "INSERT INTO t (b) SELECT name FROM SQLITE_MASTER ORDER BY RootPage",
         "CREATE TABLE pages AS SELECT * FROM sqlite_schema",
+        "INSERT INTO t (b) SELECT count(*) FROM sqlite_schema JOIN (SELECT 4 AS rootpage) USING (rootpage)",
+        "CREATE VIEW pages AS SELECT 1 FROM (SELECT 4 AS rootpage) NATURAL JOIN main.[SQLITE_MASTER]",
         "INSERT INTO t VALUES (9223372036854775807, 'largest')",
         "UPDATE t SET a = 9223372036854775807",
         "INSERT INTO seq VALUES (9223372036854775807)",

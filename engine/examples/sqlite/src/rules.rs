@@ -60,6 +60,14 @@ fn refusal_of_function(name: &str) -> String {
     )
 }
 
+/// A join by column names compares `rootpage` without asking the authorizer, so only the statement's text shows it.
+pub(crate) fn refusal_of_text(sql: &str) -> Option<String> {
+    let has =
+        |names| sql.split(|letter: char| !letter.is_alphanumeric() && letter != '_').any(|word| is_one_of(names, word));
+    (has("sqlite_schema sqlite_master") && has("using natural"))
+        .then(|| "join sqlite_schema with ON, since its rootpage tells of this node".into())
+}
+
 /// Enforces the rules on a connection, during [`Guard::run`] only.
 pub(crate) struct Guard {
     shared: Arc<Shared>,
