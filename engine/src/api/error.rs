@@ -58,7 +58,7 @@ pub enum ErrorKind {
     Stopping,
     /// The call needs the leader, and this node does not lead.
     NotLeader,
-    /// A reader still needs the entries, or trimming is paused.
+    /// A reader still needs the entries.
     Pinned,
     /// The call does not fit the current state: an expected index, version or sequence number differs.
     Conflict,

@@ -58,9 +58,20 @@ const POLL_PAUSE: Duration = Duration::from_millis(5);
 
 /// A handle to a running node, for use from any thread or async task. Cheap to clone.
 ///
-/// Write with [`submit`](Self::submit), or with [`submit_once`](Self::submit_once) if your own client may retry. Read with
-/// [`query`](Self::query) or [`read_index`](Self::read_index), and follow the log with [`subscribe`](Self::subscribe).
-/// [`open_log`](Self::open_log) gives ordered and fenced writers. The manual's page `docs/embedding.md` compares the calls.
+/// Most programs need only these calls, which work at any node:
+///
+/// | to | call |
+/// |---|---|
+/// | write | [`submit`](Self::submit) |
+/// | write for a client that may retry | [`new_request_id`](Self::new_request_id), [`submit_once`](Self::submit_once) |
+/// | read | [`query`](Self::query), or [`read_index`](Self::read_index) before you read your own storage |
+/// | follow the log | [`subscribe`](Self::subscribe) |
+/// | append in order, fence a writer, import existing data | [`open_log`](Self::open_log) |
+/// | have more logs | [`create_group`](Self::create_group), [`drop_group`](Self::drop_group) |
+/// | add, replace or remove a node | [`change_nodes`](Self::change_nodes) |
+/// | show a status page | [`info`](Self::info) |
+///
+/// Their errors convert into [`Error`](crate::Error), which says whether [to retry](crate::Error::is_retryable).
 ///
 /// A call with a `timeout` ends within about half a second after it, even if a state machine or a shard is blocked.
 #[derive(Clone)]

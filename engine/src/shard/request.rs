@@ -99,8 +99,6 @@ pub(crate) enum ShardRequest {
     Trim { before: u64, wait_ns: u64, reply: ReplyTo<Result<u64, Error>> },
     /// Respond with true after `wait_ns`, or with false at once if the shard has too many timers.
     Sleep { wait_ns: u64, reply: Callback<bool> },
-    /// Pause trimming, or resume it.
-    PauseTrimming { paused: bool, reply: Callback<Result<(), Error>> },
 }
 
 impl ShardRequest {

@@ -27,7 +27,6 @@ use super::clients::replies::ReadRequest;
 use super::leadership::membership::membership;
 use super::reads::read_index::IndexRead;
 use super::request::ShardRequest;
-use super::storage::pins::pause_trimming;
 use crate::api::groups::page_after;
 use crate::api::outcome::{GroupId, Overload};
 use crate::api::reads::ReadError;
@@ -173,7 +172,6 @@ impl Shard {
             ShardRequest::Log { request, reply } => reply(self.handle_log_query(&request)),
             ShardRequest::Trim { before, wait_ns, reply } => self.trim(group, before, deadline(wait_ns), reply),
             ShardRequest::Sleep { wait_ns, reply } => self.sleepers.add(deadline(wait_ns), reply),
-            ShardRequest::PauseTrimming { paused, reply } => reply(pause_trimming(group, paused, &mut self.groups)),
         }
     }
 }

@@ -214,10 +214,6 @@ fn a_log_is_trimmed_on_demand_and_never_past_a_pinned_reader() {
     handle.unpin_log(1, "a reader").expect("the node runs");
     let behind = handle.trim_log(1, 602, PATIENCE).wait().expect_err("it ends before");
     assert!(behind.kind() == synod::ErrorKind::Invalid && behind.to_string().contains("ends"), "{behind}");
-    handle.set_trimming_paused(1, true).expect("the node runs");
-    let paused = handle.trim_log(1, 500, PATIENCE).wait().expect_err("trimming is paused");
-    assert!(paused.kind() == synod::ErrorKind::Pinned && paused.to_string().contains("paused"), "{paused}");
-    handle.set_trimming_paused(1, false).expect("the node runs");
     let last = handle.trim_log(1, 601, PATIENCE).wait().expect("there are checkpoints");
     assert!(last > first && last <= 601 && first_index() == last, "it begins at {last}");
     assert!(handle.trim_log(9, 1, PATIENCE).wait().expect_err("there is none").to_string().contains("no group 9"));

@@ -88,7 +88,7 @@ async fn handles_and_clients_report_a_full_log_alike() {
     let (session, timeout) = (blocking.open_session(1).unwrap(), Duration::from_secs(3));
     let client = client.with_timeout(timeout);
     let writers = [node.open_log(1).with_timeout(timeout).writer().await, client.open_log(1).writer().await];
-    node.set_trimming_paused(1, true).unwrap();
+    node.pin_log(1, "a reader", 1, Duration::from_secs(3600)).unwrap();
     let is_full =
         |outcome| matches!(outcome, Err(SubmitError::Rejected(Rejection::Overloaded { what: Overload::Log, .. })));
     assert!((0..1000).any(|_| is_full(node.submit(1, &entry, timeout).wait())));

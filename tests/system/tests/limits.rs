@@ -187,7 +187,7 @@ fn a_full_disk_refuses_proposals_before_it_is_met_and_trimming_frees_it() {
         }
     });
     commit_when_there_is_room(&cluster, 1);
-    cluster.node(1).set_trimming_paused(1, true).expect("the node runs");
+    cluster.node(1).pin_log(1, "a reader", 1, Duration::from_secs(3600)).expect("the node runs");
     cluster.stop_node(3);
     let free = || statvfs(disk.path()).map(|disk| disk.f_bavail * disk.f_frsize).expect("it is mounted");
     let committed = fill_up(&cluster, 1, 2000, || free() < 4 << 20);
@@ -197,7 +197,8 @@ fn a_full_disk_refuses_proposals_before_it_is_met_and_trimming_frees_it() {
     // A restart on the full disk works too.
     cluster.stop_node(1);
     let heard = cluster.start_with_events(1, None);
-    // The pause of trimming ends with its process, so the log is trimmed without freeing any room by hand.
+    // Without the pin, the log is trimmed, and nobody frees any room by hand.
+    cluster.node(1).unpin_log(1, "a reader").expect("its file has a spare copy");
     cluster.start_node(3);
     for sequence in committed + 1..committed + 200 {
         commit_when_there_is_room(&cluster, sequence);

@@ -207,14 +207,6 @@ impl Handle {
             .or_after(timeout, || Err(Error::new(ErrorKind::OutcomeUnknown, OVERDUE).with_effect(true)))
     }
 
-    /// Pauses or resumes trimming of this node's log of a group. A pause ends with the process.
-    ///
-    /// # Errors
-    /// When there is no such group, or the node is stopping.
-    pub fn set_trimming_paused(&self, group: GroupId, paused: bool) -> Result<(), Error> {
-        self.request_blocking(group, |reply| ShardRequest::PauseTrimming { paused, reply })
-    }
-
     fn request_blocking<T: Clone + Send + 'static>(
         &self,
         group: GroupId,

@@ -175,7 +175,6 @@ impl Shard {
                 && group.delivery.machine_next > kept.index()
                 && group.replica.can_install(kept.slot())
                 && !group.needs_entries_before(&kept.state)
-                && !group.retention.pins.trimming_paused
             {
                 mark(Mark::CheckpointBeforeLog);
                 self.install_state(idx, kept.state.clone());

@@ -184,5 +184,4 @@ pub(crate) struct Pin {
 pub(crate) struct Pins {
     pub(crate) by_name: BTreeMap<String, Pin>,
     pub(crate) shared: SharedCursors,
-    pub(crate) trimming_paused: bool,
 }

@@ -12,14 +12,11 @@
 use super::wal::Wal;
 use super::wal::pressure::Pressure;
 use crate::api::error::{Error, ErrorKind};
-use crate::api::outcome::GroupId;
-use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::protocol::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
 use crate::shard::context::{Context, Notice};
 use crate::shard::group::Group;
 use crate::shard::group::stored::Pin;
-use crate::shard::groups::Groups;
 
 /// The limit on pins (readers' claims that prevent trimming) per group.
 pub(crate) const PINS_MAX: usize = 64;
@@ -139,13 +136,10 @@ impl Group {
         pinned.fold(self.apply.control().first_index(), u64::min).max(self.first_index())
     }
 
-    /// Why a pin or a pause forbids trimming the group's log before an index, if one does.
+    /// Why a pin forbids trimming the group's log before an index, if one does.
     pub(crate) fn pinned_below(&self, before: u64) -> Option<String> {
         let id = self.ids.id;
         let retention = &self.retention;
-        if retention.pins.trimming_paused {
-            return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
-        }
         let (name, pin) =
             retention.pins.by_name.iter().filter(|(_, pin)| pin.index < before).min_by_key(|(_, pin)| pin.index)?;
         let index = pin.index;
@@ -276,13 +270,6 @@ pub(crate) fn expire_pins(group: &mut Group, cx: &Context, wal: &Wal) {
         }
         is_valid
     });
-}
-
-/// Pauses the trimming of a group's log, or resumes it.
-pub(crate) fn pause_trimming(id: GroupId, paused: bool, groups: &mut Groups) -> Result<(), Error> {
-    let idx = groups.find(id).ok_or(ReadError::UnknownGroup(id))?;
-    groups[idx].retention.pins.trimming_paused = paused;
-    Ok(())
 }
 
 /// The lowest pinned index, the number of pins, and the seconds until the first pin expires (0 if none does).

@@ -118,9 +118,6 @@ impl Group {
 
     /// The last slot that neither readers nor peers catching up from a checkpoint need.
     fn unpinned(&self, hold_entries: u64, served_from: Option<Slot>) -> Slot {
-        if self.retention.pins.trimming_paused {
-            return Slot::ZERO;
-        }
         let held = if hold_entries > 0 {
             let covered =
                 if self.role.checkpoints_on_demand() { self.restored_index() } else { self.checkpoints.index() };
