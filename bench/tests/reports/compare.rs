@@ -30,7 +30,7 @@ fn the_gate_passes_only_what_the_runs_show() {
     assert_eq!(verdict(&text), "worse");
     assert_has(&text, "990/s..1,010/s");
     assert_has(&text, "regression: slow: throughput is 20.0% worse");
-    assert_has(&bench(dir, "compare main slow --fail-if-worse 25", 0), "passed");
+    assert_has(&bench(dir, "compare --baseline main slow --fail-if-worse 25", 0), "passed");
     bench(dir, "compare main slow --fail-if-worse 10 --metrics p99", 0);
     bench(dir, "compare main slow", 0);
     assert_eq!(verdict(&bench(dir, "compare slow main --fail-if-worse 1", 0)), "better");
@@ -68,6 +68,8 @@ fn the_caller_names_the_baseline() {
     for (line, status, part) in [
         ("all", 1, "no baseline is named: add --baseline with one of after, before"),
         (&as_a_shell_sorts.join(" "), 1, "no baseline is named"),
+        ("after-runs before-runs", 1, "no baseline is named: add --baseline with one of after-runs, before-runs"),
+        ("before-runs after-runs", 1, "FAILED, regression"),
         ("all --baseline before", 1, "regression: after"),
         ("all --baseline after", 0, "worse than in after"),
         ("after-runs --baseline before-runs/", 1, "regression: after-runs"),
@@ -106,7 +108,7 @@ fn reads_are_judged_and_a_difference_in_provenance_is_named() {
 /// disk of some speed, and strike it from the report.
 #[test]
 fn the_manuals_recipe_for_ci_fails_a_slow_build() {
-    let manual = include_str!("../../../docs/reports.md");
+    let manual = include_str!("../../reports.md");
     let block = |language: &str| {
         let section = manual.split_once("## A gate for CI").unwrap().1;
         section.split_once(&format!("```{language}\n")).unwrap().1.split_once("```").unwrap().0
