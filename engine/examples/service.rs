@@ -1,6 +1,7 @@
-//! A replicated counter on three nodes. Run it three times, with the arguments 1, 2 and 3:
+//! A replicated counter on three nodes. Create the cluster once with the argument `init`, then run it three times,
+//! with the arguments 1, 2 and 3:
 //!
-//! `cargo run -p synod --example service -- 1`
+//! `cargo run -p synod --example service -- init`
 
 use std::error::Error;
 use std::io::Read;
@@ -56,13 +57,19 @@ fn serve(handle: &Handle, line: &str) -> Result<String, Box<dyn Error>> {
     Ok(String::from_utf8(executed.answer.unwrap_or_default())?)
 }
 
-fn run() -> Result<(), Box<dyn Error>> {
-    let id = std::env::args().nth(1).and_then(|id| id.parse().ok()).ok_or("pass this node's id: 1, 2 or 3")?;
+fn config(id: u64) -> Config {
     let members = (1..=3_u16).map(|node| Member { node: node.into(), address: ([127, 0, 0, 1], 7000 + node).into() });
-    let config = Config::new(CLUSTER, id, format!("data/{id}"), members.collect());
+    Config::new(CLUSTER, id, format!("data/{id}"), members.collect())
+}
+
+fn run() -> Result<(), Box<dyn Error>> {
+    let config = match std::env::args().nth(1).unwrap_or_default().as_str() {
+        "init" => return Ok(Node::init(&config(1))?),
+        id => config(id.parse().or(Err("pass `init`, or this node's id: 1, 2 or 3"))?),
+    };
     // In production, leave out this line and `allow_root_disk`: a missing directory may be an unmounted volume.
     std::fs::create_dir_all(&config.dir)?;
-    println!("starting; the first start waits for the other nodes");
+    println!("starting; the first start waits for `init`, and for the other nodes");
     Bootstrap::default().allow_root_disk(true).run(&config, |_| ())?;
     let options = Options { machines: Some(Arc::new(|_group| Ok(Some(Box::new(Counter(0)))))), ..Options::default() };
     let node = Node::start(config, options)?;

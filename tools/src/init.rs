@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use synod::{Config, Node};
+use synod::Node;
 
 use crate::error::ToolError;
-use crate::target::has_variables;
+use crate::target::{has_variables, node_config};
 use crate::terminal::{complain, say};
 
 const EXAMPLES: &str = "\
@@ -29,7 +29,8 @@ Create the node's data directory once, then start the node:
   synod serve --config node-1.toml
 
 `cluster`, `groups` and the members must be the same on all nodes of a new cluster. The groups start once all initial \
-members have connected to each other. After that, a majority is enough.
+members have connected to each other. After that, a majority is enough. With `synod start`, only one member needs \
+`synod init`.
 
 Non-loopback addresses need a [tls] table (see `synod help certs`), or `allow_plaintext = true` on a trusted network. \
 A node in a container or behind NAT also needs `listen`, for example `listen = \"0.0.0.0:7001\"`. Top-level keys must \
@@ -71,10 +72,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    let config = match &args.config {
-        Some(file) => Config::read(file).map_err(|error| ToolError::in_file(file, error))?,
-        None => Config::from_env(None).map_err(ToolError::Config)?,
-    };
+    let config = node_config(args.config.as_deref())?;
     let outcome = if args.replace {
         Node::init_replacement(&config)?;
         "initialized as a replacement"
@@ -94,6 +92,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 
 #[cfg(test)]
 mod tests {
+    use synod::Config;
+
     use super::*;
 
     #[test]

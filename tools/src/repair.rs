@@ -1,7 +1,7 @@
 //! `synod repair`: disaster recovery after the permanent loss of a quorum.
 
 use std::io::{IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use synod::admin::repair::{
@@ -11,7 +11,7 @@ use synod::config::new_cluster_id;
 use synod::{Config, GroupId, NodeId};
 
 use crate::error::ToolError;
-use crate::target::has_variables;
+use crate::target::{has_variables, node_config};
 use crate::terminal::{complain, say};
 
 const EXAMPLES: &str = "\
@@ -119,21 +119,15 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    fn config(&self) -> Result<Config, ToolError> {
-        let from_variables = |file| Config::from_env(file).map_err(ToolError::Config);
-        match self.config.as_deref() {
-            // The file of `synod start --config` has only some of the keys.
-            Some(file) if has_variables() => read(file).or_else(|_| from_variables(Some(file))),
-            Some(file) => read(file),
-            None => from_variables(None),
-        }
-    }
-
     /// The config of the repaired node, if the flags give one.
     fn target(&self, old: &Config) -> Result<Option<Config>, ToolError> {
         match self.new_cluster.clone().zip(self.new_dir.clone()) {
             Some((cluster, dir)) => Ok(Some(Config { cluster, dir, ..old.clone() })),
-            None => self.into.as_deref().map(read).transpose(),
+            None => self
+                .into
+                .as_deref()
+                .map(|file| Config::read(file).map_err(|error| ToolError::in_file(file, error)))
+                .transpose(),
         }
     }
 
@@ -154,7 +148,7 @@ impl Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    let config = args.config()?;
+    let config = node_config(args.config.as_deref())?;
     if args.bring_back {
         return bring_back(&config);
     }
@@ -260,10 +254,6 @@ fn describe_set_aside(SetAsideFinding { shard, entries, .. }: &SetAsideFinding, 
         Ok(entries) => format!("shard {shard}: the log that was set aside, with {entries} entries, {verdict}\n"),
         Err(reason) => format!("shard {shard}: the log that was set aside stays there: {reason}\n"),
     }
-}
-
-fn read(path: &Path) -> Result<Config, ToolError> {
-    Config::read(path).map_err(|error| ToolError::in_file(path, error))
 }
 
 /// Makes the operator confirm by typing the old cluster's id.

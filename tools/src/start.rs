@@ -22,18 +22,21 @@ Copy the directory `nodes` of `synod certs deploy` to the hosts db-0, db-1 and d
   export SYNOD_TLS_DIR=/etc/synod/nodes SYNOD_KEEP=until_trimmed
   synod start
 
+To create the cluster, run this once, on any one host, with the same variables:
+  synod init
+
 Each config key has a variable: `retain_mib` is SYNOD_RETAIN_MIB, and `ca` in [tls] is SYNOD_TLS_CA. Without \
 SYNOD_NODE, the node id is that of the member with this host's name, or else the name's trailing number plus one.
 
 With an initialized data directory, this is the same as `synod serve`. With an empty one, the node first queries the \
 other members:
-  all respond, and none knows this node      bootstrap the cluster with them
+  one is new, and waits for this node        bootstrap the cluster with it
   one knows this node, and a majority is up  replace the lost data directory
   the cluster was bootstrapped without it    join as a non-voter
   one is connected to a node with this id    wait until that node is gone
-  otherwise                                  wait, and log the missing members
+  otherwise, also if all are empty           wait, and log the reason
 
-A sole member has nobody to ask, so it exits. Run `synod init` with the same variables before its first start.
+A sole member has nobody to ask, so it exits: run `synod init` first.
 
 docs/deployment.md has files for Docker Compose and Kubernetes.";
 
@@ -44,7 +47,7 @@ pub(crate) struct Args {
     /// A config file with some or all of the keys; variables must not contradict it
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Never bootstrap a new cluster, even if all members have empty data directories
+    /// Never bootstrap a new cluster, even after `synod init` on another member
     #[arg(long)]
     existing_cluster: bool,
     /// Accept an empty data directory on the root file system; by default it is taken for a missing volume mount

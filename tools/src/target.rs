@@ -1,13 +1,13 @@
 //! Flags that select a cluster, node and group, and their validation.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use synod::admin::catalog_group;
 use synod::client::protocol::MadeGroupV1;
 use synod::client::{Client, ClientError, Connector};
 use synod::config::{ClusterConfig, TlsConfig};
-use synod::{GroupId, NodeId};
+use synod::{Config, GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::terminal::complain;
@@ -16,6 +16,17 @@ use crate::waiting::{WaitFor, Waiting};
 /// Whether the environment describes a cluster, as for `synod start`.
 pub(crate) fn has_variables() -> bool {
     std::env::var_os("SYNOD_MEMBERS").is_some()
+}
+
+/// A node's config, from a complete file, or as `synod start` reads it.
+pub(crate) fn node_config(file: Option<&Path>) -> Result<Config, ToolError> {
+    let from_variables = || Config::from_env(file).map_err(ToolError::Config);
+    let Some(file) = file else { return from_variables() };
+    match Config::read(file) {
+        // The file of `synod start --config` has only some of the keys.
+        Err(_) if has_variables() => from_variables(),
+        config => config.map_err(|error| ToolError::in_file(file, error)),
+    }
 }
 
 /// The flags shared by all client commands.

@@ -74,7 +74,7 @@ typedef enum synod_code {
 typedef enum synod_origin {
     // Does nothing if the node is initialized. Otherwise "dir" must be an empty directory, and the call waits until
     // the other members' responses show which case below applies. Make sure that the volume is mounted: an empty mount
-    // point would replace the node. A sole member has nobody to ask, and fails.
+    // point would replace the node. It never creates a cluster: use SYNOD_ORIGIN_NEW once, for any one member.
     SYNOD_ORIGIN_AUTO = 0,
     // A member of a new cluster. Never use it again for a node that has lost its data.
     SYNOD_ORIGIN_NEW = 1,

@@ -1,6 +1,8 @@
 //! Decides, from its peers' responses, which kind of data directory a node with an empty volume creates. Sans-IO.
 //!
-//! Safety does not depend on this decision: an initial member votes only after mutual contact with all others
+//! Empty volumes never create a cluster: a node becomes a founder here only beside one that is a founder already.
+//!
+//! The votes do not depend on this decision: an initial member votes only after mutual contact with all others
 //! ([`peers`](super::peers)), and any other replica only once a quorum has added it. A wrong decision would leave a
 //! node that never becomes a voter, or retire a data directory that is still needed. `peers/tests/bootstrap.rs`
 //! model-checks three nodes.
@@ -12,8 +14,8 @@ use synod_transport::hello::{
 use super::peers::digest;
 use crate::api::outcome::NodeId;
 use crate::codec::wire::registrations;
-use crate::config::Config;
-use crate::config::introductions::Introductions;
+use crate::config::introductions::{Introductions, NodeRegistration};
+use crate::config::{Config, Member, hosts};
 
 /// How a data directory enters its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,29 +50,41 @@ pub(crate) enum Undecided {
     Unanswered,
     /// The config lists no other member, although the cluster may have grown since.
     Alone,
+    /// All members are empty: either no operator has created the cluster yet, or they have all lost their volumes.
+    AllEmpty,
     /// Too few peers are running to make a replacement node a voter. Until enough are, the old volume may be needed.
     NoMajority,
 }
 
 /// Decides from the other members' responses how this node enters the cluster; `None` stands for no response.
 pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
+    let count = |answer| answers.iter().filter(|of| **of == answer).count();
+    let silent = count(None);
     if answers.is_empty() {
         Err(Undecided::Alone)
-    } else if answers.contains(&Some(Answer::KnowsNode)) {
-        let running = answers.iter().flatten().filter(|answer| **answer != Answer::Empty).count();
+    } else if count(Some(Answer::KnowsNode)) > 0 {
+        let running = answers.len() - silent - count(Some(Answer::Empty));
         if 2 * running > answers.len() + 1 { Ok(Origin::Replacement) } else { Err(Undecided::NoMajority) }
-    } else if answers.contains(&None) {
-        Err(Undecided::Unanswered)
-    } else if answers.contains(&Some(Answer::Established)) {
+    } else if count(Some(Answer::Established)) > silent {
         Ok(Origin::Joiner)
-    } else {
+    } else if silent > 0 {
+        Err(Undecided::Unanswered)
+    } else if count(Some(Answer::Founding)) > 0 {
         Ok(Origin::Founder)
+    } else {
+        Err(Undecided::AllEmpty)
     }
 }
 
-/// Adds a running node's registrations to its reply to an inquiry: the inquirer's config may be out of date.
+/// Adds the nodes that a running node knows to its reply to an inquiry: the inquirer's config may lack some.
 pub(crate) fn attach_registrations(reply: &mut HelloReply, known: &Introductions, config: &Config) {
     let mut list = known.list().to_vec();
+    for Member { node, address } in known.members(config) {
+        let is_listed = list.iter().any(|entry| entry.node == node);
+        if let Some(address) = hosts::known(address).filter(|at| !is_listed && !at.ip().is_unspecified()) {
+            list.push(NodeRegistration { node, address, witness: config.is_witness(node), version: 1 });
+        }
+    }
     let configured = config.nodes();
     // If not all fit, the inquirer most needs the forgotten nodes that configs still name, and then live nodes.
     list.sort_by_key(|entry| match entry.is_tombstone() {

@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Duration;
 
 use rustix::io::Errno;
 use synod_wal::disk::private;
@@ -26,11 +25,11 @@ pub(crate) fn init(dir: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(
 pub(crate) fn create_and_lock(dir: &Path) -> Result<Option<FileLock>, DataDirError> {
     private::create_dir_durably(dir).map_err(io_error(dir))?;
     let opened = File::open(dir).map_err(io_error(dir))?;
-    lock_directory(dir, opened, LOCK_TIMEOUT)
+    lock_directory(dir, opened)
 }
 
-fn lock_directory(dir: &Path, opened: File, timeout: Duration) -> Result<Option<FileLock>, DataDirError> {
-    match FileLock::acquire(opened, timeout) {
+fn lock_directory(dir: &Path, opened: File) -> Result<Option<FileLock>, DataDirError> {
+    match FileLock::acquire(opened, LOCK_TIMEOUT) {
         Err(Errno::WOULDBLOCK) => Err(DataDirError::InUse(dir.to_owned())),
         // Some network file systems cannot lock a directory. The node's own lock still lets only one process start.
         lock => Ok(lock.ok()),
@@ -50,7 +49,7 @@ impl<'a> EmptyVolume<'a> {
             return Ok(None);
         }
         let opened = open_mounted(dir, allow_root_disk).map_err(io_error(dir))?;
-        Self::of_locked(dir, lock_directory(dir, opened, Duration::ZERO)?)
+        Self::of_locked(dir, lock_directory(dir, opened)?)
     }
 
     fn of_locked(dir: &'a Path, lock: Option<FileLock>) -> Result<Option<Self>, DataDirError> {
@@ -66,14 +65,21 @@ impl<'a> EmptyVolume<'a> {
 
     /// Writes a new node's files. `founding` lists the cluster's initial members: see [`peers::init`].
     pub(crate) fn init(self, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DataDirError> {
-        // While a bootstrap waited for its peers, an operator may have restored or mounted the node's own volume.
-        check_empty(self.dir)?;
         // A volume's root may belong to another user. The files in it are private in any case.
         let _ = private::restrict(self.dir);
         peers::init(self.dir, meta.incarnation, founding)?;
         // No write may follow this one: as soon as `meta` exists, another process can start the node.
         sealed::create(self.dir, META, &encode_meta(meta)).map_err(io_error(&self.dir.join(META)))
     }
+}
+
+/// Whether `dir` is initialized, and was never started. A lost volume that is being copied back has further files.
+pub(crate) fn is_new(dir: &Path) -> Result<bool, DataDirError> {
+    if !is_initialised(dir)? {
+        return Ok(false);
+    }
+    let mut names = fs::read_dir(dir).map_err(io_error(dir))?.flatten().map(|entry| entry.file_name());
+    Ok(names.all(|name| name == META || is_of_volume(&name) || is_leftover(dir, &dir.join(name))))
 }
 
 fn check_empty(dir: &Path) -> Result<(), DataDirError> {
@@ -159,14 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_returns_during_a_bootstrap_is_kept() {
-        let (dir, lost) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let incarnation = init_node(lost.path()).unwrap();
-        let volume = EmptyVolume::claim(dir.path(), true).unwrap().unwrap();
-        fs::rename(lost.path(), dir.path()).unwrap();
-        let replacement = MetaV8 { replacement: true, ..MetaV8::generate_plain(5, 1, 1, 1) };
-        assert!(matches!(volume.init(&replacement, Vec::new()), Err(DataDirError::NotEmpty(_))));
+    fn a_directory_is_new_only_until_its_first_start() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!is_new(dir.path()).unwrap());
+        let incarnation = init_node(dir.path()).unwrap();
+        assert!(is_new(dir.path()).unwrap());
         assert_whole(dir.path(), incarnation);
+        assert!(!is_new(dir.path()).unwrap());
     }
 
     #[test]

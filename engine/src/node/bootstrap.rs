@@ -15,7 +15,8 @@ use crate::api::error::{Error, ErrorKind};
 use crate::config::{Config, ConfigError, Member, hosts};
 use crate::data_dir::bootstrap::{Answer, Inquirer, Origin, Undecided, decide, registrations_in};
 use crate::data_dir::disks;
-use crate::data_dir::volume::EmptyVolume;
+use crate::data_dir::error::DataDirError;
+use crate::data_dir::volume::{self, EmptyVolume};
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, Report};
 use crate::platform::threads::with_signals_blocked;
@@ -27,8 +28,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Prepares a node's data directory without an operator: call [`run`](Self::run) before each [`Node::start`].
 ///
-/// On an empty volume it queries the other `members` over TCP. It then acts like [`Node::init`] if no member has ever
-/// known this node, like [`Node::init_replacement`] if one has and a majority is running, or like
+/// It never creates a cluster. That takes one call of [`Node::init`], for any one of the initial members.
+///
+/// On an empty volume it queries the other nodes over TCP. It then acts like [`Node::init`] if that member is waiting
+/// for this one, like [`Node::init_replacement`] if a node knows this one and a majority is running, or like
 /// [`Node::init_joining`] if the cluster was created without this node. A replacement counts as a lost voter until
 /// [`Handle::info`](crate::Handle::info) says that it `votes`.
 ///
@@ -53,7 +56,7 @@ impl Bootstrap {
         Self { allow_root_disk, ..self }
     }
 
-    /// Never creates a cluster. Without this, members whose volumes are *all* empty create a new one.
+    /// Never becomes an initial member, even if an operator initializes another one.
     pub fn existing_cluster(self, existing_cluster: bool) -> Self {
         Self { existing_cluster, ..self }
     }
@@ -91,14 +94,22 @@ impl Bootstrap {
         mut on_wait: impl FnMut(&str),
     ) -> Result<Result<Option<Origin>, String>, StartError> {
         config.validate()?;
-        let Some(volume) = EmptyVolume::claim(&config.dir, self.allow_root_disk)? else { return Ok(Ok(None)) };
+        // The volume is not locked during the wait, so that an operator can initialize it.
+        let claim = || EmptyVolume::claim(&config.dir, self.allow_root_disk);
+        if claim()?.is_none() {
+            return Ok(Ok(None));
+        }
         disks::check_durable(config)?;
         let survey = Survey::start(config, deadline)?;
         let reason = Arc::new(Mutex::new("asking the peers".to_owned()));
         let _health = serve_health(config, Arc::clone(&reason));
         let mut twin = Twin::default();
         let (origin, first_shards) = loop {
-            let why = match survey.round() {
+            let round = survey.round();
+            if volume::is_new(&config.dir)? {
+                return Ok(Ok(None));
+            }
+            let why = match round {
                 Err(Obstacle::Conflict(why)) => return Err(ConfigError::Invalid(why).into()),
                 Err(Obstacle::Twin(why)) => {
                     twin.seen();
@@ -111,8 +122,7 @@ impl Bootstrap {
                     config.node
                 ),
                 Ok((Origin::Founder, _)) if self.existing_cluster => {
-                    "the cluster is declared to exist, but no member has its data: check that the volumes are mounted"
-                        .into()
+                    "the cluster is declared to exist, but a member is creating a new one: check the volumes".into()
                 }
                 // An inquiry that was cut short may have missed a process that still runs as this node.
                 Ok(_) if deadline.has_passed() => "not all members have responded".into(),
@@ -131,7 +141,7 @@ impl Bootstrap {
         }
         let config = Config { first_shards: first_shards.or(config.first_shards), ..config.clone() };
         let (meta, founding) = Node::new_identity(&config, origin)?;
-        volume.init(&meta, founding)?;
+        claim()?.ok_or_else(|| DataDirError::NotEmpty(config.dir.clone()))?.init(&meta, founding)?;
         Ok(Ok(Some(origin)))
     }
 }
@@ -154,19 +164,21 @@ fn obstacle(undecided: Undecided, silent: &[String], empty: &[String]) -> Obstac
              `members`"
                 .into(),
         ),
-        Undecided::Unanswered => {
-            Obstacle::Undecided(format!(
-                "the volume is empty, and all members must respond to tell whether this node is new: waiting for \
-                 {}",
-                silent.join(", ")
-            ))
-        }
+        Undecided::AllEmpty => Obstacle::Undecided(
+            "the volumes of all `members` are empty. To create a new cluster, run `synod init` (`Node::init`) once, \
+             for any one of them. If the cluster exists, mount the volumes, or list one of its running nodes in `members`"
+                .into(),
+        ),
+        Undecided::Unanswered => Obstacle::Undecided(format!(
+            "the volume is empty, and the other nodes must tell whether this node is new: waiting for {}",
+            silent.join(", ")
+        )),
         Undecided::NoMajority => {
             let missing: String = silent.iter().chain(empty).map(|member| format!("; waiting for {member}")).collect();
             Obstacle::Undecided(format!(
-                "this node's volume is lost, and replacing it takes a majority of running members{missing}. If \
-                 `members` lacks nodes, list them all. Remove a member that is gone for good with `synod member forget`. If no majority is left, \
-                 restore a lost volume, or see `synod help repair`"
+                "this node's volume is lost, and replacing it takes a majority of running members{missing}. Remove a \
+                 member that is gone for good with `synod member forget`. If no majority is left, restore a lost \
+                 volume, or see `synod help repair`"
             ))
         }
     }
@@ -271,7 +283,7 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Queries all members once. Returns the decision and a running cluster's original shard count, or the reason to
+    /// Queries all members once, and the nodes that they name. Returns the decision and a running cluster's original shard count, or the reason to
     /// wait.
     fn round(&self) -> Result<(Origin, Option<usize>), Obstacle> {
         // The certificate may be renewed during a long wait.
@@ -285,19 +297,10 @@ impl<'a> Survey<'a> {
             return Err(Obstacle::Undecided(format!("the cluster has forgotten node {node}: give this node a new id")));
         }
         replies.retain(|(member, _)| !known.is_forgotten(member.node));
-        let forgotten = members.len() - replies.len();
-        if forgotten > 0 {
-            // Registered nodes have probably taken over the votes of the forgotten members.
-            let registered = known
-                .members(self.config)
-                .into_iter()
-                .filter(|registered| members.iter().all(|member| member.node != registered.node));
-            let is_running =
-                |reply: &HelloReply| self.inquirer.interpret(reply).is_some_and(|answer| answer != Answer::Empty);
-            let successors = self.inquire_all(registered).into_iter();
-            replies.extend(successors.filter(|(_, reply)| reply.as_ref().is_ok_and(is_running)).take(forgotten));
-        }
-        if forgotten > 0 && replies.len() == 1 {
+        let mut unlisted = known.members(self.config);
+        unlisted.retain(|other| members.iter().all(|member| member.node != other.node));
+        replies.extend(self.inquire_all(unlisted.into_iter()));
+        if members.len() > 1 && replies.len() == 1 {
             return Err(Obstacle::Undecided(
                 "the cluster has forgotten all other `members`: list its current nodes".into(),
             ));

@@ -13,7 +13,8 @@ impl Node {
     /// directory. Initialize each node only once: a node that has voted and then lost its data must not come back
     /// empty, see [`init_replacement`]. An interrupted call can be repeated.
     ///
-    /// The groups of a new cluster start once all its nodes have contacted each other.
+    /// The groups of a new cluster start once all its nodes have contacted each other. If the other nodes use
+    /// [`Bootstrap`](crate::config::Bootstrap), they need no call of their own.
     ///
     /// [`init_replacement`]: Self::init_replacement
     ///

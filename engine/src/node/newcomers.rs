@@ -18,7 +18,8 @@ impl Shared {
         if !is_peer || self.address_of(hello.node).is_some() || self.introduced.now().is_forgotten(hello.node) {
             return None;
         }
-        // A node knows the founders only once a member has admitted it.
+        // Honest nodes settle on the founders only once a member has admitted them. That is no proof, since every reply names
+        // the founders: it is the certificate that keeps others out.
         let own = self.founders.current(&self.peers);
         let was_admitted = own.is_settled() && extension.founders.is_settled() && !own.excludes(&extension.founders);
         let peers = self.peer_states();

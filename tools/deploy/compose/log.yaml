@@ -1,5 +1,8 @@
 # Three nodes of the log. See docs/deployment.md.
-#   docker compose -f tools/deploy/compose/log.yaml up --build --wait
+#   export COMPOSE_FILE=tools/deploy/compose/log.yaml
+#   docker compose build
+#   docker compose run --rm synod-0 init    # creates the cluster, once
+#   docker compose up --wait
 name: synod
 
 x-common: &common

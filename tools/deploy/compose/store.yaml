@@ -1,5 +1,8 @@
 # Three nodes of the key-value store. See docs/deployment.md.
-#   docker compose -f tools/deploy/compose/store.yaml up --build --wait
+#   export COMPOSE_FILE=tools/deploy/compose/store.yaml
+#   docker compose build
+#   docker compose run --rm synod-kv-0 init    # creates the cluster, once
+#   docker compose up --wait
 name: synod-kv
 
 x-common: &common

@@ -152,6 +152,10 @@ impl Deployment {
         without_uring(|| Running::spawn(command, |_| {}))
     }
 
+    fn create_cluster(&self) {
+        self.exec(0, &["synod", "init"]).finish().success();
+    }
+
     fn start(&self, index: usize) -> Running {
         self.run(index, &self.containers[index])
     }
@@ -202,8 +206,9 @@ fn survives_a_rolling_restart_and_a_lost_volume(manifest: Manifest) {
     assert!(!deployment.passes(0, &first.readiness));
 
     deployment.publish_names();
+    nodes[0].as_mut().unwrap().wait_stderr("run `synod init`");
+    deployment.create_cluster();
     for (index, node) in nodes.iter_mut().flatten().enumerate() {
-        node.wait_stdout(&format!("node {} bootstraps the cluster", index + 1));
         deployment.wait_ready(index, node);
     }
     let (_, metrics) = http_get(Deployment::address(0, 9417), "/metrics", "*/*").unwrap();
@@ -279,6 +284,7 @@ fn a_cluster_without_tls_moves_to_the_files_node_by_node() {
         deployment.containers[index].variables = plain.clone();
         Some(deployment.start(index))
     });
+    deployment.create_cluster();
     deployment.create_secrets();
     for variables in [both, shipped] {
         for index in [2, 1, 0] {
@@ -322,6 +328,7 @@ fn clients_reach_a_leader_whose_name_is_stale() {
     let deployment = Deployment::new(manifest);
     deployment.create_secrets();
     deployment.publish_names();
+    deployment.create_cluster();
     let mut nodes = [0, 1, 2].map(|index| Some(deployment.start(index)));
     let synod = |line: &str| deployment.exec(0, &Vec::from_iter(line.split(' '))).finish().success();
     synod("synod status --wait 60");

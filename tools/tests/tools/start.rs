@@ -73,7 +73,7 @@ fn a_new_number_joins_and_a_running_node_is_not_replaced() {
 }
 
 #[test]
-fn nodes_with_tls_found_a_cluster_unless_it_is_declared_to_exist() {
+fn waiting_nodes_with_tls_found_a_cluster_once_one_of_them_is_initialized() {
     let certificates = temporary();
     let authority = DevAuthority::open(certificates.path()).unwrap();
     let cluster = TestCluster::prepare(2, 1, 1, |config| {
@@ -81,14 +81,40 @@ fn nodes_with_tls_found_a_cluster_unless_it_is_declared_to_exist() {
         config.tls = Some(TlsConfig::dev(certificates.path(), Principal::Node(config.node)));
     });
     (1..=2).for_each(|node| empty_volume(&cluster, node));
-    let mut waiting = [1, 2].map(|node| start(&cluster, node, &["--existing-cluster"]));
-    waiting.iter_mut().for_each(|node| node.wait_stderr("no member has its data"));
-    start(&cluster, 1, &[]).finish_refused().check_failure(&["in use by another process"]);
-    drop(waiting);
     // A crash has interrupted the creation of a directory.
     fs::write(cluster.node_dir(1).join("peers"), "").unwrap();
-    let mut founders = [1, 2].map(|node| start(&cluster, node, &[]));
+    let (mut first, mut second) = (start(&cluster, 1, &[]), start(&cluster, 2, &["--existing-cluster"]));
+    first.wait_stderr("run `synod init`");
+    run(&["init", "--config", arg(&cluster.config_file(1))]).success();
+    second.wait_stderr("is declared to exist");
+    drop(second);
+    let mut founders = [first, start(&cluster, 2, &[])];
     founders.iter_mut().for_each(|node| node.wait_stderr("all members have met"));
+}
+
+#[test]
+fn two_emptied_nodes_that_list_only_each_other_create_no_cluster() {
+    let mut cluster = TestCluster::start(5, 1, 1);
+    cluster.append_all(1, b"kept\n").success();
+    cluster.wait_whole();
+    let all = Config::read(&cluster.config_file(1)).unwrap().members;
+    let [mut fourth, mut fifth] = [4, 5].map(|node| {
+        cluster.kill(node);
+        empty_volume(&cluster, node);
+        cluster.configure(node, |config| config.members = all[3..].to_vec());
+        start(&cluster, node, &[])
+    });
+    fifth.wait_stderr("the volumes of all `members` are empty");
+    fourth.wait_stderr("the volumes of all `members` are empty");
+    drop(fourth);
+
+    // One running node is enough to ask. The fifth then learns from a replacement, which has never seen it, whom to ask.
+    cluster.configure(4, |config| config.members = vec![all[0], all[3]]);
+    let mut fourth = start(&cluster, 4, &[]);
+    fourth.wait_stdout("replaces its lost data directory");
+    fifth.wait_stdout("replaces its lost data directory");
+    cluster.wait_whole();
+    cluster.check_tails_at(&[4, 5], 1, b"kept\n");
 }
 
 #[test]

@@ -182,7 +182,7 @@ int listen_at(const std::string &address) {
 }
 
 int main(int argc, char **argv) try {
-    if (argc < 2 || !isdigit(*argv[1])) throw std::runtime_error("usage: kv 1|2|3 [serve=HOST:PORT] [KEY=VALUE]...");
+    if (argc < 2 || !isdigit(*argv[1])) throw std::runtime_error("usage: kv 1|2|3 [init] [serve=HOST:PORT] [KEY=VALUE]...");
     std::map<std::string, std::string> settings{{"cluster", "6b1d3f0a92c84e57a0d45c7e18f2b963"},
                                                 {"members", "1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003"},
                                                 {"node", argv[1]},
@@ -193,8 +193,13 @@ int main(int argc, char **argv) try {
         settings[key] = value;
     }
     auto address = settings.extract("serve").mapped();
+    bool creates_cluster = settings.erase("init");
     synod::Config config;
     for (auto &[key, value] : settings) config.set(key, value);
+    if (creates_cluster) {
+        synod::Handle::init_node(config, SYNOD_ORIGIN_NEW);
+        return 0;
+    }
     // In production, do not create the directory: a missing one may be an unmounted volume.
     fs::path dir = settings["dir"];
     fs::create_directories(dir);

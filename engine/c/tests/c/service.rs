@@ -107,6 +107,7 @@ fn the_rocksdb_service_survives_kills_and_a_replaced_node() {
     let package = Package::install();
     package.run("cp -r \"$SOURCE/examples/kv\" . && cmake -S kv -B build && cmake --build build");
     let members = [1, 2, 3].map(|node| format!("{node}={}", package.address(7000 + node))).join(",");
+    package.run(&format!("build/kv 1 init members={members}"));
     let mut service = Service { package, members, processes: Default::default(), keys: 0 };
     (1..=3).for_each(|node| service.start(node));
     assert_eq!(["put a 1", "delete a", "get a"].map(|line| service.call(2, line)), ["ok", "ok", "none"]);

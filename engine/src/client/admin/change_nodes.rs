@@ -206,7 +206,12 @@ fn claim_succession(job: &Job<'_>, client: &mut Client, goal: Goal, groups: &[St
     // A node that has only placed groups has no such vote.
     let mut has_rival = goal.inherits_catalog;
     for step in groups {
-        has_rival = has_rival || votes_in(step.group(), old)?;
+        has_rival = has_rival
+            || match votes_in(step.group(), old) {
+                // The group was dropped meanwhile.
+                Err(error) if error.kind() == ErrorKind::NotFound => false,
+                votes => votes?,
+            };
     }
     if !has_rival {
         return Ok(());

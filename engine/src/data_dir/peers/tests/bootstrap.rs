@@ -1,4 +1,5 @@
-//! A model check of bootstrapping: every schedule of three nodes that start on empty volumes and lose them at any time.
+//! A model check of bootstrapping: every schedule of three nodes that lose their volumes at any time. An operator has
+//! initialized one of them, once.
 //!
 //! Inquiries, handshakes and decisions are the production code. An answer may be of any age, and a peer that is unreachable is
 //! one that the schedule does not ask. A handshake's reply may be lost, which also covers a crash of either end.
@@ -111,7 +112,10 @@ impl Model {
 
     /// Returns the number of states, or the property that is violated.
     fn check(&self) -> Result<usize, &'static str> {
-        let (mut seen, mut stack) = (FxHashSet::default(), vec![State::default()]);
+        let (mut seen, mut stack) = (FxHashSet::default(), vec![State::default(); 3]);
+        for (node, state) in stack.iter_mut().enumerate() {
+            state[node].directory = Some(Directory::make(MEMBERS[node], &mut (100 * node as u128), false).into());
+        }
         while let Some(state) = stack.pop() {
             let (mut steps, losses) = (self.steps(&state)?, state.iter().map(|host| host.losses).sum::<u8>());
             if steps.is_empty() {
@@ -141,8 +145,8 @@ fn founder(host: &Host) -> Option<u128> {
 
 /// A second founder of one node would belong to a second cluster, or vote without the promises of the first.
 fn check_votes(state: &mut State, founder: Founder) -> Result<(), &'static str> {
-    if state.iter().all(|host| !host.has_data) {
-        // With its last volume the cluster is gone, and the members may found a new one.
+    if state.iter().all(|host| !host.has_data) && state.iter().filter(|host| host.voter.is_some()).count() < 2 {
+        // No quorum has ever voted, so the cluster has not begun.
         state.iter_mut().for_each(|host| host.voter = None);
     }
     for host in state.iter_mut() {
@@ -189,7 +193,12 @@ fn planted_bugs_are_caught() {
         |answers| if answers.contains(&Some(Answer::Founding)) { Ok(Origin::Replacement) } else { decide(answers) };
     let never_replaces: Decide =
         |answers| decide(answers).ok().filter(|origin| *origin == Origin::Founder).ok_or(Undecided::NoMajority);
+    let founds_when_all_are_empty: Decide = |answers| match decide(answers) {
+        Err(Undecided::AllEmpty) => Ok(Origin::Founder),
+        decision => decision,
+    };
     for (bug, losses, property) in [
+        (founds_when_all_are_empty, 3, "a second founder of one node votes"),
         (founds_with_a_majority, 1, "a directory is created that a peer will always refuse"),
         (replaces_beside_any_running_peer, 0, "the cluster never begins"),
         (never_replaces, 1, "a lost volume is never replaced"),
