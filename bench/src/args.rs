@@ -18,7 +18,7 @@ use synod::limits::ENTRY_BYTES_MAX;
 
 use crate::conditions::{Client, Conditions, Disk, Io, Leaders, Machine, SyncMode};
 use crate::disk_model::DiskModel;
-use crate::report::Threshold;
+use crate::report::{Subject, Threshold};
 use crate::workload::{Class, Milliseconds, Workload};
 use error::in_range;
 
@@ -227,6 +227,17 @@ pub struct Plan {
     pub outputs: Outputs,
 }
 
+impl Plan {
+    fn check_class_thresholds(&self) -> Result<(), UsageError> {
+        match self.thresholds.iter().find(|threshold| threshold.subject() == Subject::Classes) {
+            Some(threshold) if self.conditions.classes.is_empty() => {
+                Err(UsageError::ThresholdNeeds { threshold: threshold.to_string(), needs: "class" })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
 /// The report files of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outputs {
@@ -301,7 +312,9 @@ impl LocalArgs {
         if conditions.all_groups() < conditions.shards.into() {
             return Err(UsageError::FewerGroupsThanShards { groups: conditions.groups, shards: conditions.shards });
         }
-        Ok(Plan { conditions, keep_data: self.keep_data, ..plan })
+        let plan = Plan { conditions, keep_data: self.keep_data, ..plan };
+        plan.check_class_thresholds()?;
+        Ok(plan)
     }
 
     fn client(&self, load: &Conditions) -> Result<Client, UsageError> {
@@ -494,6 +507,7 @@ mod tests {
             ("--stages 24h:1,1s:1", "from 0.1 to 86400"),
             ("--threshold read-p99<5ms", "`read-p99 < 5ms` needs --reads"),
             ("--threshold tailer-max<5ms", "needs --tailers"),
+            ("--threshold class-p99<5ms", "needs --class"),
             ("now", "unexpected argument"),
         ] {
             let error = plan(line).expect_err(line);

@@ -30,8 +30,10 @@ pub struct LoadResults {
     pub verified_replicas: Option<u16>,
     /// The nodes that were down or hung, each once.
     pub node_faults: Vec<NodeFault>,
-    /// How many such nodes the user expects.
+    /// How many such nodes the user accepts.
     pub allow_down: u16,
+    /// Whether the run is to show the failover of a leader.
+    pub failover: bool,
     /// The parts of verification and of the nodes' statistics that were skipped, and why.
     pub caveats: Vec<String>,
     /// The results of the groups beside the main load.
@@ -278,7 +280,7 @@ impl LoadResults {
         rows
     }
 
-    /// Whether more nodes were down or hung than the user expects.
+    /// Whether more nodes were down or hung than the user accepts.
     pub(crate) fn has_unexpected_faults(&self) -> bool {
         usize::from(self.allow_down) < self.node_faults.len()
     }
@@ -318,6 +320,7 @@ impl LoadResults {
             self.add_fault(fault.clone());
         }
         self.allow_down = self.allow_down.min(other.allow_down);
+        self.failover |= other.failover;
         self.seeds.extend(&other.seeds);
         self.class_results.extend_from_slice(&other.class_results);
         self.trimmed_unread = self.trimmed_unread.saturating_add(other.trimmed_unread);

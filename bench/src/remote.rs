@@ -137,6 +137,7 @@ pub fn run(plan: &Plan, remote: &Remote, command: String) -> Result<Outcome, Rem
     let report = Report::unmeasured(plan.conditions.clone(), Durability::Unknown, Host::here(None), command);
     let mut run = Measurement::new(plan, report);
     run.report.load_results.allow_down = remote.allow_down;
+    run.report.load_results.failover = remote.failover;
     nodes.describe(&mut run);
     run.interrupt.catch();
     let mut groups = OwnGroups::choose(&nodes, &remote.cluster)?;

@@ -265,8 +265,8 @@ fn a_node_that_is_down_is_named_and_a_cluster_that_is_down_is_an_error() {
     assert!(text.contains("would cost group 9 entries: a node is down"), "{text}");
     let short = "run --groups 1 --seconds 0.3 --warmup 0 --dir out --accept-shorter-windows";
     assert!(ends_with(1, cluster.spawn(short)).contains("the run failed: node 3 was down at the start"));
-    let text = ends_with(1, cluster.spawn(&format!("{short} --allow-down 2 --threshold errors<=0")));
-    assert!(text.contains("--allow-down is 2, but 1 node went down"), "{text}");
+    let text = ends_with(1, cluster.spawn(&format!("{short} --failover")));
+    assert!(text.contains("the failover was not measured"), "{text}");
     let text = ends_with(0, cluster.spawn(&format!("{short} --allow-down 1 --threshold errors<=0")));
     assert!(text.contains("neither measured nor verified") && text.contains("on 2 replicas that agree"), "{text}");
     cluster.nodes.clear();
@@ -290,6 +290,17 @@ fn a_node_that_returns_during_the_run_may_lead_its_groups() {
     cluster.nodes.push(Node::start(cluster.config.clone(), Options::default()).unwrap());
     let text = ends_with(0, child);
     assert_eq!(cluster.report("out").account.unwrap().unfinished, 0, "{text}");
+}
+
+#[test]
+fn a_test_of_failover_passes_once_the_leader_has_failed() {
+    let mut cluster = Cluster::start(false, |config| config.preferred_leader = Some(1));
+    let mut child =
+        cluster.spawn("run --groups 2 --rate 50 --seconds 8 --warmup 0 --dir out --failover --threshold errors<=100%");
+    let lines = BufReader::new(child.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.filter(|line| line.starts_with("measuring")).nth(1).is_some());
+    drop(cluster.nodes.remove(0));
+    assert!(ends_with(0, child).contains("THE RUN PASSED"));
 }
 
 #[test]

@@ -57,7 +57,7 @@ pub struct Args {
     #[arg(long, value_name = "PERCENT", value_parser = percent, allow_negative_numbers = true)]
     fail_if_worse: Option<f64>,
     /// The metrics that --fail-if-worse checks: throughput, any percentile, max, mean, cpu, read-throughput, read-p99,
-    /// tailer-p99 and so on [default: throughput,p50,p99; also the p50 and p99 of any reads, tailing readers and classes]
+    /// tailer-p99 and so on [default: throughput,p50,p99; also the p50 and p99 of any reads, tailing readers and each class, and the classes' throughput]
     #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "fail_if_worse")]
     metrics: Vec<Metric>,
     /// Where to write the page

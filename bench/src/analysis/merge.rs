@@ -209,9 +209,7 @@ fn merge(inputs: &[Input], vary: &[String]) -> Result<Report, Error> {
 /// The findings of a generator that the other generators' commits or error budgets could hide in the sums.
 fn own_findings(part: &Part<'_>) -> Vec<Finding> {
     let mut findings = part.report.judge();
-    findings.retain(|finding| {
-        matches!(finding.kind, FindingKind::RateMissed | FindingKind::Errors | FindingKind::Threshold)
-    });
+    findings.retain(|finding| FindingKind::Failed < finding.kind && finding.kind != FindingKind::NodeHung);
     for finding in &mut findings {
         finding.text = format!("{}: {}", part.input.name(), finding.text);
     }

@@ -18,9 +18,9 @@ Examples:
   synod-bench run --cluster cluster.toml --rate 20000 --arrivals poisson \\
                   --sizes lognormal:256,1 --zipf 0.99 --reads 80% --tailers 1
       a load like a database's
-  synod-bench run --cluster cluster.toml --rate 5000 --allow-down 1 \\
+  synod-bench run --cluster cluster.toml --rate 5000 --failover \\
                   --threshold 'outage < 2s' --threshold 'errors < 20%'
-      a test of failover, in which you kill a node
+      a test of failover, in which you kill a leader after the warm-up
   synod-bench run --cluster cluster.toml --start-at 1798444800 --json a.json
       one of several generators that start together; `merge` joins their reports
 
@@ -29,8 +29,8 @@ While they exist, these groups take their share of the nodes' `retain_mib`, whic
 If that could cost a group entries, the run refuses to start, or ends early. \
 With TLS, the certificate needs the role `admin`. If the process is killed, `synod-bench cleanup` drops its groups.
 
-The exit status is 1 after a violation, a failed or interrupted run, or a node that was down, and in a run with thresholds after \
-any finding. It is 2 on a usage error. `synod-bench local --help` explains the numbers and the thresholds.";
+The exit status is 1 after a violation, a failed or interrupted run, or a node that was down, and in a run with thresholds or \
+--failover after any finding. It is 2 on a usage error. `synod-bench local --help` explains the numbers and the thresholds.";
 
 /// When `run` reads the entries back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -62,9 +62,12 @@ pub struct RunArgs {
     /// Run even if other groups can lose their oldest entries, because the new groups shorten their retention windows
     #[arg(long)]
     accept_shorter_windows: bool,
-    /// A test of failover: N nodes are down, or die or hang at least a second before the end; fewer or more are a finding
+    /// Up to N nodes may be down, die or hang; this does not require that any does
     #[arg(long, value_name = "N", default_value_t = 0)]
     allow_down: u16,
+    /// A test of failover: one node may fail, and the run passes only if a leader did, in the measured time
+    #[arg(long)]
+    failover: bool,
     /// The workload and the report files.
     #[command(flatten)]
     pub load: LoadArgs,
@@ -85,6 +88,8 @@ pub struct Remote {
     pub accept_shorter_windows: bool,
     /// How many nodes may be down or hang.
     pub allow_down: u16,
+    /// Whether a leader must fail.
+    pub failover: bool,
 }
 
 impl RunArgs {
@@ -103,8 +108,10 @@ impl RunArgs {
             return Err(UsageError::StartTime { given, now: now as u64 });
         }
         let threads = self.threads.map(|threads| in_range("threads", threads, 1, 256)).transpose()?;
-        let Self { cluster, start_at, verify, accept_shorter_windows, allow_down, .. } = self;
-        Ok((plan, Remote { cluster, threads, start_at, verify, accept_shorter_windows, allow_down }))
+        let Self { cluster, start_at, verify, accept_shorter_windows, failover, .. } = self;
+        let allow_down = self.allow_down.max(failover.into());
+        plan.check_class_thresholds()?;
+        Ok((plan, Remote { cluster, threads, start_at, verify, accept_shorter_windows, allow_down, failover }))
     }
 }
 

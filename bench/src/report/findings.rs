@@ -4,13 +4,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Report;
 use super::timeline::sum;
+use super::{EventKind, Report};
 use crate::account::{Account, Outage};
 use crate::conditions::Load;
 use crate::format::{decimal, duration, plural, thousands};
 use crate::histogram::LatencyHistogram;
-use crate::load_results::{LoadResults, NodeState};
+use crate::load_results::NodeState;
 
 /// The share of an open loop's due entries that must be committed within the measured time.
 const ACHIEVED_MIN: f64 = 0.97;
@@ -115,10 +115,14 @@ impl Report {
     }
 
     /// Why the command exits with status 1, if it does. A run without thresholds only measures, and may miss its workload.
-    /// With thresholds it is a gate, and must pass.
+    /// With thresholds or `--failover` it is a gate, and must pass.
     pub(crate) fn failure(&self) -> Option<Finding> {
         let gravest = self.judge().into_iter().next();
-        gravest.filter(|finding| finding.kind <= FindingKind::Failed || !self.thresholds.is_empty())
+        gravest.filter(|finding| finding.kind <= FindingKind::Failed || self.is_gate())
+    }
+
+    fn is_gate(&self) -> bool {
+        !self.thresholds.is_empty() || self.load_results.failover
     }
 
     /// A heading, the findings, and the thresholds that were met. Empty if there is nothing to say.
@@ -128,7 +132,7 @@ impl Report {
             "THE RUN FAILED"
         } else if !findings.is_empty() {
             "THE RUN MISSED ITS WORKLOAD"
-        } else if !self.thresholds.is_empty() {
+        } else if self.is_gate() {
             "THE RUN PASSED"
         } else {
             return Vec::new();
@@ -193,15 +197,15 @@ impl Findings {
                 self.add(FindingKind::Unfinished, text);
             }
         }
-        let LoadResults { node_faults, allow_down, .. } = &report.load_results;
-        let times = node_faults.iter().filter_map(|fault| fault.at_seconds);
-        let measured = times.filter(|at| *at == 0.0 || was_outlasted(*at)).count();
-        if measured < usize::from(*allow_down) {
-            let text = format!(
-                "the failover was not measured: --allow-down is {allow_down}, but {} went down, or hung for 3 s, at least a \
-                 second before the end",
-                plural(measured as u64, "node")
-            );
+        let faults = || report.load_results.node_faults.iter().filter_map(|fault| fault.at_seconds);
+        // A poll finds the fault and the election at about the same time, in either order.
+        let follows_fault = |at: f64| faults().any(|fault| 0.0 < fault && fault < at + 1.0);
+        let mut elections = report.events.iter().filter(|event| event.kind == EventKind::Election);
+        // Each generator has judged its own.
+        let is_expected = report.load_results.failover && report.merged_from.is_empty();
+        if is_expected && !elections.any(|event| follows_fault(event.at_seconds) && was_outlasted(event.at_seconds)) {
+            let text = "the failover was not measured: after the warm-up, and 2 s before the end, kill a node that leads some of \
+                        the run's groups, or freeze it for over 3 s";
             self.add(FindingKind::Unfinished, text);
         }
     }
@@ -212,7 +216,7 @@ impl Findings {
             return;
         }
         let advice = match report.conditions.cluster {
-            Some(_) => format!("; if that is intended, add --allow-down {}", load.node_faults.len()),
+            Some(_) => format!("; to accept all such nodes of this run, add --allow-down {}", load.node_faults.len()),
             None => String::new(),
         };
         for fault in &load.node_faults {

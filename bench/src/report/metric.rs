@@ -11,13 +11,15 @@ use crate::histogram::LatencyHistogram;
 
 /// The names of metrics, for messages.
 pub(crate) const METRIC_NAMES: &str = "throughput, a percentile such as p50 or p99.9, max, mean or cpu; for reads, read-throughput, read-p99 and so on; for \
-     tailing readers, tailer-p99 and so on; for the slowest class, class-p99 and so on";
+     tailing readers, tailer-p99 and so on; for classes, class-p99 and so on";
 
 /// A figure of a run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Metric {
     Throughput,
     ReadThroughput,
+    /// Of the class at this position.
+    ClassThroughput(usize),
     Latency(Subject, Statistic),
     /// The replicas' CPU time per entry.
     Cpu,
@@ -33,15 +35,18 @@ pub(crate) enum Subject {
     Tailers,
     /// The entries of the class for which the figure is highest.
     Classes,
+    /// The entries of the class at this position.
+    Class(usize),
 }
 
 impl Subject {
-    const fn prefix(self) -> &'static str {
+    fn prefix(self) -> String {
         match self {
-            Self::Entries => "",
-            Self::Reads => "read-",
-            Self::Tailers => "tailer-",
-            Self::Classes => "class-",
+            Self::Entries => String::new(),
+            Self::Reads => "read-".into(),
+            Self::Tailers => "tailer-".into(),
+            Self::Classes => "class-".into(),
+            Self::Class(position) => format!("class{}-", position + 1),
         }
     }
 }
@@ -91,15 +96,23 @@ impl Metric {
 
     /// Whether more is better. All other metrics are times, in microseconds.
     pub(crate) const fn is_rate(self) -> bool {
-        matches!(self, Self::Throughput | Self::ReadThroughput)
+        matches!(self, Self::Throughput | Self::ReadThroughput | Self::ClassThroughput(_))
     }
 
     pub(crate) const fn subject(self) -> Subject {
         match self {
             Self::Latency(subject, _) => subject,
             Self::ReadThroughput => Subject::Reads,
+            Self::ClassThroughput(position) => Subject::Class(position),
             Self::Throughput | Self::Cpu | Self::Phase(_) => Subject::Entries,
         }
+    }
+
+    /// The figures that a comparison checks for this one: the slowest class would hide a change in the others.
+    pub(crate) fn for_each_class(self, report: &Report) -> Vec<Self> {
+        let Self::Latency(Subject::Classes, statistic) = self else { return vec![self] };
+        let positions = 0..report.classes().count().max(1);
+        positions.map(|position| Self::Latency(Subject::Class(position), statistic)).collect()
     }
 
     /// `None` if the run did not measure it.
@@ -112,6 +125,8 @@ impl Metric {
             Self::Latency(Subject::Tailers, statistic) => {
                 statistic.of_histogram(&report.load_results.readers.tailers.as_ref()?.latencies)
             }
+            Self::ClassThroughput(position) => report.classes().nth(position)?.per_second,
+            Self::Latency(Subject::Class(position), statistic) => statistic.of(&report.classes().nth(position)?),
             Self::Latency(Subject::Classes, statistic) => {
                 let each = report.classes().map(|class| statistic.of(&class));
                 each.collect::<Option<Vec<_>>>()?.into_iter().reduce(f64::max)
@@ -133,7 +148,7 @@ impl FromStr for Metric {
     fn from_str(text: &str) -> Result<Self, String> {
         let unknown = || format!("{text:?} is not a metric: give {METRIC_NAMES}");
         let name = text.trim().to_lowercase().replace(['_', ' '], "-").replace(['(', ')'], "");
-        let split = |subject: Subject| Some((subject, name.strip_prefix(subject.prefix())?));
+        let split = |subject: Subject| Some((subject, name.strip_prefix(&subject.prefix())?));
         let (subject, rest) = [Subject::Reads, Subject::Tailers, Subject::Classes]
             .into_iter()
             .find_map(split)
@@ -160,9 +175,9 @@ impl FromStr for Metric {
 
 impl fmt::Display for Metric {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.subject().prefix())?;
+        f.write_str(&self.subject().prefix())?;
         match self {
-            Self::Throughput | Self::ReadThroughput => f.write_str("throughput"),
+            Self::Throughput | Self::ReadThroughput | Self::ClassThroughput(_) => f.write_str("throughput"),
             Self::Latency(_, Statistic::Percentile(percent)) => write!(f, "p{percent}"),
             Self::Latency(_, Statistic::Max) => f.write_str("max"),
             Self::Latency(_, Statistic::Mean) => f.write_str("mean"),

@@ -81,6 +81,26 @@ fn the_caller_names_the_baseline() {
 }
 
 #[test]
+fn each_class_is_judged_by_itself() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path();
+    let class = |rate: u64, us: u64| {
+        let class = "window=1".parse::<synod_bench::workload::Class>().unwrap();
+        json!({ "class": class, "commits_per_second": rate, "errors": 0, "latency_us": { "p50": us, "p99": us } })
+    };
+    for (side, rate, us) in [("main", 1000, 1000), ("slower", 1000, 2000), ("fewer", 200, 1000)] {
+        for run in 0..3 {
+            let classes = [class(50, 90_000 + run), class(rate + run, us + run)];
+            write_report(dir, &format!("{side}/{run}.json"), json!({ "class_results": classes }));
+        }
+    }
+    for (line, part) in [("slower --metrics class-p50", "slower: class2-p50"), ("fewer", "fewer: class2-throughput")] {
+        let text = bench(dir, &format!("compare --baseline main {line} --fail-if-worse 10"), 1);
+        assert_has(&text, &format!("regression: {part}"));
+    }
+}
+
+#[test]
 fn reads_are_judged_and_a_difference_in_provenance_is_named() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();

@@ -91,7 +91,7 @@ impl Gate {
                 "at a fixed rate, a slower build has the same throughput: add p50 to --metrics".into(),
             ));
         }
-        for &metric in metrics {
+        for metric in metrics.iter().flat_map(|metric| metric.for_each_class(&baseline.runs[0].report)) {
             if metric.is_rate() && 100.0 <= self.limit {
                 return Err(Error::Usage(format!("{metric} cannot get 100% worse: half of it is --fail-if-worse 50")));
             }
@@ -156,17 +156,21 @@ impl Gate {
             Grade::Regression => format!("regression: {text}"),
             Grade::Unsound => text.clone(),
         };
-        [summary].into_iter().chain(self.lines.iter().map(line)).chain(self.unnamed.clone()).collect()
+        // The end of a job's log is what people read.
+        let mut lines = Vec::from_iter(&self.lines);
+        lines.sort_by_key(|(grade, _)| *grade);
+        [summary].into_iter().chain(lines.into_iter().map(line)).chain(self.unnamed.clone()).collect()
     }
 }
 
-/// The rates of reads and classes are left out: in a closed loop they show in the latencies, and an open one must meet them.
+/// The rate of reads is left out: the workload ties it to that of entries.
 fn default_metrics(baseline: &Side) -> Vec<Metric> {
     let is_measured = |subject: &Subject| baseline.repeats(Metric::percentile(*subject, 50.0)).is_some();
     let others = [Subject::Reads, Subject::Tailers, Subject::Classes].into_iter().filter(is_measured);
     let subjects = [Subject::Entries].into_iter().chain(others);
     let latencies = subjects.flat_map(|subject| [50.0, 99.0].map(|percent| Metric::percentile(subject, percent)));
-    [Metric::Throughput].into_iter().chain(latencies).collect()
+    let of_classes = (0..baseline.runs[0].report.classes().count()).map(Metric::ClassThroughput);
+    [Metric::Throughput].into_iter().chain(of_classes).chain(latencies).collect()
 }
 
 /// By how many percent a change is for the worse; negative for an improvement. It is its own inverse.

@@ -24,13 +24,15 @@ fn signed(percent: f64) -> String {
 }
 
 /// The rows of a table, if they were measured.
-fn metrics() -> impl Iterator<Item = Metric> {
+fn metrics(classes: usize) -> impl Iterator<Item = Metric> {
     let latencies = |subject| Statistic::USUAL.map(|statistic| Metric::Latency(subject, statistic));
     let of_entries = [Metric::Throughput].into_iter().chain(latencies(Subject::Entries)).chain([Metric::Cpu]);
     let of_reads = [Metric::ReadThroughput].into_iter().chain(latencies(Subject::Reads));
-    let of_others = [Subject::Tailers, Subject::Classes]
-        .map(|subject| [50.0, 99.0].map(|percent| Metric::percentile(subject, percent)));
-    of_entries.chain(of_reads).chain(of_others.into_iter().flatten()).chain(Phase::ALL.map(Metric::Phase))
+    let percentiles = |subject| [50.0, 99.0].map(|percent| Metric::percentile(subject, percent));
+    let of_class =
+        move |position| [Metric::ClassThroughput(position)].into_iter().chain(percentiles(Subject::Class(position)));
+    let of_others = percentiles(Subject::Tailers).into_iter().chain((0..classes).flat_map(of_class));
+    of_entries.chain(of_reads).chain(of_others).chain(Phase::ALL.map(Metric::Phase))
 }
 
 fn title(metric: Metric) -> String {
@@ -67,7 +69,9 @@ impl Comparison {
         head.extend(is_repeated.then(|| "95% interval".into()));
         head.push("verdict".into());
         let (mut rows, mut verdicts) = (vec![head], Vec::new());
-        for metric in metrics().filter(|metric| baseline.repeats(*metric).or(side.repeats(*metric)).is_some()) {
+        for metric in metrics(baseline.runs[0].report.classes().count())
+            .filter(|metric| baseline.repeats(*metric).or(side.repeats(*metric)).is_some())
+        {
             let change = side.change_from(baseline, metric);
             let interval = change.and_then(|change| change.interval());
             let verdict = match change {

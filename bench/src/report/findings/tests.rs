@@ -176,15 +176,22 @@ fn faulty_nodes_are_findings_unless_the_user_expects_as_many() {
 
 #[test]
 fn a_test_of_failover_needs_a_fault_that_the_load_outlasts() {
-    let is_measured = |fault: Option<Option<f64>>| {
+    let is_measured = |fault: Option<f64>, election: Option<f64>| {
         let mut report = crate::report::sample::full();
-        report.load_results.allow_down = 1;
-        let down = |at_seconds| NodeFault { node: 1, state: NodeState::Down, what: String::new(), at_seconds };
-        report.load_results.node_faults.extend(fault.map(down));
-        !report.judge().iter().any(|finding| finding.text.contains("--allow-down is 1"))
+        report.load_results.failover = true;
+        let down = NodeFault { node: 1, state: NodeState::Down, what: String::new(), at_seconds: fault };
+        report.load_results.node_faults.push(down);
+        let won = |at_seconds| crate::report::Event { at_seconds, what: String::new(), kind: EventKind::Election };
+        report.events = Vec::from_iter(election.map(won));
+        !report.judge().iter().any(|finding| finding.text.contains("after the warm-up"))
     };
-    assert_eq!([Some(Some(0.0)), Some(Some(8.9))].map(is_measured), [true; 2]);
-    assert_eq!([None, Some(None), Some(Some(9.9))].map(is_measured), [false; 3]);
+    assert!(is_measured(Some(3.0), Some(3.5)) && is_measured(Some(3.2), Some(3.0)));
+    // Found only afterwards, in the warm-up, a follower, an unrelated election, and too late.
+    for (fault, election) in
+        [(None, Some(3.0)), (Some(0.0), Some(0.1)), (Some(3.0), None), (Some(5.0), Some(1.0)), (Some(9.1), Some(9.5))]
+    {
+        assert!(!is_measured(fault, election), "{fault:?} {election:?}");
+    }
 }
 
 #[test]
