@@ -150,13 +150,20 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
         }
     }
     if !missing.is_empty() {
+        let advice = match missing.values().any(|(_, info)| info.away.is_none()) {
+            true => {
+                ". If that lasts, a node was emptied or initialized anew before all had met: while no group has entries, \
+                 empty all data directories and run `synod init` again; otherwise see `synod help repair`"
+            }
+            false => "",
+        };
         let waited = missing.into_iter().map(|(node, (by, info))| match info.away {
             Some((_, why)) => format!("node {node} (node {by} has no connection to it at {}: {why})", info.address),
             None => format!("node {node} (node {by} is just connecting to it)"),
         });
         let waited = waited.collect::<Vec<_>>().join(", ");
         return format!(
-            "a new cluster starts once all its initial members have connected, and is waiting for {waited}"
+            "a new cluster starts once all its initial members have connected, and is waiting for {waited}{advice}"
         );
     }
     let is_too_old = |error: &&ClientError| error.kind() == ErrorKind::NeedsUpgrade;

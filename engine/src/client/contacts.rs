@@ -148,7 +148,10 @@ impl Contacts {
         }
         if known.excludes(presented) {
             // That may be one stray node, and the others may still serve.
-            return Err(lost(member, "its data directory is new, and has not met its cluster"));
+            return Err(lost(
+                member,
+                "its data directory is of a new cluster: for this one, make it with `synod init --join` or `--replace`",
+            ));
         }
         if presented.is_settled() {
             *known = known.union(presented);

@@ -37,8 +37,10 @@ pub(crate) enum Answer {
     Empty,
     /// The peer is an initial member, still waiting for first contact with this node.
     Founding,
-    /// The peer has never seen this node, and does not expect it as an initial member.
+    /// The peer is part of a cluster that has begun, has never seen this node, and does not expect it as an initial member.
     Established,
+    /// The peer does not expect this node either, but has never been part of a cluster.
+    Stray,
     /// The peer has seen an earlier data directory of this node.
     KnowsNode,
 }
@@ -52,6 +54,8 @@ pub(crate) enum Undecided {
     Alone,
     /// All members are empty: either no operator has created the cluster yet, or they have all lost their volumes.
     AllEmpty,
+    /// No cluster has begun, and a member's data directory keeps one from beginning with this node.
+    Stray,
     /// Too few peers are running to make a replacement node a voter. Until enough are, the old volume may be needed.
     NoMajority,
 }
@@ -63,12 +67,14 @@ pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
     if answers.is_empty() {
         Err(Undecided::Alone)
     } else if count(Some(Answer::KnowsNode)) > 0 {
-        let running = answers.len() - silent - count(Some(Answer::Empty));
+        let running = answers.len() - silent - count(Some(Answer::Empty)) - count(Some(Answer::Stray));
         if 2 * running > answers.len() + 1 { Ok(Origin::Replacement) } else { Err(Undecided::NoMajority) }
     } else if count(Some(Answer::Established)) > silent {
         Ok(Origin::Joiner)
     } else if silent > 0 {
         Err(Undecided::Unanswered)
+    } else if count(Some(Answer::Stray)) > 0 {
+        Err(Undecided::Stray)
     } else if count(Some(Answer::Founding)) > 0 {
         Ok(Origin::Founder)
     } else {
@@ -192,7 +198,8 @@ impl Inquirer {
             UnknownNode | OtherFounders | FirstShardsDiffer | GroupsDiffer
                 if reply.founding != self.identity.founding =>
             {
-                Some(Answer::Established)
+                let has_begun = reply.facts.is_none_or(|facts| facts.founders.is_settled());
+                Some(if has_begun { Answer::Established } else { Answer::Stray })
             }
             GroupsDiffer => Some(Answer::Founding),
             _ => None,

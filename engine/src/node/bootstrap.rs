@@ -155,8 +155,8 @@ enum Obstacle {
     Undecided(String),
 }
 
-/// Explains an undecided round. `silent` names the members that did not respond, and `empty` those with empty volumes.
-fn obstacle(undecided: Undecided, silent: &[String], empty: &[String]) -> Obstacle {
+/// Explains an undecided round. `silent` names the members that did not respond, and `outside` those that are part of no cluster.
+fn obstacle(undecided: Undecided, silent: &[String], outside: &[String]) -> Obstacle {
     match undecided {
         Undecided::Alone => Obstacle::Conflict(
             "the volume is empty, and `members` has no other node to ask whether this one is new. To create a cluster, \
@@ -169,16 +169,24 @@ fn obstacle(undecided: Undecided, silent: &[String], empty: &[String]) -> Obstac
              for any one of them. If the cluster exists, mount the volumes, or list one of its running nodes in `members`"
                 .into(),
         ),
+        Undecided::Stray => Obstacle::Undecided(format!(
+            "no member is part of a running cluster: {}. For a new cluster, list the same `members` everywhere, empty each \
+             data directory that was made with others, `--join` or `--replace`, and run `synod init` once. If the cluster \
+             exists, list one of its running nodes in `members`, or run `synod init --join`",
+            outside.join(", ")
+        )),
         Undecided::Unanswered => Obstacle::Undecided(format!(
-            "the volume is empty, and the other nodes must tell whether this node is new: waiting for {}",
+            "the volume is empty, and the other nodes must tell whether this node is new: waiting for {}. If \
+             they are gone, list running nodes in `members` instead",
             silent.join(", ")
         )),
         Undecided::NoMajority => {
-            let missing: String = silent.iter().chain(empty).map(|member| format!("; waiting for {member}")).collect();
+            let missing: String = silent.iter().chain(outside).map(|member| format!("; waiting for {member}")).collect();
             Obstacle::Undecided(format!(
                 "this node's volume is lost, and replacing it takes a majority of running members{missing}. Remove a \
-                 member that is gone for good with `synod member forget`. If no majority is left, restore a lost \
-                 volume, or see `synod help repair`"
+                 member that is gone for good with `synod member forget`. If this node had no vote yet, run \
+                 `synod init --replace` (`Node::init_replacement`). If no majority is left, restore a lost volume, or see \
+                 `synod help repair`"
             ))
         }
     }
@@ -307,7 +315,7 @@ impl<'a> Survey<'a> {
         }
         let mut answers = Vec::new();
         let mut silent = Vec::new();
-        let mut empty = Vec::new();
+        let mut outside = Vec::new();
         let mut first_shards = None;
         for (member, reply) in replies {
             let name = format!("node {} at {}", member.node, hosts::show(member.address));
@@ -320,13 +328,17 @@ impl<'a> Survey<'a> {
             let answer =
                 reply.and_then(|reply| Ok((self.inquirer.interpret(&reply).ok_or(reply.text)?, reply.first_shards)));
             match &answer {
-                Ok((Answer::Empty, _)) => empty.push(format!("{name} (its volume is empty too)")),
+                Ok((Answer::Empty, _)) => outside.push(format!("{name} (its volume is empty too)")),
+                Ok((Answer::Stray, _)) => {
+                    outside
+                        .push(format!("{name} (its data directory has met no cluster, and does not expect this node)"));
+                }
                 Ok((_, shards)) => first_shards = Some(*shards as usize),
                 Err(why) => silent.push(format!("{name} ({why})")),
             }
             answers.push(answer.ok().map(|(answer, _)| answer));
         }
-        let origin = decide(&answers).map_err(|undecided| obstacle(undecided, &silent, &empty))?;
+        let origin = decide(&answers).map_err(|undecided| obstacle(undecided, &silent, &outside))?;
         Ok((origin, first_shards))
     }
 

@@ -93,6 +93,19 @@ fn waiting_nodes_with_tls_found_a_cluster_once_one_of_them_is_initialized() {
 }
 
 #[test]
+fn an_empty_volume_joins_no_cluster_that_has_not_begun() {
+    let cluster = TestCluster::prepare(3, 1, 1, |_| {});
+    (2..=3).for_each(|node| empty_volume(&cluster, node));
+    // Node 1 was initialized for three members, and node 2 lists two.
+    let _first = start(&cluster, 1, &[]);
+    cluster.configure(2, |config| config.members.truncate(2));
+    run(&["init", "--join", "--config", arg(&cluster.config_file(3))]).success();
+    let _third = start(&cluster, 3, &[]);
+    start(&cluster, 2, &[]).wait_stderr("no member is part of a running cluster: node 1 at");
+    assert_eq!(fs::read_dir(cluster.node_dir(2)).unwrap().count(), 0);
+}
+
+#[test]
 fn two_emptied_nodes_that_list_only_each_other_create_no_cluster() {
     let mut cluster = TestCluster::start(5, 1, 1);
     cluster.append_all(1, b"kept\n").success();

@@ -161,5 +161,6 @@ fn lag(client: &mut Client, goal: Goal, group: GroupId) -> Option<String> {
     let next_index = client.group_info(node, group, CONNECT_TIMEOUT).ok()??.next_index;
     let has = next_index.saturating_sub(1);
     let all = leader.next_index.saturating_sub(1);
-    (has < all).then(|| format!("node {node} is catching up, at index {has} of {all}"))
+    let hint = if has == 0 && goal.leaving == Some(node) { ", once its old process has stopped" } else { "" };
+    (has < all).then(|| format!("node {node} is catching up{hint}, at index {has} of {all}"))
 }
