@@ -52,9 +52,9 @@ pub struct NodeFault {
     pub state: NodeState,
     /// A description that names the node.
     pub what: String,
-    /// When it was first seen so, in seconds of the measurement: 0 if before, and `None` if only after it.
+    /// When it failed, in seconds of the measurement, if it led some of the run's groups then; 0 in the warm-up.
     #[serde(default)]
-    pub at_seconds: Option<f64>,
+    pub led_until_seconds: Option<f64>,
 }
 
 /// The state of a faulty node, from the milder to the worse.
@@ -298,7 +298,7 @@ impl LoadResults {
             if fault.state <= known.state {
                 return false;
             }
-            fault.at_seconds = known.at_seconds.or(fault.at_seconds);
+            fault.led_until_seconds = known.led_until_seconds.or(fault.led_until_seconds);
         }
         self.node_faults.retain(|known| known.node != fault.node);
         self.node_faults.push(fault);

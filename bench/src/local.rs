@@ -205,7 +205,7 @@ impl Loaded<'_> {
             events.extend(times.takeovers.iter().map(event));
             if NodeState::HANG_TIME_MIN <= times.longest_pause {
                 let what = format!("node {node} did not run for {:.1} s", times.longest_pause.as_secs_f64());
-                run.node_fault(NodeFault { node, state: NodeState::Hung, what, at_seconds: None });
+                run.node_fault(NodeFault { node, state: NodeState::Hung, what, led_until_seconds: None });
             }
         }
         run.node_events(events);

@@ -195,7 +195,7 @@ fn load(
 
 /// Runs the load and closes it. Other threads query the nodes, since a node may hang.
 fn measure(run: &mut Measurement<'_>, nodes: &Nodes, groups: &[GroupId], prepared: Prepared) -> Option<Generator> {
-    let watcher = Watcher::start(nodes.cluster.clone());
+    let watcher = Watcher::start(nodes.cluster.clone(), groups);
     std::thread::scope(|scope| {
         let mut target = Loaded { scope, nodes, prepared: Some(prepared), generator: None, before: None };
         let Ok(()) = run.run(&mut target);
@@ -209,12 +209,12 @@ fn measure(run: &mut Measurement<'_>, nodes: &Nodes, groups: &[GroupId], prepare
         let Ok(()) = run.close(&mut target);
 
         let closed = nodes.statistics();
-        let Watched { mut events, faults } = join(watched);
+        let Watched { mut events, faults, .. } = join(watched);
         let start = run.report.started_unix_seconds.unwrap_or(0.0);
         for (unix_seconds, fault) in faults {
             let at_seconds = round3((unix_seconds - start).max(0.0));
             run.event(at_seconds, EventKind::Other, fault.what.clone());
-            run.node_fault(NodeFault { at_seconds: Some(at_seconds), ..fault });
+            run.node_fault(NodeFault { led_until_seconds: fault.led_until_seconds.and(Some(at_seconds)), ..fault });
         }
         Snapshots { at_start: join(before), at_end: join(at_end), closed }.report(run);
         run.report.conditions.leaders = leaders(&join(survey), groups);

@@ -293,17 +293,6 @@ fn a_node_that_returns_during_the_run_may_lead_its_groups() {
 }
 
 #[test]
-fn a_test_of_failover_passes_once_the_leader_has_failed() {
-    let mut cluster = Cluster::start(false, |config| config.preferred_leader = Some(1));
-    let mut child =
-        cluster.spawn("run --groups 2 --rate 50 --seconds 8 --warmup 0 --dir out --failover --threshold errors<=100%");
-    let lines = BufReader::new(child.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.filter(|line| line.starts_with("measuring")).nth(1).is_some());
-    drop(cluster.nodes.remove(0));
-    assert!(ends_with(0, child).contains("THE RUN PASSED"));
-}
-
-#[test]
 fn a_node_that_dies_during_the_run_fails_it_although_it_returns() {
     let mut cluster = Cluster::start(false, |_| ());
     let (mut child, _) = cluster.spawn_endless("--groups 1");

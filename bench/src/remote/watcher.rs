@@ -5,8 +5,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel}
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use synod::NodeId;
 use synod::client::Connector;
+use synod::{GroupId, NodeId};
 
 use super::QUERY_TIMEOUT;
 use crate::load_results::{NodeFault, NodeState};
@@ -26,8 +26,10 @@ const REFUSAL_TIME_MAX: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct Watched {
     pub(super) events: Vec<NodeEvent>,
-    /// Each with its time, in seconds since 1970.
+    /// Each with its time. All times are in seconds since 1970.
     pub(super) faults: Vec<(f64, NodeFault)>,
+    /// Whether the node led any of the run's groups at its last response.
+    leads: bool,
 }
 
 impl Watched {
@@ -35,7 +37,10 @@ impl Watched {
     fn add_fault(&mut self, unix_seconds: f64, node: NodeId, state: NodeState, what: &str) {
         if self.faults.iter().all(|(_, fault)| fault.state < state) {
             let what = format!("node {node} {what}");
-            self.faults.push((unix_seconds, NodeFault { node, state, what, at_seconds: None }));
+            self.faults.push((
+                unix_seconds,
+                NodeFault { node, state, what, led_until_seconds: self.leads.then_some(unix_seconds) },
+            ));
         }
     }
 }
@@ -44,10 +49,11 @@ impl Watched {
 pub(super) struct Watcher(Vec<(Sender<()>, JoinHandle<Watched>)>);
 
 impl Watcher {
-    pub(super) fn start(cluster: Connector) -> Self {
+    /// `groups` are the run's, sorted.
+    pub(super) fn start(cluster: Connector, groups: &[GroupId]) -> Self {
         let start = |node| {
-            let ((running, stopped), cluster) = (channel(), cluster.clone());
-            (running, std::thread::spawn(move || watch(&cluster, node, &stopped)))
+            let ((running, stopped), cluster, groups) = (channel(), cluster.clone(), groups.to_vec());
+            (running, std::thread::spawn(move || watch(&cluster, node, &groups, &stopped)))
         };
         Self(cluster.members.iter().map(|member| start(member.node)).collect())
     }
@@ -70,7 +76,7 @@ pub(super) fn pause(groups: usize) -> Duration {
     PAUSE_MIN.max(PAUSE_PER_GROUP * groups as u32)
 }
 
-fn watch(cluster: &Connector, node: NodeId, stopped: &Receiver<()>) -> Watched {
+fn watch(cluster: &Connector, node: NodeId, groups: &[GroupId], stopped: &Receiver<()>) -> Watched {
     let (mut client, mut watched, mut is_last) = (cluster.client(), Watched::default(), false);
     // By group: the node's process, its elections, and its newest checkpoint.
     let mut known = HashMap::new();
@@ -95,6 +101,7 @@ fn watch(cluster: &Connector, node: NodeId, stopped: &Receiver<()>) -> Watched {
                 let events = kinds.take(room).map(|kind| NodeEvent { unix_seconds, kind, node, group: group.group });
                 watched.events.extend(events);
             }
+            watched.leads = info.groups.iter().any(|of| 0 < of.epoch && groups.binary_search(&of.group).is_ok());
         } else {
             if REFUSAL_TIME_MAX <= start.elapsed() {
                 watched.add_fault(asked_at, node, NodeState::Hung, "stopped responding");

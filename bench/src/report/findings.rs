@@ -4,9 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Report;
 use super::timeline::sum;
-use super::{EventKind, Report};
-use crate::account::{Account, Outage};
+use crate::account::Account;
 use crate::conditions::Load;
 use crate::format::{decimal, duration, plural, thousands};
 use crate::histogram::LatencyHistogram;
@@ -183,29 +183,29 @@ impl Findings {
         }
     }
 
-    /// A test of failover shows nothing unless its faults fell into the load, and the load went on after them.
+    /// A test of failover shows nothing unless a leader's failure hit the load, and the load went on after it.
     fn check_failover(&mut self, report: &Report) {
-        let since = |at: f64| report.timeline.iter().filter(move |second| at < f64::from(second.second + 1));
-        let was_outlasted = |at| since(at).skip(1).any(|later| 0 < later.commits);
-        if let Some(at) = report.conditions.kill_leader_after {
-            let has_waited = |outage: &Outage| 0.0 < outage.seconds_within(&(at..at + 1.0));
-            let was_met =
-                report.entries().outages().iter().any(has_waited) || since(at).take(2).any(|of| 0 < of.errors);
-            if !(was_met && was_outlasted(at)) {
-                let text =
-                    "the failover was not measured: kill the leader while entries are due, and a second before the end";
-                self.add(FindingKind::Unfinished, text);
-            }
+        let is_measured = |at: f64| {
+            let since = |at: f64| report.timeline.iter().filter(move |second| at < f64::from(second.second + 1));
+            // A poll finds a failure some time after it.
+            let around = at - 0.5..at + 1.0;
+            let has_waited = report.entries().outages().iter().any(|outage| 0.0 < outage.seconds_within(&around));
+            // A planned handover refuses entries, but none fails.
+            let has_failed = report.account.as_ref().is_none_or(|account| 0 < account.failed)
+                && since(around.start).any(|second| f64::from(second.second) < around.end && 0 < second.errors);
+            (has_waited || has_failed) && since(at).skip(1).any(|later| 0 < later.commits)
+        };
+        if report.conditions.kill_leader_after.is_some_and(|at| !is_measured(at)) {
+            let text =
+                "the failover was not measured: kill the leader while entries are due, and a second before the end";
+            self.add(FindingKind::Unfinished, text);
         }
-        let faults = || report.load_results.node_faults.iter().filter_map(|fault| fault.at_seconds);
-        // A poll finds the fault and the election at about the same time, in either order.
-        let follows_fault = |at: f64| faults().any(|fault| 0.0 < fault && fault < at + 1.0);
-        let mut elections = report.events.iter().filter(|event| event.kind == EventKind::Election);
+        let mut failures = report.load_results.node_faults.iter().filter_map(|fault| fault.led_until_seconds);
         // Each generator has judged its own.
         let is_expected = report.load_results.failover && report.merged_from.is_empty();
-        if is_expected && !elections.any(|event| follows_fault(event.at_seconds) && was_outlasted(event.at_seconds)) {
+        if is_expected && !failures.any(|at| 0.0 < at && is_measured(at)) {
             let text = "the failover was not measured: after the warm-up, and 2 s before the end, kill a node that leads some of \
-                        the run's groups, or freeze it for over 3 s";
+                        the run's groups with SIGKILL, or freeze it for over 3 s";
             self.add(FindingKind::Unfinished, text);
         }
     }

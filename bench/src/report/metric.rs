@@ -11,15 +11,15 @@ use crate::histogram::LatencyHistogram;
 
 /// The names of metrics, for messages.
 pub(crate) const METRIC_NAMES: &str = "throughput, a percentile such as p50 or p99.9, max, mean or cpu; for reads, read-throughput, read-p99 and so on; for \
-     tailing readers, tailer-p99 and so on; for classes, class-p99 and so on";
+     tailing readers, tailer-p99 and so on; for classes, class-throughput, class-p99 and so on, or class2-p99 for the second";
 
 /// A figure of a run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Metric {
     Throughput,
     ReadThroughput,
-    /// Of the class at this position.
-    ClassThroughput(usize),
+    /// Of the class at this position, or else of the slowest.
+    ClassThroughput(Option<usize>),
     Latency(Subject, Statistic),
     /// The replicas' CPU time per entry.
     Cpu,
@@ -103,16 +103,22 @@ impl Metric {
         match self {
             Self::Latency(subject, _) => subject,
             Self::ReadThroughput => Subject::Reads,
-            Self::ClassThroughput(position) => Subject::Class(position),
+            Self::ClassThroughput(Some(position)) => Subject::Class(position),
+            Self::ClassThroughput(None) => Subject::Classes,
             Self::Throughput | Self::Cpu | Self::Phase(_) => Subject::Entries,
         }
     }
 
     /// The figures that a comparison checks for this one: the slowest class would hide a change in the others.
     pub(crate) fn for_each_class(self, report: &Report) -> Vec<Self> {
-        let Self::Latency(Subject::Classes, statistic) = self else { return vec![self] };
         let positions = 0..report.classes().count().max(1);
-        positions.map(|position| Self::Latency(Subject::Class(position), statistic)).collect()
+        match self {
+            Self::Latency(Subject::Classes, statistic) => {
+                positions.map(|position| Self::Latency(Subject::Class(position), statistic)).collect()
+            }
+            Self::ClassThroughput(None) => positions.map(Some).map(Self::ClassThroughput).collect(),
+            _ => vec![self],
+        }
     }
 
     /// `None` if the run did not measure it.
@@ -125,7 +131,8 @@ impl Metric {
             Self::Latency(Subject::Tailers, statistic) => {
                 statistic.of_histogram(&report.load_results.readers.tailers.as_ref()?.latencies)
             }
-            Self::ClassThroughput(position) => report.classes().nth(position)?.per_second,
+            Self::ClassThroughput(Some(position)) => report.classes().nth(position)?.per_second,
+            Self::ClassThroughput(None) => report.classes().filter_map(|class| class.per_second).reduce(f64::min),
             Self::Latency(Subject::Class(position), statistic) => statistic.of(&report.classes().nth(position)?),
             Self::Latency(Subject::Classes, statistic) => {
                 let each = report.classes().map(|class| statistic.of(&class));
@@ -149,13 +156,15 @@ impl FromStr for Metric {
         let unknown = || format!("{text:?} is not a metric: give {METRIC_NAMES}");
         let name = text.trim().to_lowercase().replace(['_', ' '], "-").replace(['(', ')'], "");
         let split = |subject: Subject| Some((subject, name.strip_prefix(&subject.prefix())?));
-        let (subject, rest) = [Subject::Reads, Subject::Tailers, Subject::Classes]
-            .into_iter()
-            .find_map(split)
-            .unwrap_or((Subject::Entries, &name));
+        let number = name.strip_prefix("class").and_then(|rest| rest.split_once('-')?.0.parse::<usize>().ok());
+        let class = number.and_then(|number| number.checked_sub(1)).map_or(Subject::Classes, Subject::Class);
+        let (subject, rest) =
+            [Subject::Reads, Subject::Tailers, class].into_iter().find_map(split).unwrap_or((Subject::Entries, &name));
         Ok(match (subject, rest) {
             (Subject::Entries, "throughput") => Self::Throughput,
             (Subject::Reads, "throughput") => Self::ReadThroughput,
+            (Subject::Classes, "throughput") => Self::ClassThroughput(None),
+            (Subject::Class(position), "throughput") => Self::ClassThroughput(Some(position)),
             (Subject::Entries, "cpu") => Self::Cpu,
             (_, "max") => Self::Latency(subject, Statistic::Max),
             (_, "mean") => Self::Latency(subject, Statistic::Mean),

@@ -94,7 +94,11 @@ fn each_class_is_judged_by_itself() {
             write_report(dir, &format!("{side}/{run}.json"), json!({ "class_results": classes }));
         }
     }
-    for (line, part) in [("slower --metrics class-p50", "slower: class2-p50"), ("fewer", "fewer: class2-throughput")] {
+    for (line, part) in [
+        ("slower --metrics class-p50", "slower: class2-p50"),
+        ("fewer", "fewer: class2-throughput"),
+        ("fewer --metrics class2-throughput", "fewer: class2-throughput"),
+    ] {
         let text = bench(dir, &format!("compare --baseline main {line} --fail-if-worse 10"), 1);
         assert_has(&text, &format!("regression: {part}"));
     }

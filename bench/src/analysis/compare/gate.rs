@@ -86,7 +86,9 @@ impl Gate {
             self.lines.push((Grade::Unsound, text));
         }
         let metrics = if metrics.is_empty() { &default_metrics(baseline) } else { metrics };
-        if baseline.runs[0].report.conditions.rate().is_some() && metrics.iter().all(|metric| metric.is_rate()) {
+        if baseline.runs[0].report.conditions.rate().is_some()
+            && metrics.iter().all(|metric| matches!(metric, Metric::Throughput | Metric::ReadThroughput))
+        {
             return Err(Error::Usage(
                 "at a fixed rate, a slower build has the same throughput: add p50 to --metrics".into(),
             ));
@@ -169,7 +171,7 @@ fn default_metrics(baseline: &Side) -> Vec<Metric> {
     let others = [Subject::Reads, Subject::Tailers, Subject::Classes].into_iter().filter(is_measured);
     let subjects = [Subject::Entries].into_iter().chain(others);
     let latencies = subjects.flat_map(|subject| [50.0, 99.0].map(|percent| Metric::percentile(subject, percent)));
-    let of_classes = (0..baseline.runs[0].report.classes().count()).map(Metric::ClassThroughput);
+    let of_classes = is_measured(&Subject::Classes).then_some(Metric::ClassThroughput(None));
     [Metric::Throughput].into_iter().chain(of_classes).chain(latencies).collect()
 }
 

@@ -29,8 +29,9 @@ fn metrics(classes: usize) -> impl Iterator<Item = Metric> {
     let of_entries = [Metric::Throughput].into_iter().chain(latencies(Subject::Entries)).chain([Metric::Cpu]);
     let of_reads = [Metric::ReadThroughput].into_iter().chain(latencies(Subject::Reads));
     let percentiles = |subject| [50.0, 99.0].map(|percent| Metric::percentile(subject, percent));
-    let of_class =
-        move |position| [Metric::ClassThroughput(position)].into_iter().chain(percentiles(Subject::Class(position)));
+    let of_class = move |position| {
+        [Metric::ClassThroughput(Some(position))].into_iter().chain(percentiles(Subject::Class(position)))
+    };
     let of_others = percentiles(Subject::Tailers).into_iter().chain((0..classes).flat_map(of_class));
     of_entries.chain(of_reads).chain(of_others).chain(Phase::ALL.map(Metric::Phase))
 }

@@ -40,7 +40,7 @@ fn a_failover_counts_only_if_commits_follow_it_in_the_measured_time() {
     let mut report = crate::report::sample::full();
     assert!(!is_unmeasured(&report));
     // No entry waits or fails after this kill.
-    report.conditions.kill_leader_after = Some(7.5);
+    report.conditions.kill_leader_after = Some(8.0);
     assert!(is_unmeasured(&report));
     report.timeline[9].errors = 1;
     report.conditions.kill_leader_after = Some(9.9);
@@ -165,7 +165,7 @@ fn faulty_nodes_are_findings_unless_the_user_expects_as_many() {
     let mut report = calm();
     let mut judge = |node, state, allow_down| {
         report.load_results.allow_down = allow_down;
-        report.load_results.add_fault(NodeFault { node, state, what: String::new(), at_seconds: Some(0.0) });
+        report.load_results.add_fault(NodeFault { node, state, what: String::new(), led_until_seconds: None });
         kinds(&report)
     };
     assert_eq!(judge(1, NodeState::Hung, 0), [NodeHung]);
@@ -176,22 +176,17 @@ fn faulty_nodes_are_findings_unless_the_user_expects_as_many() {
 
 #[test]
 fn a_test_of_failover_needs_a_fault_that_the_load_outlasts() {
-    let is_measured = |fault: Option<f64>, election: Option<f64>| {
+    let is_measured = |led_until_seconds| {
         let mut report = crate::report::sample::full();
         report.load_results.failover = true;
-        let down = NodeFault { node: 1, state: NodeState::Down, what: String::new(), at_seconds: fault };
+        let down = NodeFault { node: 1, state: NodeState::Down, what: String::new(), led_until_seconds };
         report.load_results.node_faults.push(down);
-        let won = |at_seconds| crate::report::Event { at_seconds, what: String::new(), kind: EventKind::Election };
-        report.events = Vec::from_iter(election.map(won));
         !report.judge().iter().any(|finding| finding.text.contains("after the warm-up"))
     };
-    assert!(is_measured(Some(3.0), Some(3.5)) && is_measured(Some(3.2), Some(3.0)));
-    // Found only afterwards, in the warm-up, a follower, an unrelated election, and too late.
-    for (fault, election) in
-        [(None, Some(3.0)), (Some(0.0), Some(0.1)), (Some(3.0), None), (Some(5.0), Some(1.0)), (Some(9.1), Some(9.5))]
-    {
-        assert!(!is_measured(fault, election), "{fault:?} {election:?}");
-    }
+    // The sample has errors after 6 s.
+    assert!(is_measured(Some(6.2)));
+    // A follower, the warm-up, a handover that the load did not notice, and the end.
+    assert_eq!([None, Some(0.0), Some(2.0), Some(9.5)].map(is_measured), [false; 4]);
 }
 
 #[test]
