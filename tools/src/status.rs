@@ -150,12 +150,13 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
         }
     }
     if !missing.is_empty() {
-        let advice = match missing.values().any(|(_, info)| info.away.is_none()) {
-            true => {
-                ". If that lasts, a node was emptied or initialized anew before all had met: while no group has entries, \
-                 empty all data directories and run `synod init` again; otherwise see `synod help repair`"
-            }
-            false => "",
+        let mut answers = survey.nodes.iter().map(|(_, answer)| answer.as_ref());
+        let is_empty = answers.all(|answer| answer.is_ok_and(|info| info.groups.iter().all(|of| of.next_index <= 1)));
+        let advice = if is_empty {
+            ". If that lasts, a node was emptied before all had met. No node has entries, so stop all, empty their data \
+             directories, and run `synod init` again"
+        } else {
+            ". If the cluster is not new, a node that has lost its data needs `synod init --replace`"
         };
         let waited = missing.into_iter().map(|(node, (by, info))| match info.away {
             Some((_, why)) => format!("node {node} (node {by} has no connection to it at {}: {why})", info.address),
@@ -173,7 +174,7 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
     let down: Vec<String> =
         survey.nodes.iter().filter(|entry| entry.1.is_err()).map(|entry| format!("node {}", entry.0)).collect();
     let now = match down.len() {
-        0 => "an election may be in progress".into(),
+        0 => "an election may be in progress. If too few nodes have a vote, see `synod help repair`".into(),
         1 => format!("{} does not answer", down[0]),
         _ => format!("{} do not answer", down.join(", ")),
     };

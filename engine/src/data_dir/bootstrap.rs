@@ -67,7 +67,8 @@ pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
     if answers.is_empty() {
         Err(Undecided::Alone)
     } else if count(Some(Answer::KnowsNode)) > 0 {
-        let running = answers.len() - silent - count(Some(Answer::Empty)) - count(Some(Answer::Stray));
+        // A peer that waits for this node has no vote: every voter of a new cluster has met all initial members.
+        let running = count(Some(Answer::KnowsNode)) + count(Some(Answer::Established));
         if 2 * running > answers.len() + 1 { Ok(Origin::Replacement) } else { Err(Undecided::NoMajority) }
     } else if count(Some(Answer::Established)) > silent {
         Ok(Origin::Joiner)

@@ -49,12 +49,8 @@ impl LearnedFounders {
 
     /// Takes the founders that an admitted peer has presented.
     pub(crate) fn learn(&self, presented: &Founders, peers: &Peers) {
-        // An initial member waits for its own contacts. Another node may connect before any set is settled.
-        let is_news = if peers.is_initial_member() {
-            presented.is_settled() && !peers.founders().is_settled()
-        } else {
-            !presented.fingerprints().is_empty()
-        };
+        // A set that is not settled may be that of a stray node. An initial member prefers its own contacts.
+        let is_news = presented.is_settled() && !(peers.is_initial_member() && peers.founders().is_settled());
         let mut learned = self.learned();
         let next = learned.union(presented);
         if is_news && next != *learned {

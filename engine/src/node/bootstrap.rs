@@ -165,8 +165,8 @@ fn obstacle(undecided: Undecided, silent: &[String], outside: &[String]) -> Obst
                 .into(),
         ),
         Undecided::AllEmpty => Obstacle::Undecided(
-            "the volumes of all `members` are empty. To create a new cluster, run `synod init` (`Node::init`) once, \
-             for any one of them. If the cluster exists, mount the volumes, or list one of its running nodes in `members`"
+            "the volumes of all `members` are empty. If the cluster exists, mount the volumes, or list one of its running \
+             nodes in `members`. Only to create a new cluster, run `synod init` (`Node::init`) once, for any one member"
                 .into(),
         ),
         Undecided::Stray => Obstacle::Undecided(format!(
@@ -183,10 +183,11 @@ fn obstacle(undecided: Undecided, silent: &[String], outside: &[String]) -> Obst
         Undecided::NoMajority => {
             let missing: String = silent.iter().chain(outside).map(|member| format!("; waiting for {member}")).collect();
             Obstacle::Undecided(format!(
-                "this node's volume is lost, and replacing it takes a majority of running members{missing}. Remove a \
-                 member that is gone for good with `synod member forget`. If this node had no vote yet, run \
-                 `synod init --replace` (`Node::init_replacement`). If no majority is left, restore a lost volume, or see \
-                 `synod help repair`"
+                "this node's volume is lost, and replacing it takes a majority of running members{missing}. Take a node \
+                 that has never run out of `members`, and remove one that is gone for good with `synod member forget`. If \
+                 this node had no vote yet, run `synod init --replace` (`Node::init_replacement`). If no majority is left, \
+                 restore a lost volume, or see `synod help repair`. If the cluster has never had a leader, stop all \
+                 nodes, empty their volumes, and run `synod init` again"
             ))
         }
     }
@@ -329,6 +330,10 @@ impl<'a> Survey<'a> {
                 reply.and_then(|reply| Ok((self.inquirer.interpret(&reply).ok_or(reply.text)?, reply.first_shards)));
             match &answer {
                 Ok((Answer::Empty, _)) => outside.push(format!("{name} (its volume is empty too)")),
+                Ok((Answer::Founding, shards)) => {
+                    outside.push(format!("{name} (its data directory is of a new cluster, and waits for this node)"));
+                    first_shards = first_shards.or(Some(*shards as usize));
+                }
                 Ok((Answer::Stray, _)) => {
                     outside
                         .push(format!("{name} (its data directory has met no cluster, and does not expect this node)"));

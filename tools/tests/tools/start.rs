@@ -12,7 +12,7 @@ use synod_sim::free_addresses;
 use synod_sim::small_disk::SmallDisk;
 
 use crate::cluster::TestCluster;
-use crate::process::{Running, SYNOD, arg, run, temporary};
+use crate::process::{PATIENCE, Running, SYNOD, arg, run, temporary, wait_for};
 use crate::shards::set_shards;
 
 /// Sets a node's directory aside, as `*.lost`.
@@ -103,6 +103,31 @@ fn an_empty_volume_joins_no_cluster_that_has_not_begun() {
     let _third = start(&cluster, 3, &[]);
     start(&cluster, 2, &[]).wait_stderr("no member is part of a running cluster: node 1 at");
     assert_eq!(fs::read_dir(cluster.node_dir(2)).unwrap().count(), 0);
+}
+
+#[test]
+fn a_node_that_was_initialized_by_mistake_neither_counts_nor_captures_a_replacement() {
+    let mut cluster = TestCluster::start(3, 1, 1);
+    cluster.append_all(1, b"kept\n").success();
+    cluster.wait_whole();
+    (1..=3).for_each(|node| cluster.kill(node));
+    [1, 3].into_iter().for_each(|node| empty_volume(&cluster, node));
+    run(&["init", "--config", arg(&cluster.config_file(1))]).success();
+    let stray = start(&cluster, 1, &[]);
+    cluster.serve(2);
+    start(&cluster, 3, &[]).wait_stderr("(its data directory is of a new cluster, and waits for this node)");
+    assert_eq!(fs::read_dir(cluster.node_dir(3)).unwrap().count(), 0);
+
+    // An operator insists, and the replacement meets the stray node first.
+    cluster.kill(2);
+    run(&["init", "--replace", "--config", arg(&cluster.config_file(3))]).success();
+    let _replacement = start(&cluster, 3, &[]);
+    wait_for("the connection", || {
+        let peers = cluster.client().peers(3, PATIENCE).ok()?;
+        peers.into_iter().find(|peer| peer.node == 1 && peer.away.is_none())
+    });
+    drop(stray);
+    assert!(!cluster.node_dir(3).join("founders").exists());
 }
 
 #[test]
