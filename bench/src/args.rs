@@ -229,11 +229,15 @@ pub struct Plan {
 
 impl Plan {
     fn check_class_thresholds(&self) -> Result<(), UsageError> {
-        match self.thresholds.iter().find(|threshold| threshold.subject() == Subject::Classes) {
-            Some(threshold) if self.conditions.classes.is_empty() => {
-                Err(UsageError::ThresholdNeeds { threshold: threshold.to_string(), needs: "class" })
-            }
-            _ => Ok(()),
+        let classes = self.conditions.classes.len();
+        let lacks_class = |threshold: &&Threshold| match threshold.subject() {
+            Subject::Classes => classes == 0,
+            Subject::Class(position) => classes <= position,
+            _ => false,
+        };
+        match self.thresholds.iter().find(lacks_class) {
+            Some(threshold) => Err(UsageError::ThresholdNeeds { threshold: threshold.to_string(), needs: "class" }),
+            None => Ok(()),
         }
     }
 }

@@ -185,29 +185,41 @@ impl Findings {
 
     /// A test of failover shows nothing unless a leader's failure hit the load, and the load went on after it.
     fn check_failover(&mut self, report: &Report) {
-        let is_measured = |at: f64| {
-            let since = |at: f64| report.timeline.iter().filter(move |second| at < f64::from(second.second + 1));
-            // A poll finds a failure some time after it.
-            let around = at - 0.5..at + 1.0;
-            let has_waited = report.entries().outages().iter().any(|outage| 0.0 < outage.seconds_within(&around));
-            // A planned handover refuses entries, but none fails.
-            let has_failed = report.account.as_ref().is_none_or(|account| 0 < account.failed)
-                && since(around.start).any(|second| f64::from(second.second) < around.end && 0 < second.errors);
-            (has_waited || has_failed) && since(at).skip(1).any(|later| 0 < later.commits)
-        };
-        if report.conditions.kill_leader_after.is_some_and(|at| !is_measured(at)) {
+        let since = |at: f64| report.timeline.iter().filter(move |second| at < f64::from(second.second + 1));
+        // A poll finds a failure some time after it.
+        let around = |at: f64| at - 0.5..at + 1.0;
+        let has_waited = |at| report.entries().outages().iter().any(|outage| 0.0 < outage.seconds_within(&around(at)));
+        let has_errors =
+            |at| since(around(at).start).any(|second| f64::from(second.second) < around(at).end && 0 < second.errors);
+        let was_outlasted = |at| since(at).skip(1).any(|later| 0 < later.commits);
+        if report
+            .conditions
+            .kill_leader_after
+            .is_some_and(|at| !((has_waited(at) || has_errors(at)) && was_outlasted(at)))
+        {
             let text =
                 "the failover was not measured: kill the leader while entries are due, and a second before the end";
             self.add(FindingKind::Unfinished, text);
         }
-        let mut failures = report.load_results.node_faults.iter().filter_map(|fault| fault.led_until_seconds);
         // Each generator has judged its own.
-        let is_expected = report.load_results.failover && report.merged_from.is_empty();
-        if is_expected && !failures.any(|at| 0.0 < at && is_measured(at)) {
-            let text = "the failover was not measured: after the warm-up, and 2 s before the end, kill a node that leads some of \
-                        the run's groups with SIGKILL, or freeze it for over 3 s";
-            self.add(FindingKind::Unfinished, text);
+        if !report.load_results.failover || !report.merged_from.is_empty() {
+            return;
         }
+        let failures = report.load_results.node_faults.iter().filter_map(|fault| fault.led_until_seconds);
+        // A planned handover may refuse or delay entries, but none fails.
+        let has_failed_entries = report.account.as_ref().is_none_or(|account| 0 < account.failed);
+        let why = match failures.reduce(f64::max) {
+            None => "no node failed while it led a group of the run. Kill one with SIGKILL, or freeze it for over 3 s",
+            Some(0.0) => "the leader failed before the measured time",
+            Some(at) if !was_outlasted(at) => {
+                "nothing was committed a second after the leader failed. Make a longer run"
+            }
+            Some(at) if !(has_failed_entries && has_errors(at)) => {
+                "the leader lost no entry in flight. Use SIGKILL, since it hands over after SIGTERM, or raise the rate"
+            }
+            Some(_) => return,
+        };
+        self.add(FindingKind::Unfinished, format!("the failover was not measured: {why}"));
     }
 
     fn check_nodes(&mut self, report: &Report) {

@@ -178,15 +178,24 @@ fn faulty_nodes_are_findings_unless_the_user_expects_as_many() {
 fn a_test_of_failover_needs_a_fault_that_the_load_outlasts() {
     let is_measured = |led_until_seconds| {
         let mut report = crate::report::sample::full();
+        report.conditions.kill_leader_after = None;
         report.load_results.failover = true;
         let down = NodeFault { node: 1, state: NodeState::Down, what: String::new(), led_until_seconds };
         report.load_results.node_faults.push(down);
-        !report.judge().iter().any(|finding| finding.text.contains("after the warm-up"))
+        !report.judge().iter().any(|finding| finding.text.contains("the failover"))
     };
     // The sample has errors after 6 s.
     assert!(is_measured(Some(6.2)));
     // A follower, the warm-up, a handover that the load did not notice, and the end.
     assert_eq!([None, Some(0.0), Some(2.0), Some(9.5)].map(is_measured), [false; 4]);
+
+    // After SIGTERM, entries are refused, but none fails.
+    let mut handover = crate::report::sample::full();
+    handover.account = Some(crate::account::Account { refused: 64, ..Default::default() });
+    handover.load_results.failover = true;
+    let down = NodeFault { node: 1, state: NodeState::Down, what: String::new(), led_until_seconds: Some(6.2) };
+    handover.load_results.node_faults.push(down);
+    assert!(handover.judge().iter().any(|finding| finding.text.contains("lost no entry in flight")));
 }
 
 #[test]
