@@ -229,6 +229,7 @@ static void first_start() {
     assert(fails(SYNOD_ERROR_UNAVAILABLE, "node 2", synod_node_init_auto(config(1, 2).raw(), 300)) && fs::is_empty("1"));
     auto run = [](int node) { return Handle::init_node_auto(config(node, 2), 1h), start({}, node, 2); };
     auto second = std::async(std::launch::async, run, 2);
+    Handle::init_node(config(1, 2), SYNOD_ORIGIN_NEW);
     use(run(1));
     Handle::init_node_auto(config(1, 2), 1ms);
 }
