@@ -228,17 +228,20 @@ pub struct Plan {
 }
 
 impl Plan {
-    fn check_class_thresholds(&self) -> Result<(), UsageError> {
-        let classes = self.conditions.classes.len();
-        let lacks_class = |threshold: &&Threshold| match threshold.subject() {
-            Subject::Classes => classes == 0,
-            Subject::Class(position) => classes <= position,
-            _ => false,
-        };
-        match self.thresholds.iter().find(lacks_class) {
-            Some(threshold) => Err(UsageError::ThresholdNeeds { threshold: threshold.to_string(), needs: "class" }),
-            None => Ok(()),
+    /// Fails if a threshold is about operations that the workload lacks.
+    fn check_thresholds(&self) -> Result<(), UsageError> {
+        let Conditions { workload, classes, .. } = &self.conditions;
+        for threshold in &self.thresholds {
+            let needs = match threshold.subject() {
+                Subject::Reads if workload.reads == 0.0 => "reads",
+                Subject::Tailers if workload.tailers == 0 => "tailers",
+                Subject::Classes if classes.is_empty() => "class",
+                Subject::Class(position) if classes.len() <= position => "class",
+                _ => continue,
+            };
+            return Err(UsageError::ThresholdNeeds { threshold: threshold.to_string(), needs });
         }
+        Ok(())
     }
 }
 
@@ -317,7 +320,7 @@ impl LocalArgs {
             return Err(UsageError::FewerGroupsThanShards { groups: conditions.groups, shards: conditions.shards });
         }
         let plan = Plan { conditions, keep_data: self.keep_data, ..plan };
-        plan.check_class_thresholds()?;
+        plan.check_thresholds()?;
         Ok(plan)
     }
 

@@ -8,7 +8,8 @@ mod page;
 pub(crate) mod plot;
 mod tables;
 
-pub(crate) use page::{Tone, banner, escape, figure, notes, page, series_legend, wide_figure};
+pub(crate) use html_escape::encode_quoted_attribute as escape;
+pub(crate) use page::{Tone, banner, figure, notes, page, series_legend, wide_figure};
 
 use crate::format::{decimal, duration};
 use crate::report::{Operations, Report, latency_rows, setting, verification_lines};

@@ -34,6 +34,8 @@ pub struct LoadResults {
     pub allow_down: u16,
     /// Whether the run is to show the failover of a leader.
     pub failover: bool,
+    /// When a node last failed while it led some of the run's groups, in seconds of the measurement; 0 in the warm-up.
+    pub leader_failed_at_seconds: Option<f64>,
     /// The parts of verification and of the nodes' statistics that were skipped, and why.
     pub caveats: Vec<String>,
     /// The results of the groups beside the main load.
@@ -52,9 +54,6 @@ pub struct NodeFault {
     pub state: NodeState,
     /// A description that names the node.
     pub what: String,
-    /// When it failed, in seconds of the measurement, if it led some of the run's groups then; 0 in the warm-up.
-    #[serde(default)]
-    pub led_until_seconds: Option<f64>,
 }
 
 /// The state of a faulty node, from the milder to the worse.
@@ -293,12 +292,9 @@ impl LoadResults {
     }
 
     /// Records a node's fault, unless the node already has one that is as bad. Returns whether it did.
-    pub(crate) fn add_fault(&mut self, mut fault: NodeFault) -> bool {
-        if let Some(known) = self.node_faults.iter().find(|known| known.node == fault.node) {
-            if fault.state <= known.state {
-                return false;
-            }
-            fault.led_until_seconds = known.led_until_seconds.or(fault.led_until_seconds);
+    pub(crate) fn add_fault(&mut self, fault: NodeFault) -> bool {
+        if self.node_faults.iter().any(|known| known.node == fault.node && fault.state <= known.state) {
+            return false;
         }
         self.node_faults.retain(|known| known.node != fault.node);
         self.node_faults.push(fault);

@@ -24,7 +24,7 @@ use crate::load_results::{NodeFault, NodeState};
 use crate::measure::{Measurement, NodeEvent, Outcome, Target};
 use crate::messages::{Request, Sample};
 use crate::output;
-use crate::report::{EventKind, FindingKind, Host, ReplicaMemory, Report};
+use crate::report::{Event, EventKind, FindingKind, Host, ReplicaMemory, Report};
 use crate::trace::Traces;
 use crate::verify::{Acknowledged, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 use cluster::Cluster;
@@ -162,7 +162,7 @@ impl Target for Loaded<'_> {
         }
         let node = self.cluster.kill_leader(self.conditions.all_groups())?;
         self.kill = Kill::RestartAt(Instant::now() + RESTART_AFTER, node);
-        Ok(format!("killed node {node}, the leader of group 1"))
+        Ok(format!("{} {node}, the leader of group 1", Event::KILLED))
     }
 }
 
@@ -205,7 +205,7 @@ impl Loaded<'_> {
             events.extend(times.takeovers.iter().map(event));
             if NodeState::HANG_TIME_MIN <= times.longest_pause {
                 let what = format!("node {node} did not run for {:.1} s", times.longest_pause.as_secs_f64());
-                run.node_fault(NodeFault { node, state: NodeState::Hung, what, led_until_seconds: None });
+                run.node_fault(NodeFault { node, state: NodeState::Hung, what });
             }
         }
         run.node_events(events);

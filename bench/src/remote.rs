@@ -27,7 +27,7 @@ use crate::conditions::{Durability, Leaders};
 use crate::files::{FilesError, RunDir, prepare_reports};
 use crate::generator::{Generator, Job, Prepared, Survey};
 use crate::live::Stage;
-use crate::load_results::{NodeFault, NodeState};
+use crate::load_results::NodeState;
 use crate::measure::{Measurement, Outcome, Target, unix_seconds};
 use crate::messages::Sample;
 use crate::output;
@@ -104,7 +104,7 @@ pub enum RemoteError {
     #[error("the cluster has no groups of run {0}: without --run, this command lists the runs")]
     NoSuchRun(u64),
     /// `cleanup` was given a run that is still writing.
-    #[error("the groups of run {0} are still being written, so nothing was dropped: stop that run first")]
+    #[error("the groups of run {0} are still being written, so nothing was dropped: stop that run, and try again")]
     StillRunning(u64),
 }
 
@@ -209,12 +209,13 @@ fn measure(run: &mut Measurement<'_>, nodes: &Nodes, groups: &[GroupId], prepare
         let Ok(()) = run.close(&mut target);
 
         let closed = nodes.statistics();
-        let Watched { mut events, faults, .. } = join(watched);
+        let Watched { mut events, faults, leader_failures, .. } = join(watched);
         let start = run.report.started_unix_seconds.unwrap_or(0.0);
+        let measured = |unix_seconds: f64| round3((unix_seconds - start).max(0.0));
+        run.report.load_results.leader_failed_at_seconds = leader_failures.into_iter().map(measured).reduce(f64::max);
         for (unix_seconds, fault) in faults {
-            let at_seconds = round3((unix_seconds - start).max(0.0));
-            run.event(at_seconds, EventKind::Other, fault.what.clone());
-            run.node_fault(NodeFault { led_until_seconds: fault.led_until_seconds.and(Some(at_seconds)), ..fault });
+            run.event(measured(unix_seconds), EventKind::Other, fault.what.clone());
+            run.node_fault(fault);
         }
         Snapshots { at_start: join(before), at_end: join(at_end), closed }.report(run);
         run.report.conditions.leaders = leaders(&join(survey), groups);

@@ -355,6 +355,11 @@ pub struct Event {
     pub kind: EventKind,
 }
 
+impl Event {
+    /// How the description of the kill of `--kill-leader-after` begins.
+    pub(crate) const KILLED: &str = "killed node";
+}
+
 pub(crate) fn round3(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }

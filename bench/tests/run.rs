@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -230,7 +230,12 @@ fn cleanup_drops_the_groups_of_a_killed_run() {
     child.wait().unwrap();
     assert!(ends_with(0, cluster.spawn("cleanup")).contains(": 2 groups"));
     assert!(ends_with(1, cluster.spawn("cleanup --run 9")).contains("no groups of run 9"));
-    assert!(ends_with(0, cluster.spawn(&cleanup)).contains("dropped 2 groups"));
+    // On a busy disk, the run's last entries commit long after its end.
+    let mut attempts = (0..20).map(|_| cluster.spawn(&cleanup).wait_with_output().unwrap());
+    let is_early = |output: &Output| String::from_utf8_lossy(&output.stderr).contains("still being written");
+    let output = attempts.find(|output| !is_early(output)).unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("dropped 2 groups"), "{output:?}");
     cluster.expect_groups(&[9]);
 }
 

@@ -33,6 +33,7 @@ pub use io::{DiskBackend, Durability, IoDriver, LoneWrite};
 pub use metrics::MetricsConfig;
 pub use tls::TlsConfig;
 pub use typed_file::read as read_toml;
+pub use units::{parse_duration, parse_size};
 pub use validation::ConfigError;
 
 /// A leader must not be declared failed while the lease grants that it holds may still be valid.

@@ -100,6 +100,7 @@ mod shard;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation;
+mod stable_layout;
 mod start;
 mod state;
 #[cfg(feature = "testing")]

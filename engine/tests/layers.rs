@@ -13,6 +13,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "clock",
             "random",
             "bytes",
+            "stable_layout",
             "marks",
             "metrics",
             "api",

@@ -1,5 +1,8 @@
 //! A table for both the terminal and a page.
 
+use comfy_table::CellAlignment;
+use comfy_table::presets::NOTHING;
+
 use crate::format::printable;
 use crate::html::escape;
 
@@ -9,18 +12,15 @@ pub(super) struct Table(pub(super) Vec<Vec<String>>);
 
 impl Table {
     pub(super) fn text(&self) -> String {
-        let rows: Vec<Vec<_>> = self.0.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
-        let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-        let widths: Vec<_> = (0..rows[0].len()).map(width).collect();
-        let line = |row: &Vec<String>| {
-            let cell = |(column, (cell, &width)): (usize, (&String, &usize))| match column {
-                0 => format!("  {cell:<width$}"),
-                _ if column + 1 == widths.len() => format!("  {cell}"),
-                _ => format!("  {cell:>width$}"),
-            };
-            row.iter().zip(&widths).enumerate().map(cell).collect::<String>().trim_end().to_owned() + "\n"
-        };
-        rows.iter().map(line).collect()
+        let mut table = comfy_table::Table::new();
+        table.load_style(NOTHING).add_rows(self.0.iter().map(|row| row.iter().map(|cell| printable(cell))));
+        let last = table.column_count() - 1;
+        for column in table.column_iter_mut() {
+            let is_text = [0, last].contains(&column.index);
+            column.set_padding((2, 0));
+            column.set_cell_alignment(if is_text { CellAlignment::Left } else { CellAlignment::Right });
+        }
+        table.trim_fmt() + "\n"
     }
 
     /// `class` gives the style of a row below the head, by its index.

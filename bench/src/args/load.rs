@@ -11,7 +11,7 @@ use toml::{Table, Value};
 
 use super::{Outputs, PAYLOAD_BYTES_MAX, Plan, UsageError, WINDOW_DEFAULT, in_range, run_dir};
 use crate::conditions::{Conditions, Load};
-use crate::report::{Subject, Threshold};
+use crate::report::Threshold;
 use crate::verify::PAYLOAD_BYTES_MIN;
 use crate::workload::{
     Arrivals, Burst, Bytes, CatchUp, EntrySource, Seconds, Share, Sizes, Stage, Workload, mean_rate, total_seconds,
@@ -222,14 +222,6 @@ impl WorkloadArgs {
         let warmup = in_range("warmup", self.warmup.map_or(1.0, |time| time.0), 0.0, RUN_SECONDS_MAX)?;
         let groups = in_range("groups", self.groups.unwrap_or(8), 1, 65_536)?;
         let workload = self.workload(warmup + seconds / 2.0)?;
-        for threshold in &self.thresholds {
-            let needs = match threshold.subject() {
-                Subject::Reads if workload.reads == 0.0 => "reads",
-                Subject::Tailers if workload.tailers == 0 => "tailers",
-                _ => continue,
-            };
-            return Err(UsageError::ThresholdNeeds { threshold: threshold.to_string(), needs });
-        }
         Ok(Conditions::of_load(groups, self.payload(&workload)?, load, seconds, warmup, workload))
     }
 

@@ -110,7 +110,7 @@ impl RunArgs {
         let threads = self.threads.map(|threads| in_range("threads", threads, 1, 256)).transpose()?;
         let Self { cluster, start_at, verify, accept_shorter_windows, failover, .. } = self;
         let allow_down = self.allow_down.max(failover.into());
-        plan.check_class_thresholds()?;
+        plan.check_thresholds()?;
         Ok((plan, Remote { cluster, threads, start_at, verify, accept_shorter_windows, allow_down, failover }))
     }
 }

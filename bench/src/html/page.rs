@@ -1,5 +1,6 @@
 //! The parts that all pages share. Arguments are plain text, except for `body`, `legend` and `plot`.
 
+use super::escape;
 use super::plot::SERIES;
 
 pub(super) const STYLE: &str = include_str!("style.css");
@@ -69,19 +70,4 @@ pub(crate) fn figure(title: &str, caption: &str, legend: &str, plot: Option<Stri
 /// A figure across the whole page.
 pub(crate) fn wide_figure(title: &str, caption: &str, legend: &str, plot: Option<String>) -> String {
     format!("<div class=\"wide\">{}</div>\n", figure(title, caption, legend, plot))
-}
-
-pub(crate) fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '&' => out += "&amp;",
-            '<' => out += "&lt;",
-            '>' => out += "&gt;",
-            '"' => out += "&quot;",
-            '\'' => out += "&#39;",
-            c => out.push(c),
-        }
-    }
-    out
 }

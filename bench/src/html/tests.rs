@@ -68,7 +68,7 @@ fn text_from_outside_is_escaped() {
     for raw in ["<script", "<img", "<kernel", "<b>;"] {
         assert!(!page.contains(raw), "{raw}");
     }
-    assert!(page.contains("&lt;script&gt;alert(&#39;x&#39;)&lt;/script&gt; &amp; &quot;y&quot;"));
+    assert!(page.contains("&lt;script&gt;alert(&#x27;x&#x27;)&lt;/script&gt; &amp; &quot;y&quot;"));
     assert!(page.contains("class=\"verdict bad\""));
 }
 

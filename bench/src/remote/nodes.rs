@@ -96,7 +96,7 @@ impl Nodes {
 
         for &(node, ref error) in &self.down {
             let what = format!("node {node} was down at the start, and is neither measured nor verified ({error})");
-            run.node_fault(NodeFault { node, state: NodeState::Down, what, led_until_seconds: None });
+            run.node_fault(NodeFault { node, state: NodeState::Down, what });
         }
         if common(self.shards.values()).is_none() {
             run.caveat("the nodes' shard counts differ; the report states the highest".to_owned());
@@ -208,7 +208,7 @@ impl Snapshots {
             } else {
                 run.caveat(format!("node {node} restarted, so its phases and CPU time are missing"));
                 let what = format!("node {node} restarted");
-                run.node_fault(NodeFault { node: *node, state: NodeState::Down, what, led_until_seconds: None });
+                run.node_fault(NodeFault { node: *node, state: NodeState::Down, what });
                 cpu_ns = None;
             }
         }

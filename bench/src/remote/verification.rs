@@ -95,7 +95,7 @@ impl Verifier {
             let groups = plural(groups, "group");
             let what = format!("node {node} was not verified in {groups}: it was down, behind or without a leader");
             run.caveat(what.clone());
-            run.node_fault(NodeFault { node, state: NodeState::Down, what, led_until_seconds: None });
+            run.node_fault(NodeFault { node, state: NodeState::Down, what });
         }
         let replicas: Vec<_> = outcomes.iter().map(|outcome| records.get(&outcome.group)).collect::<Option<_>>()?;
         let fewest = replicas.iter().map(|replicas| replicas.len() as u16).min();

@@ -28,6 +28,8 @@ pub(super) struct Watched {
     pub(super) events: Vec<NodeEvent>,
     /// Each with its time. All times are in seconds since 1970.
     pub(super) faults: Vec<(f64, NodeFault)>,
+    /// The times of those faults that hit a leader of the run's groups.
+    pub(super) leader_failures: Vec<f64>,
     /// Whether the node led any of the run's groups at its last response.
     leads: bool,
 }
@@ -36,11 +38,11 @@ impl Watched {
     /// Records a fault of the one node that is watched, if it is worse than the earlier ones.
     fn add_fault(&mut self, unix_seconds: f64, node: NodeId, state: NodeState, what: &str) {
         if self.faults.iter().all(|(_, fault)| fault.state < state) {
-            let what = format!("node {node} {what}");
-            self.faults.push((
-                unix_seconds,
-                NodeFault { node, state, what, led_until_seconds: self.leads.then_some(unix_seconds) },
-            ));
+            self.faults.push((unix_seconds, NodeFault { node, state, what: format!("node {node} {what}") }));
+            // A node that hangs and is then killed has failed once.
+            if std::mem::take(&mut self.leads) {
+                self.leader_failures.push(unix_seconds);
+            }
         }
     }
 }
@@ -66,6 +68,7 @@ impl Watcher {
             let watched = thread.join().expect("no watcher panics");
             all.events.extend(watched.events);
             all.faults.extend(watched.faults);
+            all.leader_failures.extend(watched.leader_failures);
         }
         all
     }

@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Report;
 use super::timeline::sum;
+use super::{Event, Report};
 use crate::account::Account;
 use crate::conditions::Load;
 use crate::format::{decimal, duration, plural, thousands};
@@ -192,10 +192,10 @@ impl Findings {
         let has_errors =
             |at| since(around(at).start).any(|second| f64::from(second.second) < around(at).end && 0 < second.errors);
         let was_outlasted = |at| since(at).skip(1).any(|later| 0 < later.commits);
-        if report
-            .conditions
-            .kill_leader_after
-            .is_some_and(|at| !((has_waited(at) || has_errors(at)) && was_outlasted(at)))
+        // A busy host may kill much later than planned.
+        let kill = report.events.iter().find(|event| event.what.starts_with(Event::KILLED)).map(|kill| kill.at_seconds);
+        if report.conditions.kill_leader_after.is_some()
+            && !kill.is_some_and(|at| (has_waited(at) || has_errors(at)) && was_outlasted(at))
         {
             let text =
                 "the failover was not measured: kill the leader while entries are due, and a second before the end";
@@ -205,10 +205,9 @@ impl Findings {
         if !report.load_results.failover || !report.merged_from.is_empty() {
             return;
         }
-        let failures = report.load_results.node_faults.iter().filter_map(|fault| fault.led_until_seconds);
         // A planned handover may refuse or delay entries, but none fails.
         let has_failed_entries = report.account.as_ref().is_none_or(|account| 0 < account.failed);
-        let why = match failures.reduce(f64::max) {
+        let why = match report.load_results.leader_failed_at_seconds {
             None => "no node failed while it led a group of the run. Kill one with SIGKILL, or freeze it for over 3 s",
             Some(0.0) => "the leader failed before the measured time",
             Some(at) if !was_outlasted(at) => {

@@ -6,6 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::{LatencyUs, Operations, Phase, Report};
+use crate::conditions::{Conditions, Load};
 use crate::format::{decimal, duration};
 use crate::histogram::LatencyHistogram;
 
@@ -97,6 +98,16 @@ impl Metric {
     /// Whether more is better. All other metrics are times, in microseconds.
     pub(crate) const fn is_rate(self) -> bool {
         matches!(self, Self::Throughput | Self::ReadThroughput | Self::ClassThroughput(_))
+    }
+
+    /// Whether it is a rate that the workload prescribes.
+    pub(crate) fn is_fixed_by(self, conditions: &Conditions) -> bool {
+        let load = match self {
+            Self::Throughput | Self::ReadThroughput => Some(conditions.load),
+            Self::ClassThroughput(Some(position)) => conditions.classes.get(position).map(|class| class.load),
+            _ => None,
+        };
+        matches!(load, Some(Load::Open { .. }))
     }
 
     pub(crate) const fn subject(self) -> Subject {

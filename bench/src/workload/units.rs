@@ -3,9 +3,10 @@
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer};
+use synod::config::{parse_duration, parse_size};
 
 macro_rules! amount {
-    ($(#[$meta:meta])* $name:ident, $example:literal, $units:expr) => {
+    ($(#[$meta:meta])* $name:ident, $example:literal, $with_unit:expr) => {
         $(#[$meta])*
         #[derive(Debug, Clone, Copy, PartialEq)]
         pub struct $name(pub f64);
@@ -14,7 +15,7 @@ macro_rules! amount {
             type Err = String;
 
             fn from_str(text: &str) -> Result<Self, String> {
-                parse(text, &$units).map(Self).ok_or_else(|| format!("{text:?} is not {}", $example))
+                number(text).or_else(|| $with_unit(text)).map(Self).ok_or_else(|| format!("{text:?} is not {}", $example))
             }
         }
 
@@ -34,39 +35,36 @@ amount! {
     /// A size, in bytes.
     Bytes,
     "a size such as 128, 4KiB or 1.5MB",
-    [("b byte bytes", 1.0), ("k kib", 1024.0), ("m mib", 1_048_576.0), ("kb", 1e3), ("mb", 1e6)]
+    |text| parse_size(text).map(|bytes| bytes as f64)
 }
 
 amount! {
     /// A duration, in seconds.
     Seconds,
     "a time such as 10, 0.5s, 200ms or 2min",
-    [("ms", 1e-3), ("s sec second seconds", 1.0), ("m min minute minutes", 60.0), ("h hour hours", 3600.0)]
+    |text| time_in(text, 1e9)
 }
 
 amount! {
     /// A short duration, in milliseconds.
     Milliseconds, "a time such as 80, 1.5ms or 200us",
-    [("us", 1e-3), ("ms", 1.0), ("s", 1e3)]
+    |text| time_in(text, 1e6)
 }
 
 amount! {
     /// A fraction of 1.
     Share,
     "a share such as 0.8 or 80%",
-    [("%", 0.01)]
+    |text: &str| Some(number(text.trim_end().strip_suffix('%')?)? / 100.0)
 }
 
-/// `units` has each unit's spellings, separated by spaces, and its size.
-fn parse(text: &str, units: &[(&str, f64)]) -> Option<f64> {
-    let text = text.trim().replace('_', "").to_ascii_lowercase();
-    if let Ok(number) = text.parse() {
-        return Some(number);
-    }
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
-    let (_, size) = units.iter().find(|(names, _)| names.split(' ').any(|name| name == &text[number.len()..]))?;
-    // Rounded, so that 70% is 0.7 and not 0.7000000000000001.
-    Some((number.trim().parse::<f64>().ok()? * size * 1e9).round() / 1e9)
+fn number(text: &str) -> Option<f64> {
+    text.trim().replace('_', "").parse().ok()
+}
+
+/// A duration in a unit of so many nanoseconds.
+fn time_in(text: &str, unit_ns: f64) -> Option<f64> {
+    parse_duration(text).map(|time| time.as_nanos() as f64 / unit_ns)
 }
 
 /// The highest rate that a run accepts.
@@ -74,18 +72,17 @@ pub(crate) const RATE_MAX: u64 = 1_000_000_000;
 
 /// Operations per second, such as `5000`, `20k` or `1.5M/s`.
 pub(crate) fn parse_rate(text: &str) -> Option<f64> {
-    let text = text.trim();
-    let rate = parse(text.strip_suffix("/s").unwrap_or(text), &[("k", 1e3), ("m", 1e6)]);
+    let text = text.trim().to_ascii_lowercase();
+    let text = text.strip_suffix("/s").unwrap_or(&text).trim_end();
+    let rate = [("k", "e3"), ("m", "e6"), ("", "")]
+        .iter()
+        .find_map(|(prefix, exponent)| number(&format!("{}{exponent}", text.strip_suffix(prefix)?.trim_end())));
     rate.filter(|rate| (0.0..=RATE_MAX as f64).contains(rate))
 }
 
 /// A latency in microseconds. It needs its unit: tools disagree on what a bare number means.
 pub(crate) fn parse_latency_us(text: &str) -> Option<f64> {
-    if !text.trim_end().ends_with(char::is_alphabetic) {
-        return None;
-    }
-    let us = parse(&text.replace(['\u{b5}', '\u{3bc}'], "u"), &[("us", 1.0), ("ms", 1e3), ("s", 1e6), ("min", 6e7)]);
-    us.filter(|us| 0.0 < *us && us.is_finite())
+    time_in(&text.replace(['\u{b5}', '\u{3bc}'], "u"), 1e3).filter(|us| 0.0 < *us)
 }
 
 #[cfg(test)]

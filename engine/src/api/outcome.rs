@@ -166,7 +166,8 @@ impl std::fmt::Display for Overload {
             }
             Self::Session => "the session has too many batches in flight",
             Self::Machine => {
-                "the state machine is far behind, or lacks its state, or awaits the end of a restore or an import, which its caller must repeat if it was interrupted (see `synod status`)"
+                "the state machine is far behind, or lacks its state, or awaits the end of a restore or an import, which \
+                 its caller must repeat if it was interrupted (see `synod status`)"
             }
             Self::Large => "too many entries of more than 1 MiB wait to be proposed",
         })

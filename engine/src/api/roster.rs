@@ -9,27 +9,31 @@
 
 use std::collections::BTreeMap;
 
-use rkyv::{Archive, Deserialize, Serialize};
 use synod_core::Slot;
 
 use crate::api::outcome::GroupId;
+use crate::stable_layout::archived;
 
 /// A group's id, and the catalog slot that created it (0 for a static group).
 pub(crate) type GroupKey = (GroupId, Slot);
 
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-enum Phase {
-    #[default]
-    Added,
-    Migrated,
-    Removed,
+archived! {
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+    enum Phase {
+        #[default]
+        Added,
+        Migrated,
+        Removed,
+    }
 }
 
-/// A node's replica of one group. Later states compare greater; the default is an initial replica.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) struct RosterEntry {
-    incarnation: u64,
-    phase: Phase,
+archived! {
+    /// A node's replica of one group. Later states compare greater; the default is an initial replica.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+    pub(crate) struct RosterEntry {
+        incarnation: u64,
+        phase: Phase,
+    }
 }
 
 impl RosterEntry {

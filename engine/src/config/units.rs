@@ -1,62 +1,54 @@
-//! Reads a config value that is a number in its key's unit, or a text with a unit of its own, such as `"2 GiB"`.
+//! Durations and sizes with units, as configs, variables and flags spell them.
 
 use std::fmt;
+use std::time::Duration;
 
+use bytesize::ByteSize;
 use serde::de::{Deserializer, Error, Visitor};
 
-const TIMES: &[(&str, u128)] = &[
-    ("ms", 1),
-    ("millisecond", 1),
-    ("s", 1000),
-    ("sec", 1000),
-    ("second", 1000),
-    ("m", 60_000),
-    ("min", 60_000),
-    ("minute", 60_000),
-    ("h", 3_600_000),
-    ("hour", 3_600_000),
-    ("d", 86_400_000),
-    ("day", 86_400_000),
-];
-const SIZES: &[(&str, u128)] = &[
-    ("b", 1),
-    ("byte", 1),
-    ("k", 1 << 10),
-    ("kib", 1 << 10),
-    ("m", 1 << 20),
-    ("mib", 1 << 20),
-    ("g", 1 << 30),
-    ("gib", 1 << 30),
-    ("t", 1 << 40),
-    ("tib", 1 << 40),
-    ("kb", 1000),
-    ("mb", 1_000_000),
-    ("gb", 1_000_000_000),
-    ("tb", 1_000_000_000_000),
-];
+/// Parses a duration with its unit, such as `200ms`, `1.5 s` or `1h 30min`.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    humantime::parse_duration(&plain(text).replace("milliseconds", "ms")).ok()
+}
 
-/// The unit of a key.
+/// Parses a number of bytes, such as `128`, `4 KiB` or `1.5MB`. A bare `k`, `m`, `g` or `t` is binary.
+pub fn parse_size(text: &str) -> Option<u64> {
+    let text = plain(text).replace("bytes", "b");
+    let binary = if text.ends_with(['k', 'm', 'g', 't']) { "ib" } else { "" };
+    format!("{text}{binary}").parse().ok().map(|size: ByteSize| size.as_u64())
+}
+
+fn plain(text: &str) -> String {
+    text.trim().replace('_', "").to_ascii_lowercase()
+}
+
+/// The unit of a key, whose value is a number in that unit, or a text with a unit of its own.
 #[derive(Clone, Copy)]
 struct Unit {
     name: &'static str,
-    /// In the smallest of `others`.
+    /// In the unit of `amount`.
     size: u128,
-    others: &'static [(&'static str, u128)],
+    amount: fn(&str) -> Option<u128>,
     example: &'static str,
 }
 
 const A_TIME: &str = "30, or a time such as \"5 s\" or \"2 min\"";
 
+fn nanoseconds(text: &str) -> Option<u128> {
+    parse_duration(text).map(|duration| duration.as_nanos())
+}
+
 pub(super) fn milliseconds<'de, D: Deserializer<'de>, T: TryFrom<u64>>(value: D) -> Result<T, D::Error> {
-    Unit { name: "milliseconds", size: 1, others: TIMES, example: A_TIME }.read(value)
+    Unit { name: "milliseconds", size: 1_000_000, amount: nanoseconds, example: A_TIME }.read(value)
 }
 
 pub(super) fn seconds<'de, D: Deserializer<'de>, T: TryFrom<u64>>(value: D) -> Result<T, D::Error> {
-    Unit { name: "seconds", size: 1000, others: TIMES, example: A_TIME }.read(value)
+    Unit { name: "seconds", size: 1_000_000_000, amount: nanoseconds, example: A_TIME }.read(value)
 }
 
 pub(super) fn mib<'de, D: Deserializer<'de>, T: TryFrom<u64>>(value: D) -> Result<T, D::Error> {
-    Unit { name: "MiB", size: 1 << 20, others: SIZES, example: "64, or \"64 MiB\"" }.read(value)
+    let amount = |text: &str| parse_size(text).map(u128::from);
+    Unit { name: "MiB", size: 1 << 20, amount, example: "64, or \"64 MiB\"" }.read(value)
 }
 
 impl Unit {
@@ -67,27 +59,21 @@ impl Unit {
 
     /// Converts exactly: nothing is rounded.
     fn parse(self, text: &str) -> Result<u64, String> {
-        let Self { name, size, others, example } = self;
+        let Self { name, size, amount, example } = self;
         let invalid =
             || format!("the key is in {name}, and {text:?} is not a valid amount: write a number such as {example}");
-        let words = text.trim().replace('_', "").to_ascii_lowercase();
-        let (digits, of) = words.split_at(words.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(words.len()));
-        let of = of.trim().trim_end_matches("/s").trim_end_matches("per second").trim();
-        let is_unit = |(unit, _): &&(&str, u128)| of == *unit || (unit.len() > 2 && of.strip_suffix('s') == Some(unit));
-        let per = if of.is_empty() { size } else { others.iter().find(is_unit).ok_or_else(invalid)?.1 };
-        let (before, after) = digits.split_once('.').unwrap_or((digits, ""));
-        if before.is_empty() || before.len() > 18 || after.len() > 6 {
-            return Err(invalid());
-        }
-        // In millionths of the given unit.
-        let number: u128 = format!("{before}{after:0<6}").parse().map_err(|_| invalid())?;
-        let number = number * per;
-        let one = size * 1_000_000;
-        if !number.is_multiple_of(one) {
-            let near = ((number + one / 2) / one).max(1);
+        let words = plain(text);
+        let words = words.trim_end_matches("/s").trim_end_matches("per second").trim_end();
+        let amount = match words.parse::<f64>() {
+            Ok(_) => words.parse::<u64>().ok().map(|number| u128::from(number) * size),
+            Err(_) => amount(words),
+        };
+        let amount = amount.ok_or_else(invalid)?;
+        if !amount.is_multiple_of(size) {
+            let near = ((amount + size / 2) / size).max(1);
             return Err(format!("the key is in whole {name}, and {text:?} is not a whole number of them: try {near}"));
         }
-        u64::try_from(number / one).map_err(|_| invalid())
+        u64::try_from(amount / size).map_err(|_| invalid())
     }
 }
 

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
 use rkyv::rancor::Failure;
-use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::codec::wire::{addresses, registrations};
 use crate::config::addresses::AddressBook;
 use crate::config::introductions::{Introductions, NodeRegistration};
 use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::sealed::{self, Broken};
+use crate::stable_layout::{Bytes, archived};
 
 const MAGIC: [u8; 8] = *b"SYNODINT";
 const FORMAT: u32 = 1;
@@ -21,12 +21,13 @@ const ADDRESSES_MAGIC: [u8; 8] = *b"SYNODADR";
 const ADDRESSES_FORMAT: u32 = 1;
 const ADDRESSES_FILE: &str = "addresses";
 
-#[derive(Archive, Serialize, Deserialize)]
-struct IntroducedV1 {
-    /// The random id (incarnation) of the data directory that owns this file.
-    owner: u128,
-    /// The node registrations, in their wire encoding.
-    list: Vec<u8>,
+archived! {
+    struct IntroducedV1 {
+        /// The random id (incarnation) of the data directory that owns this file.
+        owner: u128,
+        /// The node registrations, in their wire encoding.
+        list: Vec<u8> as Bytes,
+    }
 }
 
 /// The node registrations (ids and addresses) that this node knows, and the file that stores them.

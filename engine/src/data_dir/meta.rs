@@ -42,7 +42,7 @@ pub(crate) use encoding::decode_meta;
 pub(crate) use encoding::{encode_meta, read_meta, write_meta};
 pub(crate) use markers::{mark_opened, mark_repaired, mark_suspect, suspect_reason, was_opened};
 pub(crate) use migrations::{
-    MigratedGroup, MigrationUpdate, apply_migration_update, migrated_dynamic_groups, named_on,
+    Creation, MigratedGroup, MigrationUpdate, apply_migration_update, migrated_dynamic_groups, named_on,
 };
 #[cfg(feature = "simulation")]
 pub(crate) use migrations::{groups_on, places, renew_migrated_groups};

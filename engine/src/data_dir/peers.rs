@@ -21,13 +21,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
 use rkyv::rancor::Failure;
-use rkyv::{Archive, Deserialize, Serialize};
 use synod_transport::hello::{Founders, Hello, HelloStatus, KnownPeer, Refusal};
 
 use crate::api::outcome::NodeId;
 use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::founders::fingerprint;
 use crate::data_dir::sealed::{self, Broken};
+use crate::stable_layout::archived;
 
 pub(super) const MAGIC: [u8; 8] = *b"SYNODPRS";
 const FORMAT: u32 = 2;
@@ -38,35 +38,41 @@ const RETIRED_MAX: usize = 64;
 /// A shard's initial members as (node, replica id), sorted by node.
 pub(crate) type Genesis = Vec<(NodeId, u128)>;
 
-/// The content of the `peers` file.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
-struct PeersV2 {
-    /// The random id (incarnation) of the data directory that owns this file.
-    owner: u128,
-    /// The initial members, sorted; empty if this node is not one of them.
-    founding: Vec<NodeId>,
-    peers: Vec<PeerV1>,
+archived! {
+    /// The content of the `peers` file.
+    #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+    struct PeersV2 {
+        /// The random id (incarnation) of the data directory that owns this file.
+        owner: u128,
+        /// The initial members, sorted; empty if this node is not one of them.
+        founding: Vec<NodeId>,
+        peers: Vec<PeerV1>,
+    }
 }
 
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
-struct PeerV1 {
-    node: NodeId,
-    incarnation: u128,
-    /// The highest boot count seen from the peer's current data directory.
-    boot: u64,
-    /// The ids (incarnations) of the peer's replaced data directories, oldest first.
-    retired: Vec<u128>,
-    /// The peer's initial replicas, indexed by shard.
-    founders: Vec<FounderV1>,
+archived! {
+    #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+    struct PeerV1 {
+        node: NodeId,
+        incarnation: u128,
+        /// The highest boot count seen from the peer's current data directory.
+        boot: u64,
+        /// The ids (incarnations) of the peer's replaced data directories, oldest first.
+        retired: Vec<u128>,
+        /// The peer's initial replicas, indexed by shard.
+        founders: Vec<FounderV1>,
+    }
 }
 
-/// A peer's initial replica in one shard.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-struct FounderV1 {
-    /// The replica id; 0 until the first handshake with the peer.
-    replica: u128,
-    /// Whether the peer has persisted this node's initial replica too.
-    mutual: bool,
+archived! {
+    /// A peer's initial replica in one shard.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+    struct FounderV1 {
+        /// The replica id; 0 until the first handshake with the peer.
+        replica: u128,
+        /// Whether the peer has persisted this node's initial replica too.
+        mutual: bool,
+    }
 }
 
 /// The local end of a handshake.

@@ -10,7 +10,6 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rkyv::rancor::Failure;
-use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::api::binding::Binding;
 use crate::api::error::{Error, ErrorKind};
@@ -18,6 +17,7 @@ use crate::api::outcome::GroupId;
 use crate::clock::now_ns;
 use crate::data_dir::cursors::{self, CursorsByGroup};
 use crate::data_dir::sealed::{self, Broken};
+use crate::stable_layout::archived;
 use crate::state::cursors::SharedCursors;
 
 const MAGIC: [u8; 8] = *b"SYNODPIN";
@@ -34,14 +34,16 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 /// The most updates of readers' cursors that may wait to be written.
 const QUEUE_MAX: usize = 4096;
 
-/// A reader's stored pin, or cursor (a pin that never expires): retains a group's log from `index` on.
-#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
-pub(crate) struct StoredPin {
-    pub(crate) group: GroupId,
-    pub(crate) name: String,
-    pub(crate) index: u64,
-    /// The pin's time to live, unless its reader renews it.
-    pub(crate) age_ns: u64,
+archived! {
+    /// A reader's stored pin, or cursor (a pin that never expires): retains a group's log from `index` on.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) struct StoredPin {
+        pub(crate) group: GroupId,
+        pub(crate) name: String,
+        pub(crate) index: u64,
+        /// The pin's time to live, unless its reader renews it.
+        pub(crate) age_ns: u64,
+    }
 }
 
 impl StoredPin {
@@ -98,9 +100,10 @@ impl UpdateQueue {
     }
 }
 
-#[derive(Archive, Serialize, Deserialize)]
-struct PinsV1 {
-    pins: Vec<StoredPin>,
+archived! {
+    struct PinsV1 {
+        pins: Vec<StoredPin>,
+    }
 }
 
 /// The pins with which a node's readers keep logs from being trimmed, and the file that stores them.

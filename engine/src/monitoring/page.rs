@@ -2,14 +2,12 @@
 //!
 //! Invariant: all text that is not written in this file goes through [`escape`].
 
+use html_escape::encode_quoted_attribute as escape;
+
 use super::chart::chart;
 use super::families::PHASES;
 use super::history::History;
 use super::{GroupMetrics, GroupState, Metrics, PeerMetrics, ShardMetrics};
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;").replace('\'', "&#39;")
-}
 
 fn seconds(seconds: f64) -> String {
     match seconds {

@@ -9,7 +9,6 @@
 
 use rkyv::rancor::Failure;
 use rkyv::util::AlignedVec;
-use rkyv::{Archive, Deserialize, Serialize};
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -31,6 +30,7 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::registrations::{NODE_BYTES, decode_node, encode_node};
 use crate::config::Member;
 use crate::config::introductions::{NodeRegistration, RegisterError, RegisterOutcome};
+use crate::stable_layout::{Bytes, archived};
 use crate::state::kind::is_session;
 
 const APPEND: u8 = 1;
@@ -485,189 +485,195 @@ const LIST_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize / 2;
 const _: () = assert!(GROUPS_TOLD_MAX * size_of::<ArchivedGroupInfoV1>() <= LIST_BYTES_MAX);
 const _: () = assert!(GROUPS_TOLD_MAX * size_of::<ArchivedMadeGroupV1>() <= LIST_BYTES_MAX);
 
-/// One node's view of a group.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct GroupInfoV1 {
-    /// The group.
-    pub group: u64,
-    /// The leader, or 0 if unknown.
-    pub leader: u64,
-    /// The epoch (like a Raft term) if this node is the leader and accepts proposals, otherwise 0.
-    pub epoch: u64,
-    /// The end of the contiguous prefix of chosen slots: the commit index, in slots.
-    pub chosen_slot: u64,
-    /// The last slot applied.
-    pub applied_slot: u64,
-    /// The index that the next committed entry gets.
-    pub next_index: u64,
-    /// The first index that can be read.
-    pub first_index: u64,
-    /// The running checksum of the log up to `applied_slot`.
-    pub chain: u32,
-    /// Elections won here since the node started.
-    pub elections: u64,
-    /// The version of this replica's current configuration, which counts membership and quorum changes.
-    pub configuration: u64,
-    /// The phase 1 quorum: the number of voters needed to elect a leader.
-    pub phase_1: u32,
-    /// The phase 2 quorum: the number of voters needed to choose an entry.
-    pub phase_2: u32,
-    /// Whether this replica votes. If not, it is catching up, or waiting for first contact with all nodes.
-    pub votes: bool,
-    /// Whether this replica is a witness, which stores votes but no entries.
-    pub witness: bool,
-    /// Whether this node is the leader and holds a lease, and so serves linearizable reads locally. The lease is
-    /// acquired lazily, by the first such read.
-    pub lease: bool,
-    /// The last index that this node's newest checkpoint covers; 0: there is none.
-    pub checkpoint_index: u64,
-    /// The lowest index that a reader has pinned against trimming on this node; 0 if there is no pin.
-    pub pinned_index: u64,
-    /// The number of readers that have pinned the group's log against trimming on this node.
-    pub pins: u64,
-    /// Seconds until the oldest reader's pin on the log expires, unless it is renewed.
-    pub pin_seconds: u64,
-    /// The size of the shard's WAL, in bytes.
-    pub log_bytes: u64,
-    /// The WAL size at which proposals are rejected.
-    pub log_bytes_max: u64,
-    /// The group's shard, counted from 0.
-    pub shard: u32,
-}
-
-/// A node's response.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub enum ReplyV1 {
-    /// The entries are committed.
-    Committed {
-        /// The slot that holds the entries.
-        slot: u64,
-        /// The index of the first entry.
-        first_index: u64,
-        /// The number of entries.
-        count: u32,
-    },
-    /// The session already committed the entries, but no longer remembers their position.
-    Duplicate,
-    /// The sequence number is not the next one in the session.
-    OutOfSession,
-    /// The entries never take effect.
-    Superseded,
-    /// The entries may or may not take effect.
-    Unknown,
-    /// The request was rejected before it was proposed.
-    Rejected {
-        /// The reason.
-        rejection: RejectionV1,
-        /// The leader, or 0.
-        leader: u64,
-    },
-    /// Committed entries.
-    Entries {
-        /// The index of the first entry.
-        first_index: u64,
+archived! {
+    /// One node's view of a group.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub struct GroupInfoV1 {
+        /// The group.
+        pub group: u64,
+        /// The leader, or 0 if unknown.
+        pub leader: u64,
+        /// The epoch (like a Raft term) if this node is the leader and accepts proposals, otherwise 0.
+        pub epoch: u64,
+        /// The end of the contiguous prefix of chosen slots: the commit index, in slots.
+        pub chosen_slot: u64,
+        /// The last slot applied.
+        pub applied_slot: u64,
         /// The index that the next committed entry gets.
-        next_index: u64,
-        /// Where each entry ends in `bytes`.
-        ends: Vec<u32>,
-        /// The entries' bytes.
-        bytes: Vec<u8>,
-    },
-    /// A read's start index has been trimmed, or a trim request has completed.
-    Trimmed {
-        /// The log's first index.
-        first_index: u64,
-    },
-    /// The node's status.
-    Info {
-        /// The responding node.
-        node: u64,
-        /// The node's process id.
-        process: u32,
-        /// The node's shard count. Unless it was migrated, a static group is on shard `id % shards`.
-        shards: u32,
-        /// The requested groups.
-        groups: Vec<GroupInfoV1>,
-    },
-    /// A group's membership.
-    Membership {
-        /// The membership version, incremented by each change.
-        version: u64,
+        pub next_index: u64,
+        /// The first index that can be read.
+        pub first_index: u64,
+        /// The running checksum of the log up to `applied_slot`.
+        pub chain: u32,
+        /// Elections won here since the node started.
+        pub elections: u64,
+        /// The version of this replica's current configuration, which counts membership and quorum changes.
+        pub configuration: u64,
         /// The phase 1 quorum: the number of voters needed to elect a leader.
-        phase_1: u32,
-        /// The phase 2 quorum: the number of voters needed to choose a value.
-        phase_2: u32,
-        /// Whether both quorums are majorities that follow the number of voters.
-        majority: bool,
-        /// The nodes that vote.
-        voters: Vec<u64>,
-        /// The voters that are witnesses.
-        witnesses: Vec<u64>,
-        /// The non-voting nodes.
-        learners: Vec<u64>,
-    },
-    /// The request failed.
-    Failed {
-        /// The reason.
-        text: String,
-    },
-    /// The session has ended. This attempt has no effect, but an earlier one may have.
-    SessionExpired,
-    /// A read index.
-    Point {
-        /// The last applied index.
-        index: u64,
-        /// The epoch number of the leader that confirmed the read; 0 if no confirmation was needed.
-        epoch: u64,
-    },
-    /// The request succeeded.
-    Done,
-    /// The entry at this index is so large that it must be read in parts, with [`Request::ReadPart`].
-    InParts {
-        /// The entry's index.
-        index: u64,
-        /// The number of parts that the entry is split into.
-        parts: u32,
-        /// The index that the next committed entry gets.
-        next_index: u64,
-    },
-    /// One part of a large entry.
-    Part {
-        /// The entry's index.
-        index: u64,
-        /// Which part of the large entry this is, from 0.
-        part: u32,
-        /// The number of parts that the entry is split into.
-        parts: u32,
-        /// The index that the next committed entry gets.
-        next_index: u64,
-        /// The bytes of this part of the entry.
-        bytes: Vec<u8>,
-    },
-    /// The group that a command affected, or a page of a shard's dynamic groups.
-    Groups {
-        /// The groups.
-        groups: Vec<MadeGroupV1>,
-    },
-    /// The result of registering a node, or the list of registered nodes.
-    Introduced {
-        /// The registrations in effect, sorted by node id.
-        nodes: Vec<IntroductionV1>,
-    },
+        pub phase_1: u32,
+        /// The phase 2 quorum: the number of voters needed to choose an entry.
+        pub phase_2: u32,
+        /// Whether this replica votes. If not, it is catching up, or waiting for first contact with all nodes.
+        pub votes: bool,
+        /// Whether this replica is a witness, which stores votes but no entries.
+        pub witness: bool,
+        /// Whether this node is the leader and holds a lease, and so serves linearizable reads locally. The lease is
+        /// acquired lazily, by the first such read.
+        pub lease: bool,
+        /// The last index that this node's newest checkpoint covers; 0: there is none.
+        pub checkpoint_index: u64,
+        /// The lowest index that a reader has pinned against trimming on this node; 0 if there is no pin.
+        pub pinned_index: u64,
+        /// The number of readers that have pinned the group's log against trimming on this node.
+        pub pins: u64,
+        /// Seconds until the oldest reader's pin on the log expires, unless it is renewed.
+        pub pin_seconds: u64,
+        /// The size of the shard's WAL, in bytes.
+        pub log_bytes: u64,
+        /// The WAL size at which proposals are rejected.
+        pub log_bytes_max: u64,
+        /// The group's shard, counted from 0.
+        pub shard: u32,
+    }
 }
 
-/// A node's registration ([`NodeRegistration`]) on the wire.
-#[doc(alias = "NodeRegistrationV1")]
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct IntroductionV1 {
-    /// The node.
-    pub node: u64,
-    /// The node's address, as text.
-    pub address: String,
-    /// Whether the node is a witness.
-    pub witness: bool,
-    /// The registration's version.
-    pub version: u64,
+archived! {
+    /// A node's response.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub enum ReplyV1 {
+        /// The entries are committed.
+        Committed {
+            /// The slot that holds the entries.
+            slot: u64,
+            /// The index of the first entry.
+            first_index: u64,
+            /// The number of entries.
+            count: u32,
+        },
+        /// The session already committed the entries, but no longer remembers their position.
+        Duplicate,
+        /// The sequence number is not the next one in the session.
+        OutOfSession,
+        /// The entries never take effect.
+        Superseded,
+        /// The entries may or may not take effect.
+        Unknown,
+        /// The request was rejected before it was proposed.
+        Rejected {
+            /// The reason.
+            rejection: RejectionV1,
+            /// The leader, or 0.
+            leader: u64,
+        },
+        /// Committed entries.
+        Entries {
+            /// The index of the first entry.
+            first_index: u64,
+            /// The index that the next committed entry gets.
+            next_index: u64,
+            /// Where each entry ends in `bytes`.
+            ends: Vec<u32>,
+            /// The entries' bytes.
+            bytes: Vec<u8> as Bytes,
+        },
+        /// A read's start index has been trimmed, or a trim request has completed.
+        Trimmed {
+            /// The log's first index.
+            first_index: u64,
+        },
+        /// The node's status.
+        Info {
+            /// The responding node.
+            node: u64,
+            /// The node's process id.
+            process: u32,
+            /// The node's shard count. Unless it was migrated, a static group is on shard `id % shards`.
+            shards: u32,
+            /// The requested groups.
+            groups: Vec<GroupInfoV1>,
+        },
+        /// A group's membership.
+        Membership {
+            /// The membership version, incremented by each change.
+            version: u64,
+            /// The phase 1 quorum: the number of voters needed to elect a leader.
+            phase_1: u32,
+            /// The phase 2 quorum: the number of voters needed to choose a value.
+            phase_2: u32,
+            /// Whether both quorums are majorities that follow the number of voters.
+            majority: bool,
+            /// The nodes that vote.
+            voters: Vec<u64>,
+            /// The voters that are witnesses.
+            witnesses: Vec<u64>,
+            /// The non-voting nodes.
+            learners: Vec<u64>,
+        },
+        /// The request failed.
+        Failed {
+            /// The reason.
+            text: String,
+        },
+        /// The session has ended. This attempt has no effect, but an earlier one may have.
+        SessionExpired,
+        /// A read index.
+        Point {
+            /// The last applied index.
+            index: u64,
+            /// The epoch number of the leader that confirmed the read; 0 if no confirmation was needed.
+            epoch: u64,
+        },
+        /// The request succeeded.
+        Done,
+        /// The entry at this index is so large that it must be read in parts, with [`Request::ReadPart`].
+        InParts {
+            /// The entry's index.
+            index: u64,
+            /// The number of parts that the entry is split into.
+            parts: u32,
+            /// The index that the next committed entry gets.
+            next_index: u64,
+        },
+        /// One part of a large entry.
+        Part {
+            /// The entry's index.
+            index: u64,
+            /// Which part of the large entry this is, from 0.
+            part: u32,
+            /// The number of parts that the entry is split into.
+            parts: u32,
+            /// The index that the next committed entry gets.
+            next_index: u64,
+            /// The bytes of this part of the entry.
+            bytes: Vec<u8> as Bytes,
+        },
+        /// The group that a command affected, or a page of a shard's dynamic groups.
+        Groups {
+            /// The groups.
+            groups: Vec<MadeGroupV1>,
+        },
+        /// The result of registering a node, or the list of registered nodes.
+        Introduced {
+            /// The registrations in effect, sorted by node id.
+            nodes: Vec<IntroductionV1>,
+        },
+    }
+}
+
+archived! {
+    /// A node's registration ([`NodeRegistration`]) on the wire.
+    #[doc(alias = "NodeRegistrationV1")]
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub struct IntroductionV1 {
+        /// The node.
+        pub node: u64,
+        /// The node's address, as text.
+        pub address: String,
+        /// Whether the node is a witness.
+        pub witness: bool,
+        /// The registration's version.
+        pub version: u64,
+    }
 }
 
 impl IntroductionV1 {
@@ -704,16 +710,18 @@ impl From<RegisterOutcome> for ReplyV1 {
     }
 }
 
-/// A dynamic group ([`DynamicGroup`]) on the wire.
-#[doc(alias = "DynamicGroupV1")]
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub struct MadeGroupV1 {
-    /// The group id.
-    pub group: u64,
-    /// The group's unique id (uid): unlike the group id, it is never reused.
-    pub uid: u128,
-    /// Whether the group is dropped or being dropped.
-    pub ending: bool,
+archived! {
+    /// A dynamic group ([`DynamicGroup`]) on the wire.
+    #[doc(alias = "DynamicGroupV1")]
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub struct MadeGroupV1 {
+        /// The group id.
+        pub group: u64,
+        /// The group's unique id (uid): unlike the group id, it is never reused.
+        pub uid: u128,
+        /// Whether the group is dropped or being dropped.
+        pub ending: bool,
+    }
 }
 
 impl From<Vec<DynamicGroup>> for ReplyV1 {
@@ -733,30 +741,32 @@ impl From<GroupOutcome> for ReplyV1 {
     }
 }
 
-/// A [`Rejection`] on the wire.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RejectionV1 {
-    /// This node is not the leader.
-    NotLeader,
-    /// Backpressure: retry later.
-    Overloaded {
-        /// The exhausted resource: the position of the [`Overload`](crate::error::Overload) variant.
-        what: u8,
-        /// The suggested retry delay, in milliseconds.
-        retry_after_ms: u32,
-    },
-    /// The entry or batch is too large: split it.
-    TooLarge,
-    /// There is no such group.
-    UnknownGroup,
-    /// The proposer is closed: open a new one.
-    HandleClosed,
-    /// The node is stopping.
-    Stopping,
-    /// The group is being dropped.
-    GroupDropped,
-    /// The state machine rejected the entry.
-    Refused,
+archived! {
+    /// A [`Rejection`] on the wire.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum RejectionV1 {
+        /// This node is not the leader.
+        NotLeader,
+        /// Backpressure: retry later.
+        Overloaded {
+            /// The exhausted resource: the position of the [`Overload`](crate::error::Overload) variant.
+            what: u8,
+            /// The suggested retry delay, in milliseconds.
+            retry_after_ms: u32,
+        },
+        /// The entry or batch is too large: split it.
+        TooLarge,
+        /// There is no such group.
+        UnknownGroup,
+        /// The proposer is closed: open a new one.
+        HandleClosed,
+        /// The node is stopping.
+        Stopping,
+        /// The group is being dropped.
+        GroupDropped,
+        /// The state machine rejected the entry.
+        Refused,
+    }
 }
 
 impl ReplyV1 {

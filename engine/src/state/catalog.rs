@@ -14,13 +14,14 @@
 pub(crate) mod placing;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
-use rkyv::{Archive, Deserialize, Serialize};
 use synod_core::replica::VOTERS_MAX;
 use synod_core::{Configuration, ReplicaId, Slot};
 
 use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX};
 use crate::api::outcome::GroupId;
+use crate::stable_layout::archived;
 use crate::state::kind::KindFields;
 use crate::state::placements::{Piece, Placements};
 
@@ -122,6 +123,15 @@ impl CatalogCommand {
         if made == Slot::ZERO { Self::MigrateStatic { id, on } } else { Self::MigrateDynamic { made, on } }
     }
 
+    /// If the command in `slot` creates or drops a group: the slot of that group's create command.
+    pub(crate) fn created_slot(self, slot: Slot) -> Option<Slot> {
+        match self {
+            Self::Create { .. } => Some(slot),
+            Self::BeginDrop { made } | Self::FinishDrop { made } => Some(made),
+            Self::MigrateStatic { .. } | Self::MigrateDynamic { .. } | Self::Piece(_) => None,
+        }
+    }
+
     /// The header fields of the batch that encodes this command.
     pub(crate) fn kind_fields(self) -> KindFields {
         match self {
@@ -155,25 +165,35 @@ impl CatalogCommand {
     }
 }
 
-/// The initial voters and quorum of a dynamic group.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(crate) struct InitialConfig {
-    /// The initial phase-2 quorum; 0 means a majority.
-    pub(crate) phase_2: u16,
-    /// (node, replica id) pairs. If empty, the voters are the shard's initial members.
-    voters: Vec<(u64, u128)>,
+archived! {
+    /// The initial voters and quorum of a dynamic group.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) struct InitialConfig {
+        /// The initial phase-2 quorum; 0 means a majority.
+        pub(crate) phase_2: u16,
+        /// If empty, the voters are the shard's initial members.
+        voters: Vec<InitialVoter>,
+    }
+}
+
+archived! {
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    struct InitialVoter {
+        node: u64,
+        replica: u128,
+    }
 }
 
 impl InitialConfig {
     /// A fixed, valid sample, for tests of the encoding.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn specimen() -> Self {
-        Self { phase_2: 2, voters: vec![(1, 5), (2, 8)] }
+        Self { phase_2: 2, voters: vec![InitialVoter { node: 1, replica: 5 }, InitialVoter { node: 2, replica: 8 }] }
     }
 
     /// The group's first configuration; `None` if its voters are the shard's initial members.
     pub(crate) fn genesis(&self) -> Option<Configuration> {
-        let voters = self.voters.iter().map(|(node, replica)| (*node, ReplicaId(*replica)));
+        let voters = self.voters.iter().map(|voter| (voter.node, ReplicaId(voter.replica)));
         if self.voters.is_empty() { None } else { Some(self.sized(Configuration::genesis(voters))) }
     }
 
@@ -231,7 +251,10 @@ impl CatalogState {
                 let has_enough_voters = voters.is_empty()
                     || configuration.is_some_and(|configuration| configuration.clone().with_phase_2(phase_2).is_some());
                 if has_enough_voters && !self.is_full() && self.find(id).is_none() {
-                    let voters = voters.iter().map(|voter| (voter.node, voter.replica.0)).collect();
+                    let voters = voters
+                        .iter()
+                        .map(|voter| InitialVoter { node: voter.node, replica: voter.replica.0 })
+                        .collect();
                     let initial = InitialConfig { phase_2, voters };
                     self.insert(slot, ListedGroup { id, dropping: false, initial, placed: None });
                 }
@@ -284,7 +307,8 @@ impl CatalogState {
 
     /// Whether the catalog has reached its limit of dynamic groups that are replicated on all nodes.
     pub(crate) fn is_full(&self) -> bool {
-        self.slots.keys().filter(|id| self.assignment(**id).is_none()).count() >= GROUPS_MADE_MAX
+        self.slots.len() >= GROUPS_MADE_MAX
+            && self.slots.keys().filter(|id| self.assignment(**id).is_none()).count() >= GROUPS_MADE_MAX
     }
 
     /// Whether the catalog has room for a shard assignment of this static group.
@@ -332,6 +356,11 @@ impl CatalogState {
         self.made.iter().map(|(slot, group)| (*slot, group))
     }
 
+    /// The dynamic groups that were created in these slots.
+    pub(crate) fn created_in(&self, slots: RangeInclusive<Slot>) -> impl Iterator<Item = (Slot, &ListedGroup)> {
+        self.made.range(slots).map(|(slot, group)| (*slot, group))
+    }
+
     /// The ids of the dynamic groups, ascending from `from`.
     pub(crate) fn ids_from(&self, from: GroupId) -> impl Iterator<Item = GroupId> {
         self.slots.range(from..).map(|(id, _)| *id)
@@ -357,8 +386,10 @@ impl CatalogState {
             let ListedGroup { id, dropping, initial: InitialConfig { phase_2, voters }, placed } = group;
             let (placed_by, on) = placed.map_or((0, 0), |(slot, on)| (slot.0, on.pack()));
             let head = [slot.0, *id, u64::from(*dropping), u64::from(*phase_2), placed_by, on, voters.len() as u64];
-            let voters: Vec<u64> =
-                voters.iter().flat_map(|(node, replica)| [*node, *replica as u64, (*replica >> 64) as u64]).collect();
+            let voters: Vec<u64> = voters
+                .iter()
+                .flat_map(|voter| [voter.node, voter.replica as u64, (voter.replica >> 64) as u64])
+                .collect();
             head.into_iter().chain(voters)
         };
         let placed = self.placed.iter().flat_map(|(id, (slot, on))| [*id, slot.0, on.pack()]);
@@ -401,7 +432,7 @@ impl CatalogState {
                 let node = numbers.next()?;
                 let low = numbers.next()?;
                 let high = numbers.next()?;
-                voters.push((node, u128::from(high) << 64 | u128::from(low)));
+                voters.push(InitialVoter { node, replica: u128::from(high) << 64 | u128::from(low) });
             }
             let group = ListedGroup { id, dropping: dropping == 1, initial: InitialConfig { phase_2, voters }, placed };
             if catalog.find(id).is_some() || group.initial.genesis().is_some_and(|genesis| !genesis.is_legal()) {

@@ -5,7 +5,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
-use webpki::{EndEntityCert, KeyUsage};
+use webpki::EndEntityCert;
+use x509_parser::nom::Parser;
+use x509_parser::prelude::{ASN1Time, Validity, X509CertificateParser};
 
 use super::{Principal, Settings};
 
@@ -21,18 +23,12 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// webpki exposes the dates only in its errors, so verify at the earliest and the latest possible time.
-    fn of(certificate: &EndEntityCert<'_>) -> Option<Self> {
-        let error_at = |seconds| {
-            let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            certificate.verify_for_usage(&[], &[], &[], time, KeyUsage::client_auth(), None, None).err()
-        };
-        let Some(webpki::Error::CertExpired { not_after, .. }) = error_at(u64::MAX) else { return None };
-        let not_before = match error_at(0) {
-            Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
-            _ => 0,
-        };
-        Some(Self { not_before, not_after: not_after.as_secs() })
+    /// `None` if the bytes are no certificate.
+    pub fn of(der: &[u8]) -> Option<Self> {
+        let (_, certificate) = X509CertificateParser::new().with_deep_parse_extensions(false).parse(der).ok()?;
+        let seconds = |time: ASN1Time| time.timestamp().max(0).cast_unsigned();
+        let Validity { not_before, not_after } = *certificate.validity();
+        (not_before <= not_after).then(|| Self { not_before: seconds(not_before), not_after: seconds(not_after) })
     }
 
     /// The last second of validity.
@@ -81,10 +77,13 @@ impl Proof {
         let chain = chain.map_err(|error| format!("is not an X.509 v3 certificate ({error})"))?;
         let certificate = chain.first().ok_or("is missing")?;
         let principal = principal(certificate, settings)?;
-        let expiry =
-            chain.iter().filter_map(Expiry::of).min_by_key(|expiry| expiry.not_after).ok_or("has no valid dates")?;
+        let expiry = chain
+            .iter()
+            .filter_map(|link| Expiry::of(&link.der()))
+            .min_by_key(|expiry| expiry.not_after)
+            .ok_or("has no valid dates")?;
         if expiry.seconds_left() < 0 {
-            if Expiry::of(certificate) != Some(expiry) {
+            if Expiry::of(&certificate.der()) != Some(expiry) {
                 return Err(format!("of {principal} comes with a CA certificate that {expiry}: replace or remove it"));
             }
             return Err(format!("of {principal} {expiry}: renew it"));

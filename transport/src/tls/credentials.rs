@@ -1,5 +1,6 @@
 //! Builds rustls configurations from PEM files. Credentials that peers would reject fail here, where they can be fixed.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -37,11 +38,14 @@ fn read(file: &Path) -> Result<String, TlsError> {
     if found.len() > FILE_BYTES_MAX {
         return Err(file_error(file, "this is larger than 1 MiB: is it the right file?"));
     }
-    let bytes = std::fs::read(file).map_err(unread)?;
-    if bytes.contains(&0) {
-        return Err(file_error(file, "this is binary or UTF-16: save it as UTF-8 text, certificates and keys as PEM"));
-    }
-    Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").lines().flat_map(|line| [line.trim(), "\n"]).collect())
+    let text = std::fs::read_to_string(file).map_err(|error| match error.kind() {
+        ErrorKind::InvalidData => {
+            file_error(file, "this is binary or UTF-16: save it as UTF-8 text, certificates and keys as PEM")
+        }
+        _ => unread(error),
+    })?;
+    // Files that were joined have a mark each.
+    Ok(text.replace('\u{feff}', "").lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
 
 pub(super) fn read_revoked(settings: &Settings) -> Result<Vec<Revoked>, TlsError> {

@@ -86,14 +86,14 @@ impl Gate {
             self.lines.push((Grade::Unsound, text));
         }
         let metrics = if metrics.is_empty() { &default_metrics(baseline) } else { metrics };
-        if baseline.runs[0].report.conditions.rate().is_some()
-            && metrics.iter().all(|metric| matches!(metric, Metric::Throughput | Metric::ReadThroughput))
-        {
+        let workload = &baseline.runs[0].report;
+        let metrics = Vec::from_iter(metrics.iter().flat_map(|metric| metric.for_each_class(workload)));
+        if metrics.iter().all(|metric| metric.is_fixed_by(&workload.conditions)) {
             return Err(Error::Usage(
                 "at a fixed rate, a slower build has the same throughput: add p50 to --metrics".into(),
             ));
         }
-        for metric in metrics.iter().flat_map(|metric| metric.for_each_class(&baseline.runs[0].report)) {
+        for metric in metrics {
             if metric.is_rate() && 100.0 <= self.limit {
                 return Err(Error::Usage(format!("{metric} cannot get 100% worse: half of it is --fail-if-worse 50")));
             }

@@ -40,10 +40,12 @@ fn a_failover_counts_only_if_commits_follow_it_in_the_measured_time() {
     let mut report = crate::report::sample::full();
     assert!(!is_unmeasured(&report));
     // No entry waits or fails after this kill.
-    report.conditions.kill_leader_after = Some(8.0);
+    report.events[0].at_seconds = 8.0;
     assert!(is_unmeasured(&report));
     report.timeline[9].errors = 1;
-    report.conditions.kill_leader_after = Some(9.9);
+    report.events[0].at_seconds = 9.9;
+    assert!(is_unmeasured(&report));
+    report.events.clear();
     assert!(is_unmeasured(&report));
 }
 
@@ -165,7 +167,7 @@ fn faulty_nodes_are_findings_unless_the_user_expects_as_many() {
     let mut report = calm();
     let mut judge = |node, state, allow_down| {
         report.load_results.allow_down = allow_down;
-        report.load_results.add_fault(NodeFault { node, state, what: String::new(), led_until_seconds: None });
+        report.load_results.add_fault(NodeFault { node, state, what: String::new() });
         kinds(&report)
     };
     assert_eq!(judge(1, NodeState::Hung, 0), [NodeHung]);
@@ -176,12 +178,11 @@ fn faulty_nodes_are_findings_unless_the_user_expects_as_many() {
 
 #[test]
 fn a_test_of_failover_needs_a_fault_that_the_load_outlasts() {
-    let is_measured = |led_until_seconds| {
+    let is_measured = |failed_at| {
         let mut report = crate::report::sample::full();
         report.conditions.kill_leader_after = None;
         report.load_results.failover = true;
-        let down = NodeFault { node: 1, state: NodeState::Down, what: String::new(), led_until_seconds };
-        report.load_results.node_faults.push(down);
+        report.load_results.leader_failed_at_seconds = failed_at;
         !report.judge().iter().any(|finding| finding.text.contains("the failover"))
     };
     // The sample has errors after 6 s.
@@ -193,8 +194,7 @@ fn a_test_of_failover_needs_a_fault_that_the_load_outlasts() {
     let mut handover = crate::report::sample::full();
     handover.account = Some(crate::account::Account { refused: 64, ..Default::default() });
     handover.load_results.failover = true;
-    let down = NodeFault { node: 1, state: NodeState::Down, what: String::new(), led_until_seconds: Some(6.2) };
-    handover.load_results.node_faults.push(down);
+    handover.load_results.leader_failed_at_seconds = Some(6.2);
     assert!(handover.judge().iter().any(|finding| finding.text.contains("lost no entry in flight")));
 }
 

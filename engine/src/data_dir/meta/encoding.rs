@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use rkyv::rancor::Failure;
-use rkyv::{Archive, Deserialize, Serialize};
 use synod_core::Slot;
 
 use super::formats::FormatsInUse;
@@ -13,6 +12,7 @@ use crate::api::outcome::GroupId;
 use crate::api::roster::RosterEntry;
 use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::sealed::{self, Broken};
+use crate::stable_layout::archived;
 
 pub(super) const MAGIC: [u8; 8] = *b"SYNODMET";
 pub(crate) const FORMAT: u32 = 8;
@@ -21,19 +21,28 @@ pub(crate) const FORMAT_MARKED: u32 = 9;
 /// The `meta` version that adds the roster to [`FORMAT_MARKED`]. Only written while the roster has entries.
 const FORMAT_ROSTER: u32 = 10;
 
-/// The content of a `meta` file of version [`FORMAT_MARKED`].
-#[derive(Archive, Serialize, Deserialize)]
-struct MetaV9 {
-    meta: MetaV8,
-    formats: FormatsInUse,
+archived! {
+    /// The content of a `meta` file of version [`FORMAT_MARKED`].
+    struct MetaV9 {
+        meta: MetaV8,
+        formats: FormatsInUse,
+    }
 }
 
-/// The content of a `meta` file of version [`FORMAT_ROSTER`].
-#[derive(Archive, Serialize, Deserialize)]
-struct MetaV10 {
-    marked: MetaV9,
-    /// Each entry with its group's id and creation slot.
-    roster: Vec<(GroupId, u64, RosterEntry)>,
+archived! {
+    /// The content of a `meta` file of version [`FORMAT_ROSTER`].
+    struct MetaV10 {
+        marked: MetaV9,
+        roster: Vec<RosterRow>,
+    }
+}
+
+archived! {
+    struct RosterRow {
+        id: GroupId,
+        created_slot: u64,
+        entry: RosterEntry,
+    }
 }
 
 impl MetaV8 {
@@ -62,7 +71,7 @@ pub(crate) fn decode_meta(bytes: &[u8]) -> Result<MetaV8, Broken> {
     } else {
         let archive = sealed::unseal(MAGIC, FORMAT_ROSTER, bytes)?;
         rkyv::from_bytes(&archive).map(|MetaV10 { marked: MetaV9 { mut meta, formats }, roster }| {
-            meta.roster.advance(roster.into_iter().map(|(id, slot, entry)| ((id, Slot(slot)), entry)));
+            meta.roster.advance(roster.into_iter().map(|row| ((row.id, Slot(row.created_slot)), row.entry)));
             MetaV8 { formats, ..meta }
         })
     };
@@ -75,7 +84,8 @@ pub(crate) fn encode_meta(meta: &MetaV8) -> Vec<u8> {
         FORMAT => rkyv::to_bytes::<Failure>(meta),
         FORMAT_MARKED => rkyv::to_bytes(&marked()),
         _ => {
-            let roster = meta.roster.iter().map(|((id, slot), entry)| (id, slot.0, entry)).collect();
+            let roster =
+                meta.roster.iter().map(|((id, slot), entry)| RosterRow { id, created_slot: slot.0, entry }).collect();
             rkyv::to_bytes(&MetaV10 { marked: marked(), roster })
         }
     };

@@ -5,25 +5,36 @@
 
 use std::path::Path;
 
-use rkyv::{Archive, Deserialize, Serialize};
-
 use crate::api::formats::Format;
+use crate::stable_layout::archived;
 use crate::state::formats::KNOWN;
 
 /// The name prefix of the engine's own formats.
 const ENGINE: &str = "synod.";
 
-/// The highest version in use of each format, by name.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct FormatsInUse(Vec<(String, u32)>);
+archived! {
+    /// The highest version in use of each format, by name.
+    #[derive(Clone, PartialEq, Eq, Debug, Default)]
+    pub(crate) struct FormatsInUse {
+        formats: Vec<UsedFormat>,
+    }
+}
+
+archived! {
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    struct UsedFormat {
+        name: String,
+        version: u32,
+    }
+}
 
 impl FormatsInUse {
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.formats.is_empty()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, u32)> {
-        self.0.iter().map(|(name, version)| (name.as_str(), *version))
+        self.formats.iter().map(|used| (used.name.as_str(), used.version))
     }
 
     pub(crate) fn contains(&self, format: Format) -> bool {
@@ -31,9 +42,9 @@ impl FormatsInUse {
     }
 
     pub(crate) fn insert(&mut self, name: &str, version: u32) {
-        match self.0.iter_mut().find(|(known, _)| known == name) {
-            Some((_, known)) => *known = version.max(*known),
-            None => self.0.push((name.to_owned(), version)),
+        match self.formats.iter_mut().find(|used| used.name == name) {
+            Some(used) => used.version = version.max(used.version),
+            None => self.formats.push(UsedFormat { name: name.to_owned(), version }),
         }
     }
 

@@ -1,6 +1,5 @@
 //! The groups that have migrated between a node's shards, as `meta` lists them.
 
-use rkyv::{Archive, Deserialize, Serialize};
 use synod_core::Slot;
 
 use crate::api::outcome::GroupId;
@@ -8,28 +7,41 @@ use crate::api::roster::{Roster, RosterEntry};
 use crate::api::shard_map::ShardMap;
 use crate::api::shard_table::MigratedTo;
 use crate::config::Config;
+use crate::stable_layout::{Optional, archived};
 use crate::state::catalog::InitialConfig;
 
-/// A group that has migrated to another shard, or back.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(crate) struct MigratedGroup {
-    pub(crate) group: GroupId,
-    /// For a dynamic group: the slot of its create command, and its initial configuration.
-    pub(crate) made: Option<(u64, InitialConfig)>,
-    /// Counts this group's migrations, from 1. The WAL records the same number, unless it is an older copy.
-    pub(crate) number: u64,
-    /// Whether the shard's WAL was replaced by an empty one after the migration.
-    pub(crate) renewed: bool,
-    /// The group's current shard.
-    pub(crate) shard: u32,
-    /// The group's replica id.
-    pub(crate) replica: u128,
+archived! {
+    /// A group that has migrated to another shard, or back.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) struct MigratedGroup {
+        pub(crate) group: GroupId,
+        /// For a dynamic group: the slot of its create command, and its initial configuration.
+        pub(crate) made: Option<Creation> as Optional,
+        /// Counts this group's migrations, from 1. The WAL records the same number, unless it is an older copy.
+        pub(crate) number: u64,
+        /// Whether the shard's WAL was replaced by an empty one after the migration.
+        pub(crate) renewed: bool,
+        /// The group's current shard.
+        pub(crate) shard: u32,
+        /// The group's replica id.
+        pub(crate) replica: u128,
+    }
+}
+
+archived! {
+    /// How a dynamic group was created.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) struct Creation {
+        /// The slot of the command in the catalog.
+        pub(crate) slot: u64,
+        pub(crate) initial: InitialConfig,
+    }
 }
 
 impl MigratedGroup {
     /// The slot of the group's create command; 0 for a static group.
     pub(crate) fn made(&self) -> Slot {
-        Slot(self.made.as_ref().map_or(0, |(slot, _)| *slot))
+        Slot(self.made.as_ref().map_or(0, |made| made.slot))
     }
 
     pub(crate) fn uid(&self, config: &Config) -> u128 {
@@ -71,7 +83,7 @@ pub(crate) fn migrated_dynamic_groups(
 ) -> impl Iterator<Item = (&MigratedGroup, Slot, &InitialConfig)> {
     let migrated = moved.iter().filter(move |moved| moved.is_on(shard) && shard_map.shard(moved.group) != shard);
     migrated.filter_map(|moved| {
-        let (slot, initial) = moved.made.as_ref()?;
+        let Creation { slot, initial } = moved.made.as_ref()?;
         Some((moved, Slot(*slot), initial))
     })
 }

@@ -1,6 +1,6 @@
 //! The content of the `meta` file. The order and the types of the fields are its format on disk.
 
-use rkyv::{Archive, Deserialize, Serialize};
+use rkyv::with::Skip;
 use synod_core::ReplicaId;
 use synod_transport::hello::ReplicaRule;
 
@@ -12,54 +12,57 @@ use crate::api::shard_map;
 use crate::api::shard_table::MigratedTo;
 use crate::config::Config;
 use crate::random::random_u128;
+use crate::stable_layout::archived;
 #[cfg(feature = "simulation")]
 use crate::state::catalog::InitialConfig;
 
 /// How many WALs from before reshardings are remembered; the oldest are evicted first.
 const PAST_LOGS_MAX: usize = 1 << 14;
 
-/// The content of the `meta` file.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(crate) struct MetaV8 {
-    pub(crate) cluster: u128,
-    pub(crate) node: u64,
-    pub(crate) incarnation: u128,
-    pub(crate) boot: u64,
-    /// The number of static groups.
-    pub(crate) groups: u64,
-    /// The initial phase-2 quorum of the static groups; 0 means a majority.
-    pub(crate) phase_2: u16,
-    /// The node's replicas are witnesses.
-    pub(crate) witness: bool,
-    /// The number of reshardings so far. Only the WALs created by the last one are valid.
-    pub(crate) era: u64,
-    /// The WAL ids, indexed by shard.
-    pub(crate) logs: Vec<LogIds>,
-    /// The initial replica ids, one for each of the cluster's original shards.
-    pub(crate) first: Vec<u128>,
-    /// The replica ids assigned when a damaged WAL was replaced; later ones take precedence.
-    pub(crate) renewed: Vec<Renewed>,
-    /// The WALs from before reshardings, oldest first.
-    pub(crate) past: Vec<PastLog>,
-    /// The data directory replaces a lost one, so its replicas are not initial members.
-    pub(crate) replacement: bool,
-    /// The groups that have migrated between shards, and where they are now.
-    pub(crate) moved: Vec<MigratedGroup>,
-    /// The newer data formats in use. Serialized after the other fields, and only in `FORMAT_MARKED`.
-    #[rkyv(with = rkyv::with::Skip)]
-    pub(crate) formats: FormatsInUse,
-    /// Serialized last, and only in `FORMAT_ROSTER`.
-    #[rkyv(with = rkyv::with::Skip)]
-    pub(crate) roster: Roster,
+archived! {
+    /// The content of the `meta` file.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) struct MetaV8 {
+        pub(crate) cluster: u128,
+        pub(crate) node: u64,
+        pub(crate) incarnation: u128,
+        pub(crate) boot: u64,
+        /// The number of static groups.
+        pub(crate) groups: u64,
+        /// The initial phase-2 quorum of the static groups; 0 means a majority.
+        pub(crate) phase_2: u16,
+        /// The node's replicas are witnesses.
+        pub(crate) witness: bool,
+        /// The number of reshardings so far. Only the WALs created by the last one are valid.
+        pub(crate) era: u64,
+        /// The WAL ids, indexed by shard.
+        pub(crate) logs: Vec<LogIds>,
+        /// The initial replica ids, one for each of the cluster's original shards.
+        pub(crate) first: Vec<u128>,
+        /// The replica ids assigned when a damaged WAL was replaced; later ones take precedence.
+        pub(crate) renewed: Vec<Renewed>,
+        /// The WALs from before reshardings, oldest first.
+        pub(crate) past: Vec<PastLog>,
+        /// The data directory replaces a lost one, so its replicas are not initial members.
+        pub(crate) replacement: bool,
+        /// The groups that have migrated between shards, and where they are now.
+        pub(crate) moved: Vec<MigratedGroup>,
+        /// The newer data formats in use. Serialized after the other fields, and only in `FORMAT_MARKED`.
+        pub(crate) formats: FormatsInUse as Skip,
+        /// Serialized last, and only in `FORMAT_ROSTER`.
+        pub(crate) roster: Roster as Skip,
+    }
 }
 
-/// The ids of a shard's WAL.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct LogIds {
-    /// The id of the current WAL.
-    pub(crate) log: u128,
-    /// The id of the damaged WAL that is being quarantined, or 0.
-    pub(super) aside: u128,
+archived! {
+    /// The ids of a shard's WAL.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(crate) struct LogIds {
+        /// The id of the current WAL.
+        pub(crate) log: u128,
+        /// The id of the damaged WAL that is being quarantined, or 0.
+        pub(super) aside: u128,
+    }
 }
 
 impl LogIds {
@@ -68,24 +71,28 @@ impl LogIds {
     }
 }
 
-/// The replica id that all groups of a shard got when its damaged WAL was replaced.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Renewed {
-    /// The node's shard count when the WAL was replaced.
-    pub(super) shards: u32,
-    pub(super) shard: u32,
-    pub(super) replica: u128,
+archived! {
+    /// The replica id that all groups of a shard got when its damaged WAL was replaced.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(crate) struct Renewed {
+        /// The node's shard count when the WAL was replaced.
+        pub(super) shards: u32,
+        pub(super) shard: u32,
+        pub(super) replica: u128,
+    }
 }
 
-/// A former WAL, whose records resharding has copied into new WALs.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PastLog {
-    pub(crate) log: u128,
-    /// The node's shard count while this WAL was in use.
-    pub(crate) shards: u32,
-    pub(super) shard: u32,
-    /// The sequence number of the last WAL frame, or 0.
-    pub(crate) end: u64,
+archived! {
+    /// A former WAL, whose records resharding has copied into new WALs.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(crate) struct PastLog {
+        pub(crate) log: u128,
+        /// The node's shard count while this WAL was in use.
+        pub(crate) shards: u32,
+        pub(super) shard: u32,
+        /// The sequence number of the last WAL frame, or 0.
+        pub(crate) end: u64,
+    }
 }
 
 /// The settings of a new data directory.
@@ -127,7 +134,7 @@ impl MetaV8 {
                 MigratedGroup { group: 4, made: None, number: 9, renewed: false, shard: 0, replica: 8 },
                 MigratedGroup {
                     group: 6,
-                    made: Some((3, InitialConfig::specimen())),
+                    made: Some(super::migrations::Creation { slot: 3, initial: InitialConfig::specimen() }),
                     number: 1,
                     renewed: true,
                     shard: 0,

@@ -14,7 +14,7 @@ use crate::api::batch::Entries;
 use crate::codec::persist::{Summary, arrival_header, record_header};
 use crate::codec::wire::kind;
 use crate::config::{DiskBackend, Member};
-use crate::data_dir::meta::{DataDirLock, MigratedGroup, MigrationUpdate};
+use crate::data_dir::meta::{Creation, DataDirLock, MigratedGroup, MigrationUpdate};
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity};
 use crate::data_dir::volume;
 use crate::log_store::failing::FailingStore;
@@ -570,7 +570,7 @@ fn the_copy_of_an_aborted_migration_does_not_replace_its_group() {
 fn a_migrated_group_that_its_catalog_has_not_relearned_is_not_discarded() {
     let room = Room::new();
     let open = room.open(3);
-    let made = Some((9, InitialConfig::specimen()));
+    let made = Some(Creation { slot: 9, initial: InitialConfig::specimen() });
     let moved = MigratedGroup { group: 104, made, number: 1, renewed: false, shard: 1, replica: 8 };
     open.directory.persist_migration(MigrationUpdate::Moved(moved, None)).unwrap();
     assert!(open.reshard(STEPS.len()).unwrap_err().reason.contains("group 104 has not caught up"));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use synod_core::Slot;
 use synod_wal::frame::FRAME_BYTES_MAX;
 
-use super::{CatalogState, InitialConfig, ListedGroup};
+use super::{CatalogState, InitialConfig, InitialVoter, ListedGroup};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, is_voter_set};
 use crate::state::varint;
@@ -119,7 +119,9 @@ impl CatalogState {
 
     fn new_config(&self, nodes: &[NodeId], phase_2: u16) -> Option<InitialConfig> {
         let known = &self.placements()?.nodes;
-        let voter = |node: &NodeId| Some((*node, known.get(node).filter(|known| known.replica != 0)?.replica));
+        let voter = |node: &NodeId| {
+            Some(InitialVoter { node: *node, replica: known.get(node).filter(|known| known.replica != 0)?.replica })
+        };
         let initial = InitialConfig { phase_2, voters: nodes.iter().map(voter).collect::<Option<_>>()? };
         initial.genesis()?.with_phase_2(phase_2).map(|_| initial)
     }

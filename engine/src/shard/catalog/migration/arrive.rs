@@ -11,7 +11,7 @@ use crate::api::shard_table::MigratedTo;
 use crate::checkpoint::{CheckpointInfo, StoreOp};
 use crate::codec::persist::Summary;
 use crate::codec::wire::kind;
-use crate::data_dir::meta::{MigratedGroup, MigrationUpdate};
+use crate::data_dir::meta::{Creation, MigratedGroup, MigrationUpdate};
 use crate::marks::{Mark, mark};
 use crate::shard::catalog::Catalog;
 use crate::shard::catalog::placement::roster_writer::RosterWriter;
@@ -172,7 +172,8 @@ impl Catalog {
     fn persist_migration(&self, id: GroupId, cx: &Context, catch_up: &mut CatchUp) {
         let arriving = &self.migrations.arriving[&id];
         assert!(matches!(arriving.stage, ArrivalStage::Committing { .. }), "only a verified copy is committed");
-        let made = arriving.creation.as_ref().map(|(slot, initial)| (slot.0, initial.clone()));
+        let made =
+            arriving.creation.as_ref().map(|(slot, initial)| Creation { slot: slot.0, initial: initial.clone() });
         let number = arriving.number;
         let shard = cx.shard as u32;
         let replica = arriving.replica.0;
