@@ -290,9 +290,13 @@ impl Shard {
         self.clear_if_idle(Part::Reads);
     }
 
-    /// Advances the calls that wait for a catalog.
+    /// Advances drops, and the calls that wait for a catalog.
     #[inline(never)]
     fn step_catalog_calls(&mut self) {
+        if self.cx.started {
+            self.step_drops();
+        }
+        self.catalog.complete_group_commands(&mut self.cx, &self.groups, &mut self.clients);
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
         self.resume_lookups();
         self.step_handle_commands();
@@ -379,8 +383,6 @@ impl Shard {
         self.reads.expire_hint_subscriptions(self.cx.now_ns);
         self.clients.check_stalls(&mut self.cx);
         self.step_membership_changes();
-        self.step_drops();
-        self.catalog.complete_group_commands(&mut self.cx, &self.groups, &mut self.clients);
         self.expire_sessions();
 
         // Background work: checkpoints, compaction, and moving groups.
@@ -777,7 +779,7 @@ impl Shard {
     /// Reports durable records to their replicas, and sends the votes that waited for them.
     fn on_durable(&mut self, through: u64) {
         while let Some(InFlightFrame { id, submitted_ns, waiters, .. }) = self.storage.wal.pop_durable(through) {
-            self.catalog.on_durable(id);
+            self.catalog.on_durable(id, &self.cx);
             self.writes.scheduler.on_frame_durable(self.cx.now_ns);
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;

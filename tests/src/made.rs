@@ -89,6 +89,24 @@ fn order(world: &mut Shards, group: u64, create: bool) {
 }
 
 #[test]
+fn creating_and_dropping_a_group_wait_for_no_timer() {
+    let mut world = Shards::new(Setup::default()).led();
+    // The group's leader is another node than its catalog's, at least once.
+    for group in GROUP..GROUP + 3 {
+        for create in [true, false] {
+            world.run(2000);
+            let leader =
+                (0..3).find(|at| world.shard(*at).info(DIRECTORIES).is_some_and(|info| info.epoch > 0)).unwrap();
+            let told = world.change_groups(leader, group, create, 1000);
+            world.turn(leader);
+            world.deliver();
+            assert!(told.lock().unwrap().take().unwrap().is_ok());
+            assert!((0..3).all(|at| world.shard(at).info(group).is_some() == create));
+        }
+    }
+}
+
+#[test]
 fn a_directory_is_learned_again_behind_its_trim_point() {
     let mut world = Shards::new(Setup::default()).configured(|config| config.retain_mib = 4).led();
     order(&mut world, 5, true);

@@ -13,7 +13,7 @@ pub(crate) const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 /// One round trip's worth of batches travels to the leader, while another occupies the leader's slots.
 pub(crate) const BATCHES_MAX: usize = 2 * WINDOW_SLOTS as usize;
 /// The timeout for one attempt at one node.
-pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this time without a byte from a node, a client asks the other nodes whether they have elected a successor.
 pub(super) const SILENCE: Duration = Duration::from_millis(500);
 /// The interval between those questions.

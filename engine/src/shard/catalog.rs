@@ -19,10 +19,13 @@ pub(crate) mod placement;
 pub(crate) mod receipts;
 pub(crate) mod start_reads;
 pub(crate) mod steps;
+mod unreconciled;
 
 use synod_core::Slot;
 
 use crate::api::outcome::{GroupId, NodeId};
+use crate::shard::context::Context;
+use crate::shard::context::due::Part;
 use dynamic_groups::DynamicGroups;
 use expected_restores::ExpectedRestores;
 use handle_commands::HandleCommands;
@@ -82,11 +85,19 @@ impl Catalog {
 
     /// Schedules a catalog, which has applied a change, to be reconciled in this turn.
     pub(crate) fn on_catalog_changed(&mut self, number: u64) {
-        self.dynamic.changed.insert(number);
+        self.dynamic.unreconciled.schedule(number, unreconciled::ALL);
     }
 
-    /// Allows segments to be reclaimed again once the WAL frame with the latest group deletions is durable.
-    pub(crate) fn on_durable(&mut self, frame: u64) {
+    /// Like [`Self::on_catalog_changed`], for a change to the one group that was created in `slot`.
+    pub(crate) fn on_group_changed(&mut self, number: u64, slot: Slot) {
+        self.dynamic.unreconciled.schedule(number, slot..=slot);
+    }
+
+    /// Once the WAL frame with a group's drop is durable, its state machine may go, and segments may be reclaimed again.
+    pub(crate) fn on_durable(&mut self, frame: u64, cx: &Context) {
+        if !self.dynamic.lingering.is_empty() {
+            cx.due.mark(Part::Catalog);
+        }
         self.dynamic.deleting.take_if(|deleting| *deleting <= frame);
     }
 
@@ -107,7 +118,7 @@ impl Catalog {
 
     /// Whether the [part](super::context::due) has work for a turn.
     pub(crate) fn has_turn_work(&self) -> bool {
-        !self.dynamic.changed.is_empty()
+        self.dynamic.unreconciled.is_due()
             || self.placing.has_turn_work()
             || self.openings.has_opened()
             || !self.lookups.is_empty()

@@ -12,7 +12,7 @@ pub(crate) mod connections;
 mod group_commands;
 mod log_calls;
 pub(crate) mod producers;
-mod queries;
+pub(crate) mod queries;
 mod relaying;
 pub(crate) mod sleepers;
 pub(crate) mod status;

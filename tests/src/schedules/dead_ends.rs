@@ -212,16 +212,34 @@ fn full_disks_free_a_log_without_checkpoints_although_it_has_no_leader() {
     trim_and_write(&mut world);
 }
 
-fn full_voters_lead_beside_a_replaced_node() {
+/// Fills the disks of three nodes, and replaces the one that `choose` names by an empty one.
+fn replace_among_full_nodes(choose: fn(&mut Shards) -> usize) -> (Shards, usize) {
     let mut world = cluster(3, |_| ());
     world.nodes.iter_mut().for_each(|node| node.disk.limit_bytes(16 * SEGMENT_BYTES));
     assert!((0..1000).any(|_| !append(&mut world, 1, 10_000)));
-    let replaced = leader(&mut world, 1);
+    let replaced = choose(&mut world);
     world.kill(replaced);
     world.nodes[replaced].disk = SimDisk::new(SEGMENT_BYTES);
     world.nodes[replaced].replica += 1000;
     world.start(replaced);
     world.run(8000);
+    (world, replaced)
+}
+
+fn full_voters_lead_beside_a_replaced_node() {
+    // The other two have the same log, so they need no room to agree on the new voter.
+    let (world, replaced) =
+        replace_among_full_nodes(|world| (0..3).min_by_key(|at| world.info(*at).chosen_slot).unwrap());
+    assert!(world.info(replaced).votes);
+}
+
+fn a_trim_lets_a_full_voter_that_lags_admit_a_replaced_node() {
+    let (mut world, replaced) = replace_among_full_nodes(|world| leader(world, 1));
+    for at in 0..3 {
+        let end = world.info(at).next_index;
+        world.shard(at).trim(1, end - 1, 1000 * MS);
+    }
+    world.run_until(30_000, |world| world.info(replaced).votes);
     assert!(world.info(replaced).votes);
 }
 
@@ -302,6 +320,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     an_exclusive_writers_log_has_a_window_only_if_it_was_given_one shows WritersLogsHaveAWindow,
     a_restarted_quorum_gives_a_log_its_first_writer,
     full_voters_lead_beside_a_replaced_node shows FullVotersYieldToLearners,
+    a_trim_lets_a_full_voter_that_lags_admit_a_replaced_node,
     a_wal_leaves_room_for_the_next_checkpoint shows WalsCrowdCheckpointsOut,
     a_full_witness_still_tells_what_is_chosen shows FullWitnessesTrimAll,
 ];

@@ -7,18 +7,20 @@ use super::log::WRITERS;
 use super::pending::{expiry_ns, pending};
 use super::{Handle, Pending, answered, callback, nanoseconds, read_error};
 use crate::api::binding::Binding;
-use crate::api::error::{Error, ErrorKind};
-use crate::api::limits::READ_BYTES_MAX;
+use crate::api::error::Error;
+use crate::api::limits::{MAIL_BYTES_UNCOUNTED, READ_BYTES_MAX};
 use crate::api::machine::StateMachine;
 use crate::api::oneshot::Completer;
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::Target;
+use crate::client::flow::ATTEMPT_TIMEOUT;
 use crate::clock::now_ns;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::group::apply_job::AtReadIndex;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::ShardRequest;
+use crate::shard::requests::queries::run_query;
 
 /// A read's `wait` is for new entries, and may be zero. Reading existing entries from a busy disk takes longer.
 const READ_TIMEOUT_MIN: Duration = Duration::from_secs(10);
@@ -110,8 +112,6 @@ impl Handle {
     /// then, and at a witness, the leader serves the query. The request and the response may each have 1 MiB. A query is
     /// repeated if an attempt takes more than 5 s.
     ///
-    /// The call passes through the thread of the [writers](Handle::open_log), so [`Handle::query`] is faster at a replica.
-    ///
     /// # Errors
     /// | kind | cause |
     /// |---|---|
@@ -128,7 +128,34 @@ impl Handle {
         timeout: Duration,
         request: &[u8],
     ) -> Pending<Result<Vec<u8>, Error>> {
-        self.call_log(group, timeout, self.open_log(group).with_timeout(timeout).query(consistency, request))
+        let log_call = move |handle: &Self, timeout, request: &[u8]| {
+            handle.open_log(group).with_timeout(timeout).query(consistency, request)
+        };
+        if request.len() <= MAIL_BYTES_UNCOUNTED {
+            // Only a query that this node's replica fails to serve takes the detour through the writers' thread.
+            let handle = self.clone();
+            let writers = WRITERS.get();
+            let request = request.to_vec();
+            let expiry_ns = expiry_ns(timeout);
+            let deadline_ns = now_ns().saturating_add(nanoseconds(timeout));
+            let posted = self.request_direct(Target::Group(group), Err(ReadError::Stopping.into()), |completer| {
+                let reply = IndexReadReply::Query(Box::new(move |read| match read {
+                    _ if expiry_ns <= now_ns() => completer.complete(Err(ReadError::TimedOut.into())),
+                    Ok((_, machine)) => completer.complete(run_query(machine, &request).map_err(Error::from)),
+                    Err(_) => {
+                        let call =
+                            log_call(&handle, Duration::from_nanos(deadline_ns.saturating_sub(now_ns())), &request);
+                        writers.spawn(async { completer.complete(call.await) });
+                    }
+                }));
+                let wait_ns = nanoseconds(timeout.min(ATTEMPT_TIMEOUT));
+                ShardRequest::ReadPoint { consistency, wait_ns, client: ClientLiveness::default(), reply }
+            });
+            if let Ok(response) = posted {
+                return response.or_after(timeout, || Err(ReadError::TimedOut.into()));
+            }
+        }
+        self.call_log(group, timeout, log_call(self, timeout, request))
     }
 
     /// Runs a read of the group's [log](Handle::open_log) on the writers' thread.
@@ -138,11 +165,9 @@ impl Handle {
         timeout: Duration,
         call: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Pending<Result<T, Error>> {
-        let (completer, response) = pending(Err(Error::new(ErrorKind::Stopping, ReadError::Stopping)));
+        let (completer, response) = pending(Err(ReadError::Stopping.into()));
         WRITERS.get().spawn(async { completer.complete(call.await) });
-        response
-            .served_by(self.sender(group).shard())
-            .or_after(timeout, || Err(Error::new(ErrorKind::Unavailable, ReadError::TimedOut)))
+        response.served_by(self.sender(group).shard()).or_after(timeout, || Err(ReadError::TimedOut.into()))
     }
 
     fn read_point<T: Send + 'static>(

@@ -14,6 +14,7 @@ use crate::shard::context::due::Part;
 use crate::shard::group::apply_job::{ApplyDone, TakenSnapshot};
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor};
+use crate::shard::leadership::announcements::send_hint;
 use crate::shard::storage::wal::batches::{batches_within, expansion_of};
 use crate::shard::storage::wal::disk_reads::is_damage;
 use crate::shard::storage::wal::records::split_value_record;
@@ -136,14 +137,23 @@ impl Shard {
         if let Body::Batch(batch) = &value.body {
             group.requests.on_applied(batch, span_end, &group.apply, |index| group.delivery.responses.release(index));
         }
+        // Other nodes act on these slots, and must not wait for a tick to learn of them.
+        if (group.kind == GroupKind::Catalog || group.dropping) && slot == group.replica.log().chosen() {
+            send_hint(group, peers);
+            cx.due.mark(Part::Catalog);
+        }
         match effect {
             Effect::Command if group.kind == GroupKind::Catalog => {
-                // A placement command affects one group, so avoid rescanning a catalog that may have very many. But a
-                // drop and a repair's reset make the catalog shrink.
+                // Most commands affect one group, so avoid rescanning a catalog that may have very many. But placement
+                // commands that drop a group, or reset it in a repair, make the catalog shrink.
                 let is_piece = matches!(kind, BatchKind::Catalog(CatalogCommand::Piece(_)));
                 let has_shrunk =
                     group.apply.catalog.len() < listed_before || placed_groups(&group.apply.catalog) < placed_before;
-                if !is_piece || has_shrunk {
+                if let BatchKind::Catalog(command) = kind
+                    && let Some(created_slot) = command.created_slot(slot)
+                {
+                    catalog.on_group_changed(group.ids.home, created_slot);
+                } else if !is_piece || has_shrunk {
                     catalog.on_catalog_changed(group.ids.home);
                 }
                 if let (Some(created), Body::Batch(batch)) = (group.apply.catalog.get(slot), &value.body) {

@@ -16,8 +16,8 @@
 //! - A state machine deletes its data only once the drop is durable and no other thread uses the state machine. Until
 //!   then the WAL keeps the group's records, from which a restart learns to finish the deletion.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
 use synod_core::{Configuration, Recovered, Replica, ReplicaId, Slot};
@@ -25,6 +25,7 @@ use synod_core::{Configuration, Recovered, Replica, ReplicaId, Slot};
 use super::Catalog;
 use super::machines::{Machine, Machines, Opener};
 use super::receipts::Receipts;
+use super::unreconciled::{ALL, Slots, Unreconciled};
 use crate::api::groups::{DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::limits::{WIDE_WINDOW_BYTES, WINDOW_SLOTS};
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
@@ -131,9 +132,9 @@ impl CreationKey {
         Self { catalog, slot }
     }
 
-    /// The keys of all groups of one catalog.
-    pub(super) fn all_in(catalog: u64) -> Range<Self> {
-        Self::new(catalog, Slot::ZERO)..Self::new(catalog + 1, Slot::ZERO)
+    /// The keys of some groups of one catalog.
+    pub(super) fn all_in(catalog: u64, slots: &Slots) -> RangeInclusive<Self> {
+        Self::new(catalog, *slots.start())..=Self::new(catalog, *slots.end())
     }
 }
 
@@ -158,10 +159,7 @@ pub(crate) struct DynamicGroups {
     initial_members: BTreeMap<u64, Configuration>,
     /// Whether [peers may supply](super::initial_members) them.
     pub(super) learns_initial_members: bool,
-    /// Catalogs to reconcile in this turn.
-    pub(super) changed: BTreeSet<u64>,
-    /// Catalogs whose reconciliation is incomplete and must be retried.
-    pub(super) unfinished: BTreeSet<u64>,
+    pub(super) unreconciled: Unreconciled,
     /// The WAL frame that records the latest group deletions. No segment is reclaimed until it is durable.
     pub(super) deleting: Option<u64>,
     /// Groups that are being dropped.
@@ -193,17 +191,19 @@ impl DynamicGroups {
             vacated: arrived
                 .map(|entry| (key(entry), VacatedGroup { id: entry.group, migration: entry.number }))
                 .collect(),
-            // Startup skips groups that are on other shards.
-            unfinished: shard_map.catalogs(shard).collect(),
             initial_members: BTreeMap::new(),
             learns_initial_members: false,
-            changed: BTreeSet::new(),
+            unreconciled: Unreconciled::default(),
             deleting: None,
             dropping: BTreeMap::new(),
             commands: Vec::new(),
             lingering: BTreeMap::new(),
             finish_drop_retry_ns: BTreeMap::new(),
         };
+        // Startup skips groups that are on other shards.
+        for number in shard_map.catalogs(shard) {
+            dynamic.unreconciled.defer(number, ALL);
+        }
         for (idx, group) in groups.iter().enumerate() {
             dynamic.register(GroupIdx::new(idx), group);
         }
@@ -257,17 +257,12 @@ impl DynamicGroups {
 
     /// Schedules a reconciliation after a migration ends: catalog changes were ignored during the migration.
     pub(super) fn on_migration_ended(&mut self, number: u64) {
-        self.changed.insert(number);
+        self.unreconciled.schedule(number, ALL);
     }
 
     /// Whether a dropped group's state machine, if any, may delete its data now.
     pub(super) fn may_delete(&self, idx: GroupIdx, groups: &Groups, storage: &Storage) -> bool {
         !groups[idx].is_machine_in_use() && self.lingering.get(&idx).is_none_or(|frame| storage.wal.is_durable(*frame))
-    }
-
-    /// Schedules a retry of the catalogs whose reconciliation is incomplete.
-    pub(super) fn retry_unfinished(&mut self) {
-        self.changed.append(&mut self.unfinished);
     }
 
     /// The initial members of one of the cluster's original shards, if known.
@@ -316,7 +311,11 @@ impl Catalog {
         // The catalog may place the group before this turn's reconciliation.
         self.placing.schedule(id);
         if groups.assignment_of(id).is_none() {
-            self.on_catalog_changed(cx.shard_map.catalog(id));
+            let number = cx.shard_map.catalog(id);
+            match groups.catalog_of(id).and_then(|(_, catalog)| catalog.find(id)) {
+                Some((slot, _)) => self.on_group_changed(number, slot),
+                None => self.on_catalog_changed(number),
+            }
         }
     }
 
@@ -368,7 +367,7 @@ impl Catalog {
         }
     }
 
-    /// Makes a group reject new proposals. Its leader then proposes the final slot, on a tick.
+    /// Makes a group reject new proposals. Its leader then proposes the final slot.
     pub(super) fn begin_drop(&mut self, idx: GroupIdx, groups: &mut Groups, writes: &mut Writes) {
         let group = &mut groups[idx];
         let GroupKind::Dynamic(slot) = group.kind else { unreachable!("only dynamic groups are dropped") };
@@ -379,7 +378,7 @@ impl Catalog {
         }
     }
 
-    /// Responds to the admin commands that have completed or timed out. Called on ticks.
+    /// Responds to the admin commands that have completed or timed out.
     pub(crate) fn complete_group_commands(&mut self, cx: &mut Context, groups: &Groups, clients: &mut Clients) {
         for command in std::mem::take(&mut self.dynamic.commands) {
             match self.group_command_outcome(&command, cx, groups) {

@@ -11,6 +11,7 @@ use super::dynamic_groups::{
 };
 use super::migration::DropStatus;
 use super::receipts::token_entries;
+use super::unreconciled::{ALL, Slots};
 use crate::api::groups::{CATALOG_IDS_START, DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::limits::GROUP_ORDERS_MAX;
 use crate::api::membership::MembershipError;
@@ -83,27 +84,36 @@ impl Shard {
 
     /// Creates and deletes groups to match the changed catalogs.
     pub(crate) fn reconcile_catalogs(&mut self) {
-        while let Some(number) = self.catalog.dynamic.changed.pop_first() {
+        let dynamic = &mut self.catalog.dynamic;
+        if dynamic.lingering.keys().any(|idx| dynamic.may_delete(*idx, &self.groups, &self.storage)) {
+            dynamic.unreconciled.retry();
+        }
+        while let Some((number, slots)) = self.catalog.dynamic.unreconciled.take_due() {
             // A group that migrated here belongs to a catalog on another shard.
             if let Some(idx) = self.groups.catalog(number) {
-                self.reconcile_catalog(number, idx);
+                self.reconcile_catalog(number, idx, slots);
                 self.catalog.migrations.check_soon();
             }
         }
     }
 
-    fn reconcile_catalog(&mut self, number: u64, catalog_idx: GroupIdx) {
+    fn reconcile_catalog(&mut self, number: u64, catalog_idx: GroupIdx, slots: Slots) {
         let Self { cx, groups, .. } = self;
-        self.catalog.schedule_placed(catalog_idx, groups);
-        let Catalog { dynamic, migrations, .. } = &mut self.catalog;
+        if slots == ALL {
+            self.catalog.schedule_placed(catalog_idx, groups);
+        }
+        let Catalog { dynamic, migrations, placing, .. } = &mut self.catalog;
         let ApplyState { slot: applied, catalog, .. } = &groups[catalog_idx].apply;
-        let keys = CreationKey::all_in(number);
+        let keys = CreationKey::all_in(number, &slots);
         let gone = dynamic.by_slot.range(keys.clone()).filter(|(key, _)| catalog.get(key.slot).is_none());
         let mut gone: Vec<GroupIdx> = gone.map(|(_, idx)| *idx).collect();
         let has_migrated = |slot: Slot, id: GroupId| cx.shard_table.away(id).is_some_and(|to| to.created_slot == slot);
         let mut new: Vec<(Slot, GroupId)> = Vec::new();
-        for (slot, group) in catalog.iter() {
+        for (slot, group) in catalog.created_in(slots.clone()) {
             let id = group.id;
+            if catalog.assignment(id).is_some() {
+                placing.schedule(id);
+            }
             if dynamic.by_slot.contains_key(&CreationKey::new(number, slot)) || has_migrated(slot, id) {
                 continue;
             }
@@ -129,7 +139,7 @@ impl Shard {
         gone.retain(|idx| !migrations.is_migrating(groups[*idx].ids.id) && !stays(*idx));
         new.retain(|(_, id)| !is_busy(*id));
         if gone.len() + new.len() < changes {
-            dynamic.unfinished.insert(number);
+            dynamic.unreconciled.defer(number, slots);
         }
         // Dropped groups of which only the entry in the `meta` file is left.
         let orphans = dynamic.vacated.range(keys.clone()).map(|(key, vacated)| (key.slot, vacated.id));
@@ -284,12 +294,8 @@ impl Shard {
         self.groups.remove(idx, self.catalog.dynamic.factory.tombstone(GroupIds { id, uid, home }));
     }
 
-    /// Advances the groups that are being dropped. Called on ticks.
+    /// Advances the groups that are being dropped.
     pub(crate) fn step_drops(&mut self) {
-        let dynamic = &mut self.catalog.dynamic;
-        if dynamic.lingering.keys().any(|idx| dynamic.may_delete(*idx, &self.groups, &self.storage)) {
-            dynamic.retry_unfinished();
-        }
         for (key, idx) in self.catalog.dynamic.dropping.clone() {
             let replica = &self.groups[idx].replica;
             if self.catalog.dynamic.lingering.contains_key(&idx) {

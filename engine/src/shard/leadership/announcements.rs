@@ -73,7 +73,7 @@ impl Leadership {
 }
 
 /// Sends the commit index as a hint, which followers do not persist.
-pub(super) fn send_hint(group: &Group, peers: &mut Peers) {
+pub(crate) fn send_hint(group: &Group, peers: &mut Peers) {
     let Some(hint) = group.replica.hint() else { return };
     if group.frozen {
         return;

@@ -23,7 +23,7 @@ use super::{Leadership, Wakeup};
 use crate::api::limits::WINDOW_BYTES;
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
-use crate::shard::group::Group;
+use crate::shard::group::{Group, GroupKind};
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
 use crate::state::group_idx::GroupIdx;
@@ -42,6 +42,8 @@ pub(super) const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
 const ELECTION_DEFERRED_NS: std::ops::Range<u64> = 700_000_000..1_200_000_000;
 /// The election timeout of a group's preferred leader.
 const ELECTION_PREFERRED_NS: std::ops::Range<u64> = 5_000_000..25_000_000;
+/// Its first one in a group that was just created: the other voters learn of the group at the same time.
+const ELECTION_CREATED_NS: std::ops::Range<u64> = 1_000_000..2_000_000;
 /// The limit on a preferred leader's election attempts with the short timeout, in case it cannot win.
 const PREFERRED_TRIES: u32 = 40;
 /// How long a leader waits for its quorum.
@@ -247,11 +249,14 @@ impl Leadership {
         let is_new = group.replica.promised() == Ballot::ZERO;
         // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
         let defers = self.avoids_leadership() || self.transfer(group.idx).is_some();
+        let early_tries = self.timers[group.idx].early_tries;
+        let is_just_created = is_new && early_tries == PREFERRED_TRIES && matches!(group.kind, GroupKind::Dynamic(_));
         let range = match election {
             ElectionState::Running => ELECTION_NS,
             ElectionState::Transferring => ELECTION_DEFERRED_NS,
             ElectionState::None | ElectionState::Due if defers => ELECTION_DEFERRED_NS,
-            ElectionState::None | ElectionState::Due if self.timers[group.idx].early_tries > 0 => ELECTION_PREFERRED_NS,
+            ElectionState::None | ElectionState::Due if is_just_created => ELECTION_CREATED_NS,
+            ElectionState::None | ElectionState::Due if early_tries > 0 => ELECTION_PREFERRED_NS,
             ElectionState::None | ElectionState::Due if is_new => ELECTION_DEFERRED_NS,
             ElectionState::None | ElectionState::Due => ELECTION_NS,
         };

@@ -66,7 +66,7 @@ fn reserve(bytes: usize, budget: &LargeBudget) -> Result<Option<LargePermit>, Re
     if bytes <= MAIL_BYTES_UNCOUNTED { Ok(None) } else { budget.take(bytes).map(Some) }
 }
 
-fn run_query(machine: Option<&dyn StateMachine>, request: &[u8]) -> Result<Vec<u8>, QueryFailure> {
+pub(crate) fn run_query(machine: Option<&dyn StateMachine>, request: &[u8]) -> Result<Vec<u8>, QueryFailure> {
     let machine = machine.ok_or(QueryFailure::NoMachine)?;
     let query = || match machine.query_bytes(request) {
         Ok(response) if response.len() <= QUERY_BYTES_MAX => Ok(response),

@@ -46,7 +46,7 @@ impl Shard {
             return;
         }
         self.catalog.migrations.check_due_ns = self.cx.now_ns + CHECK_NS;
-        self.catalog.dynamic.retry_unfinished();
+        self.catalog.dynamic.unreconciled.retry();
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
         self.publish_room();
         for peer in self.peers.indexes() {
