@@ -155,7 +155,8 @@ enum Obstacle {
     Undecided(String),
 }
 
-/// Explains an undecided round. `silent` names the members that did not respond, and `outside` those that are part of no cluster.
+/// Explains an undecided round. `silent` names the members that did not respond, and `outside` those that are part of
+/// no cluster.
 fn obstacle(undecided: Undecided, silent: &[String], outside: &[String]) -> Obstacle {
     match undecided {
         Undecided::Alone => Obstacle::Conflict(
@@ -183,8 +184,8 @@ fn obstacle(undecided: Undecided, silent: &[String], outside: &[String]) -> Obst
         Undecided::NoMajority => {
             let missing: String = silent.iter().chain(outside).map(|member| format!("; waiting for {member}")).collect();
             Obstacle::Undecided(format!(
-                "this node's volume is lost, and replacing it takes a majority of running members{missing}. Take a node \
-                 that has never run out of `members`, and remove one that is gone for good with `synod member forget`. If \
+                "this node's volume is lost, and replacing it takes a majority of running members{missing}. If one of \
+                 them has never started, delete it from `members`; if one is gone for good, run `synod member forget`. If \
                  this node had no vote yet, run `synod init --replace` (`Node::init_replacement`). If no majority is left, \
                  restore a lost volume, or see `synod help repair`. If the cluster has never had a leader, stop all \
                  nodes, empty their volumes, and run `synod init` again"
@@ -292,8 +293,8 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Queries all members once, and the nodes that they name. Returns the decision and a running cluster's original shard count, or the reason to
-    /// wait.
+    /// Queries all members once, and the nodes that they name. Returns the decision and a running cluster's original
+    /// shard count, or the reason to wait.
     fn round(&self) -> Result<(Origin, Option<usize>), Obstacle> {
         // The certificate may be renewed during a long wait.
         if let Some(tls) = &self.tls {

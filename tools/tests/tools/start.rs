@@ -53,6 +53,25 @@ fn with_two_volumes_lost_nothing_is_created_until_one_comes_back() {
 }
 
 #[test]
+fn a_volume_that_returns_while_its_node_waits_is_kept() {
+    let mut cluster = TestCluster::start(3, 1, 1);
+    cluster.append_all(1, b"kept\n").success();
+    cluster.wait_whole();
+    (2..=3).for_each(|node| cluster.kill(node));
+    empty_volume(&cluster, 3);
+    let mut third = start(&cluster, 3, &[]);
+    third.wait_stderr("takes a majority of running members");
+    start(&cluster, 3, &[]).finish().check_failure(&["in use"]);
+    fs::rename(cluster.node_dir(3).with_extension("lost"), cluster.node_dir(3)).unwrap();
+    cluster.serve(2);
+    third.finish().check_failure(&["is not empty"]);
+    // Without node 1, the quorum needs the vote that this volume has kept.
+    cluster.kill(1);
+    cluster.serve(3);
+    cluster.append_all(1, b"more\n").success();
+}
+
+#[test]
 fn a_new_number_joins_and_a_running_node_is_not_replaced() {
     let cluster = TestCluster::start(3, 1, 1);
     let address = free_addresses(1)[0];
