@@ -69,23 +69,23 @@ fn pages_state_the_versions_that_are_written() {
         ),
         ("internals/wire_format.md", "### Hello", format!("| version_max | the highest; now {protocol}.")),
         ("internals/wire_format.md", "## Datagrams", format!("| version | {} |", datagram::DATAGRAM_VERSION)),
-        ("COMPATIBILITY.md", "## Formats", format!("| segment and frame of the log | {segment} |")),
-        ("COMPATIBILITY.md", "## Formats", format!("| record in a frame | {record} |")),
-        ("COMPATIBILITY.md", "## Formats", format!("| a node's `meta` | {meta} |")),
-        ("COMPATIBILITY.md", "## Formats", format!("| checkpoint | {checkpoint} |")),
+        ("internals/formats.md", "# Formats", format!("| segment and frame of the log | {segment} |")),
+        ("internals/formats.md", "# Formats", format!("| record in a frame | {record} |")),
+        ("internals/formats.md", "# Formats", format!("| a node's `meta` | {meta} |")),
+        ("internals/formats.md", "# Formats", format!("| checkpoint | {checkpoint} |")),
         (
-            "COMPATIBILITY.md",
-            "## Formats",
+            "internals/formats.md",
+            "# Formats",
             format!("| placement, in summaries, checkpoints and messages | {} |", placing::VERSION),
         ),
-        ("COMPATIBILITY.md", "## Formats", format!("| pack of checkpoints | {pack} |")),
+        ("internals/formats.md", "# Formats", format!("| pack of checkpoints | {pack} |")),
         (
-            "COMPATIBILITY.md",
-            "## Formats",
+            "internals/formats.md",
+            "# Formats",
             format!("| messages between nodes and with clients | {least} to {protocol} |"),
         ),
     ] {
-        let text = std::fs::read_to_string(docs.join(page)).unwrap();
+        let text = format!("\n{}", std::fs::read_to_string(docs.join(page)).unwrap());
         // Up to the next heading of any level.
         let section = text.split("\n#").find(|section| format!("#{section}").starts_with(heading));
         let section = section.unwrap_or_else(|| panic!("{page} has no {heading:?}"));

@@ -60,20 +60,31 @@ impl Drop for Group {
 }
 
 #[test]
-#[ignore = "needs redis-cli"]
+#[ignore = "starts dozens of nodes"]
 fn the_page_for_operators_does_what_it_says() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations.md");
-    // Small files, and addresses that no other process has.
     let keep = "keep = \"until_trimmed\"\n";
-    let mut page =
-        std::fs::read_to_string(path).unwrap().replace(keep, &format!("{keep}segment_mib = {SEGMENT_MIB}\n"));
+    let page =
+        include_str!("../../../docs/operations.md").replace(keep, &format!("{keep}segment_mib = {SEGMENT_MIB}\n"));
+    assert!(blocks(&page).len() > 15, "the page has its commands in blocks of `sh`");
+    run_page(&with_free_addresses(&page), "", temporary().path());
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn the_rehearsal_of_a_stores_backup_does_what_it_says() {
+    let (_, rest) = include_str!("../../kv/README.md").split_once("### A rehearsal").unwrap();
+    run_page(&with_free_addresses(rest.split_once("\n## ").unwrap().0), "", temporary().path());
+}
+
+/// Replaces a page's addresses by some that no other process has.
+fn with_free_addresses(page: &str) -> String {
+    let mut page = page.to_owned();
     for shown in (7000..7100).chain(9417..9430).map(|port| format!("127.0.0.1:{port}")) {
         if page.contains(&shown) {
             page = page.replace(&shown, &free_addresses(1)[0].to_string());
         }
     }
-    assert!(blocks(&page).len() > 15, "the page has its commands in blocks of `sh`");
-    run_page(&page, "", temporary().path());
+    page
 }
 
 /// Runs the commands of a page in a directory, after those of `prelude`, and checks the output that the page shows.
