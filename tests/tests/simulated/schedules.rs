@@ -164,6 +164,7 @@ tests! {
     a_writer_commits_up_to_a_refused_entry_however_its_batches_grow,
     a_writer_that_waits_at_a_full_wal_does_not_expire,
     full_voters_lead_beside_a_replaced_node,
+    a_trim_lets_a_full_voter_that_lags_admit_a_replaced_node,
     a_wal_leaves_room_for_the_next_checkpoint,
     a_full_witness_still_tells_what_is_chosen,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment,
