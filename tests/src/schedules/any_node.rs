@@ -36,17 +36,33 @@ fn command(world: &mut Shards, at: usize, creates: bool, ms: u64) -> Told<GroupO
     told
 }
 
+/// Delivers one link's messages at a time, so that the node has received nothing since its response.
+fn outcome_at_once(world: &mut Shards, at: usize, told: &Told<GroupOutcome>) -> GroupOutcome {
+    for _ in 0..20_000 {
+        world.turn(at);
+        if let Some(outcome) = told.lock().unwrap().take() {
+            return outcome;
+        }
+        match world.due() {
+            Some((from, to)) => world.deliver_one(from, to),
+            None => world.run(1),
+        }
+    }
+    panic!("every call is answered")
+}
+
 fn any_node_creates_and_drops_a_group_and_then_shows_it() {
     let mut world = cluster();
     for at in 0..=NEWCOMER {
         let told = command(&mut world, at, true, 5000);
-        let created = outcome(&mut world, &told).unwrap();
+        let created = outcome_at_once(&mut world, at, &told).unwrap();
         assert_eq!(world.shard(at).uid(GROUP), Some(created.uid), "node {}", at + 1);
         let told = command(&mut world, at, false, 5000);
-        assert_eq!(outcome(&mut world, &told).unwrap().uid, created.uid);
+        assert_eq!(outcome_at_once(&mut world, at, &told).unwrap().uid, created.uid);
         assert_eq!(world.shard(at).uid(GROUP), None, "node {}", at + 1);
         let told = command(&mut world, at, false, 5000);
         assert_eq!(outcome(&mut world, &told), Err(GroupError::UnknownGroup(GROUP)));
+        world.run(100);
     }
 }
 

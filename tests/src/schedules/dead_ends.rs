@@ -14,7 +14,11 @@ use crate::sim::plan::pick;
 const SEGMENT_BYTES: u64 = 256 << 10;
 
 fn cluster(nodes: usize, configure: impl Fn(&mut Config)) -> Shards {
-    let world = Shards::new(Setup { nodes, segment_bytes: SEGMENT_BYTES, ..Setup::default() });
+    cluster_of(Setup { nodes, ..Setup::default() }, configure)
+}
+
+fn cluster_of(setup: Setup, configure: impl Fn(&mut Config)) -> Shards {
+    let world = Shards::new(Setup { segment_bytes: SEGMENT_BYTES, ..setup });
     let defaults = |config: &mut Config| (config.keep, config.retain_mib) = (Retention::UntilTrimmed, 1);
     // A batch must fit into the frames of these small segments.
     world.configured(defaults).configured(|config| config.batch_entries_max = 2).configured(configure).led()
@@ -213,8 +217,8 @@ fn full_disks_free_a_log_without_checkpoints_although_it_has_no_leader() {
 }
 
 /// Fills the disks of three nodes, and replaces the one that `choose` names by an empty one.
-fn replace_among_full_nodes(choose: fn(&mut Shards) -> usize) -> (Shards, usize) {
-    let mut world = cluster(3, |_| ());
+fn replace_among_full_nodes(seed: u64, choose: fn(&mut Shards) -> usize) -> (Shards, usize) {
+    let mut world = cluster_of(Setup { nodes: 3, seed, ..Setup::default() }, |_| ());
     world.nodes.iter_mut().for_each(|node| node.disk.limit_bytes(16 * SEGMENT_BYTES));
     assert!((0..1000).any(|_| !append(&mut world, 1, 10_000)));
     let replaced = choose(&mut world);
@@ -227,14 +231,21 @@ fn replace_among_full_nodes(choose: fn(&mut Shards) -> usize) -> (Shards, usize)
 }
 
 fn full_voters_lead_beside_a_replaced_node() {
-    // The other two have the same log, so they need no room to agree on the new voter.
-    let (world, replaced) =
-        replace_among_full_nodes(|world| (0..3).min_by_key(|at| world.info(*at).chosen_slot).unwrap());
-    assert!(world.info(replaced).votes);
+    // The disks fill up differently with each seed.
+    for seed in 0..4 {
+        let (world, replaced) = replace_among_full_nodes(seed, |world| {
+            // The other two have the same log, so they need no room to agree on the new voter.
+            let lagging = (0..3).min_by_key(|at| world.info(*at).chosen_slot).unwrap();
+            let leader = leader(world, 1);
+            world.shard(leader).resign(1);
+            lagging
+        });
+        assert!(world.info(replaced).votes, "seed {seed}");
+    }
 }
 
 fn a_trim_lets_a_full_voter_that_lags_admit_a_replaced_node() {
-    let (mut world, replaced) = replace_among_full_nodes(|world| leader(world, 1));
+    let (mut world, replaced) = replace_among_full_nodes(20, |world| leader(world, 1));
     for at in 0..3 {
         let end = world.info(at).next_index;
         world.shard(at).trim(1, end - 1, 1000 * MS);
