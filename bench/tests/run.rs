@@ -163,7 +163,10 @@ fn certificate(dir: &Path, config: &Config, principal: Principal) -> TlsConfig {
 
 /// Waits for the exit status, and returns all output.
 fn ends_with(status: i32, child: Child) -> String {
-    let output = child.wait_with_output().unwrap();
+    text_of(status, child.wait_with_output().unwrap())
+}
+
+fn text_of(status: i32, output: Output) -> String {
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.code() == Some(status) && !text.contains("panicked"), "{}: {text}", output.status);
     text
@@ -234,8 +237,7 @@ fn cleanup_drops_the_groups_of_a_killed_run() {
     let mut attempts = (0..20).map(|_| cluster.spawn(&cleanup).wait_with_output().unwrap());
     let is_early = |output: &Output| String::from_utf8_lossy(&output.stderr).contains("still being written");
     let output = attempts.find(|output| !is_early(output)).unwrap();
-    assert!(output.status.success(), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stdout).contains("dropped 2 groups"), "{output:?}");
+    assert!(text_of(0, output).contains("dropped 2 groups"));
     cluster.expect_groups(&[9]);
 }
 

@@ -121,6 +121,8 @@ mod tests {
             CLEAN.replace("2048", "\"2g\""),
             CLEAN.replace("5000", "\"5s\""),
             CLEAN.replace("5000", "\"5000\""),
+            CLEAN.replace("5000", "\"5000.0\"").replace("2048", "\"2048.0\""),
+            CLEAN.replace("5000", "\"5000 millisecond\"").replace("2048", "\"2147483648 byte\""),
             CLEAN.replace("5000", "\"5.0 seconds\""),
         ];
         for text in typed {

@@ -8,12 +8,12 @@ use serde::de::{Deserializer, Error, Visitor};
 
 /// Parses a duration with its unit, such as `200ms`, `1.5 s` or `1h 30min`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    humantime::parse_duration(&plain(text).replace("milliseconds", "ms")).ok()
+    humantime::parse_duration(&plain(text).replace("milliseconds", "ms").replace("millisecond", "ms")).ok()
 }
 
 /// Parses a number of bytes, such as `128`, `4 KiB` or `1.5MB`. A bare `k`, `m`, `g` or `t` is binary.
 pub fn parse_size(text: &str) -> Option<u64> {
-    let text = plain(text).replace("bytes", "b");
+    let text = plain(text).replace("bytes", "b").replace("byte", "b");
     let binary = if text.ends_with(['k', 'm', 'g', 't']) { "ib" } else { "" };
     format!("{text}{binary}").parse().ok().map(|size: ByteSize| size.as_u64())
 }
@@ -65,7 +65,7 @@ impl Unit {
         let words = plain(text);
         let words = words.trim_end_matches("/s").trim_end_matches("per second").trim_end();
         let amount = match words.parse::<f64>() {
-            Ok(_) => words.parse::<u64>().ok().map(|number| u128::from(number) * size),
+            Ok(_) => amount(&format!("{words} {name}")),
             Err(_) => amount(words),
         };
         let amount = amount.ok_or_else(invalid)?;

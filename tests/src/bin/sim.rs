@@ -5,7 +5,7 @@ use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -95,8 +95,9 @@ impl Args {
         }
     }
 
-    fn threads(&self) -> usize {
-        self.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get()))
+    fn on_each_thread(&self, work: impl Fn() + Sync) {
+        let threads = self.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get()));
+        std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(&work))));
     }
 
     fn plan(&self, seed: u64) -> Plan {
@@ -172,22 +173,32 @@ fn main() -> ExitCode {
 /// Runs the seeds of a mode whose runs panic if they fail.
 fn run_mode(args: &Args, flag: &str, run: fn(u64) -> placed::Counts) -> ExitCode {
     tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().init();
-    let (mut sum, mut status) = (placed::Counts::new(), ExitCode::SUCCESS);
-    let began = Instant::now();
+    let (began, next) = (Instant::now(), AtomicU64::new(args.seed.unwrap_or(args.from)));
+    let (sum, counts) = (Mutex::new(Sum::default()), Mutex::new(placed::Counts::new()));
     let is_wanted = |seed: &u64| args.seed.map_or(!args.is_done(*seed, began), |only| *seed == only);
-    for seed in (args.seed.unwrap_or(args.from)..).take_while(is_wanted) {
-        *sum.entry("seeds").or_default() += 1;
-        match std::panic::catch_unwind(|| run(seed)) {
-            Ok(counts) => counts.into_iter().for_each(|(what, count)| *sum.entry(what).or_default() += count),
-            Err(_) => {
-                println!("it fails: sim --{flag} --seed {seed}");
-                args.record(&format!("# sim --{flag} --seed {seed}"));
-                status = ExitCode::FAILURE;
+    args.on_each_thread(|| {
+        for seed in std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(is_wanted) {
+            let result = failure_of(|| run(seed));
+            let (mut sum, mut counts) =
+                (sum.lock().expect("no holder panics"), counts.lock().expect("no holder panics"));
+            sum.seeds += 1;
+            match result {
+                Ok(more) => more.into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count),
+                Err(failure) => {
+                    println!("it fails: sim --{flag} --seed {seed}");
+                    args.record(&format!("# sim --{flag} --seed {seed}"));
+                    sum.failures.push((seed, failure));
+                }
             }
+            progress(&sum, args, began);
         }
+    });
+    let sum = sum.into_inner().expect("no holder panics");
+    for (what, count) in counts.into_inner().expect("no holder panics") {
+        println!("  {what:<32} {count:>10}");
     }
-    sum.iter().for_each(|(what, count)| println!("  {what:<32} {count:>10}"));
-    status
+    println!("{} of {} seeds fail, in {:.1} s", sum.failures.len(), sum.seeds, began.elapsed().as_secs_f64());
+    if sum.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn print_pairs(never_met: &[(&str, &str)]) {
@@ -236,7 +247,7 @@ fn database(args: &Args) -> ExitCode {
             progress(&sum, args, began);
         }
     };
-    std::thread::scope(|scope| (0..args.threads()).for_each(|_| drop(scope.spawn(work))));
+    args.on_each_thread(work);
     print_totals(&sum(), began.elapsed());
     print_pairs(&never_met());
     let failures = sum().failures.len();
@@ -265,25 +276,14 @@ fn one(args: &Args, plan: &Plan) -> ExitCode {
 fn many(args: &Args) -> ExitCode {
     // Panics are failures of seeds, and are reported at the end.
     std::panic::set_hook(Box::new(|_| {}));
-    let threads = args.threads();
     let began = Instant::now();
     let again: Vec<_> =
         kept().into_iter().filter_map(|plan| run(&plan, false).err().map(|failure| (plan, failure))).collect();
     for (plan, failure) in &again {
         println!("a plan that failed before fails again: {failure}\n  sim --print --plan '{plan}'");
     }
-    let (next, over, sum) = (AtomicU64::new(args.from), AtomicBool::new(false), Mutex::new(Sum::default()));
-    std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(|| work(args, &next, &sum, began))).collect();
-        scope.spawn(|| {
-            while !over.load(Ordering::Relaxed) {
-                std::thread::sleep(Duration::from_millis(500));
-                progress(&sum.lock().expect("no holder panics"), args, began);
-            }
-        });
-        workers.into_iter().for_each(|worker| worker.join().expect("a worker catches panics"));
-        over.store(true, Ordering::Relaxed);
-    });
+    let (next, sum) = (AtomicU64::new(args.from), Mutex::new(Sum::default()));
+    args.on_each_thread(|| work(args, &next, &sum, began));
     let sum = sum.into_inner().expect("no holder panics");
     let told = report_results(args, &sum, began.elapsed());
     if again.is_empty() { told } else { ExitCode::FAILURE }
@@ -313,6 +313,7 @@ fn work(args: &Args, next: &AtomicU64, sum: &Mutex<Sum>, began: Instant) {
         sum.pairs
             .add(&Vec::from_iter(FAULTS.into_iter().filter(|fault| plan.mean_ns(fault).is_some_and(|ns| *ns > 0))));
         sum.add(seed, result);
+        progress(&sum, args, began);
     }
 }
 
@@ -321,13 +322,8 @@ fn progress(sum: &Sum, args: &Args, began: Instant) {
         return;
     }
     let goal = args.seconds.map_or(format!("of {} seeds", args.seeds), |_| "seeds".into());
-    eprint!(
-        "\r{} {goal}, {:.0} a second, {:.2} simulated hours, {} failures ",
-        sum.seeds,
-        sum.seeds as f64 / began.elapsed().as_secs_f64(),
-        sum.simulated_ns as f64 / (3600 * S) as f64,
-        sum.failures.len()
-    );
+    let rate = sum.seeds as f64 / began.elapsed().as_secs_f64();
+    eprint!("\r{} {goal}, {rate:.1} a second, {} failures ", sum.seeds, sum.failures.len());
     let _ = std::io::stderr().flush();
 }
 

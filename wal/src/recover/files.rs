@@ -51,8 +51,7 @@ impl<'a> Files<'a> {
         if self.missing == Some(generation) {
             return Ok(0);
         }
-        let file = self.name(generation);
-        self.source.len(generation).map_err(|source| RecoverError::Io { file, source })
+        self.source.len(generation).map_err(|source| RecoverError::Io { file: self.name(generation), source })
     }
 
     pub(super) fn page(&mut self, generation: u64, offset: u64) -> Result<&[u8], RecoverError> {

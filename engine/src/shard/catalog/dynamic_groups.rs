@@ -133,7 +133,7 @@ impl CreationKey {
     }
 
     /// The keys of some groups of one catalog.
-    pub(super) fn all_in(catalog: u64, slots: &Slots) -> RangeInclusive<Self> {
+    pub(super) fn range(catalog: u64, slots: &Slots) -> RangeInclusive<Self> {
         Self::new(catalog, *slots.start())..=Self::new(catalog, *slots.end())
     }
 }

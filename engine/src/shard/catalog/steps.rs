@@ -104,7 +104,7 @@ impl Shard {
         }
         let Catalog { dynamic, migrations, placing, .. } = &mut self.catalog;
         let ApplyState { slot: applied, catalog, .. } = &groups[catalog_idx].apply;
-        let keys = CreationKey::all_in(number, &slots);
+        let keys = CreationKey::range(number, &slots);
         let gone = dynamic.by_slot.range(keys.clone()).filter(|(key, _)| catalog.get(key.slot).is_none());
         let mut gone: Vec<GroupIdx> = gone.map(|(_, idx)| *idx).collect();
         let has_migrated = |slot: Slot, id: GroupId| cx.shard_table.away(id).is_some_and(|to| to.created_slot == slot);
