@@ -1,5 +1,5 @@
 # From the repository's root: docker build -f tools/deploy/Dockerfile -t synod .
-# The container needs no privileges: see docs/deployment.md.
+# The container needs no privileges: see tools/deploy/README.md.
 FROM rust:1.100-trixie AS build
 WORKDIR /source
 COPY . .

@@ -41,7 +41,7 @@ its data, but no node can start on it.
 4. Give all clients the new cluster file.
 
 A node that has only SYNOD_* variables needs no --config, and takes --new-cluster and --new-dir instead of --into. \
-docs/deployment.md has the steps for containers.
+tools/deploy/README.md has the steps for containers.
 
 If the lost nodes turn up again, never start them. They could form a quorum of the old cluster and diverge from the \
 new one. The two clusters never mix, but clients with the old cluster file would not notice the split.

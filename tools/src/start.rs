@@ -38,7 +38,7 @@ other members:
 
 A sole member has nobody to ask, so it exits: run `synod init` first.
 
-docs/deployment.md has files for Docker Compose and Kubernetes.";
+tools/deploy/README.md has files for Docker Compose and Kubernetes.";
 
 /// Run one node from SYNOD_* variables, and initialize its data directory if empty
 #[derive(clap::Args)]

@@ -90,7 +90,7 @@ pub(crate) struct Args {
     /// Show each node's groups instead, after the under-replicated and the moving groups
     #[arg(long, conflicts_with_all = ["nodes", "json"])]
     placement: bool,
-    /// Print everything as one line of JSON (see docs/monitoring.md)
+    /// Print everything as one line of JSON (see tools/README.md)
     #[arg(long, conflicts_with = "nodes")]
     json: bool,
     /// Refresh at this interval, until Ctrl-C

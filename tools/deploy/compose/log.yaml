@@ -1,4 +1,4 @@
-# Three nodes of the log. See docs/deployment.md.
+# Three nodes of the log. See tools/deploy/README.md.
 #   export COMPOSE_FILE=tools/deploy/compose/log.yaml
 #   docker compose build
 #   docker compose run --rm synod-0 init    # creates the cluster, once

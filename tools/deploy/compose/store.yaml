@@ -1,4 +1,4 @@
-# Three nodes of the key-value store. See docs/deployment.md.
+# Three nodes of the key-value store. See tools/deploy/README.md.
 #   export COMPOSE_FILE=tools/deploy/compose/store.yaml
 #   docker compose build
 #   docker compose run --rm synod-kv-0 init    # creates the cluster, once

@@ -1,4 +1,4 @@
-# Three nodes of the log. Set `image` and SYNOD_CLUSTER, apply, run secrets.sh, and `synod init` in one pod: see docs/deployment.md.
+# Three nodes of the log. Set `image` and SYNOD_CLUSTER, apply, run secrets.sh, and `synod init` in one pod: see tools/deploy/README.md.
 apiVersion: v1
 kind: Service
 metadata:

@@ -29,7 +29,7 @@ Directories in DIR:
           the role `write`; with --store, the password instead
 
 Give a node or a client its directory as SYNOD_TLS_DIR. The files for Docker Compose and Kubernetes do all this: see \
-docs/deployment.md.";
+tools/deploy/README.md.";
 
 /// Create the certificates and passwords of a deployment, for SYNOD_TLS_DIR
 #[derive(clap::Args)]

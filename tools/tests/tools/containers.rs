@@ -314,7 +314,7 @@ fn the_recipes_for_compose_do_what_they_say() {
         namespace.strip_suffix("-1").unwrap(),
         include_str!("containers/docker.sh")
     );
-    let page = include_str!("../../../docs/deployment.md");
+    let page = include_str!("../../deploy/README.md");
     without_uring(|| run_page(page.split_once("\n## Kubernetes").unwrap().0, &prelude, state));
 }
 

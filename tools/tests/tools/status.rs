@@ -40,7 +40,7 @@ fn json_has_the_keys_of_its_page_and_a_watch_follows_the_cluster() {
     let told: Value = serde_json::from_str(&output(&["status", "--json", "--cluster", arg(&file)])).unwrap();
     assert_eq!(told["groups"][0]["leader"], 1);
     assert_eq!(told["groups"][0]["replicas"][0]["next_index"], 3);
-    let page = include_str!("../../../docs/monitoring.md").split("```").find_map(|block| block.strip_prefix("json"));
+    let page = include_str!("../../README.md").split("```").find_map(|block| block.strip_prefix("json"));
     let shown: Value = serde_json::from_str(page.unwrap()).unwrap();
     for path in ["", "/nodes/0", "/groups/0", "/groups/0/replicas/0"] {
         let [told, shown] =

@@ -1,4 +1,4 @@
-# Stands in for the `docker` commands of docs/deployment.md. Service synod-N runs in the network namespace $NAMESPACES-(N+1).
+# Stands in for the `docker` commands of tools/deploy/README.md. Service synod-N runs in the network namespace $NAMESPACES-(N+1).
 # $STATE has the volumes, and each container's variables, log and process id.
 
 project() { sed -n 's/^name: //p' "$COMPOSE_FILE"; }
