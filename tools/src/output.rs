@@ -1,5 +1,6 @@
 //! The stdout and stderr of a process that runs a node. Each has a queue and a writer thread, so that a reader that
-//! stalls blocks neither the shards nor the process's exit.
+//! stalls blocks neither the shards nor the process's exit. `tracing-appender` cannot do that: it flushes only at its
+//! end, and if its queue is full then, it prints to stdout, which may be the stalled stream.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};

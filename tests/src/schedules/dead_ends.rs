@@ -245,13 +245,16 @@ fn full_voters_lead_beside_a_replaced_node() {
 }
 
 fn a_trim_lets_a_full_voter_that_lags_admit_a_replaced_node() {
-    let (mut world, replaced) = replace_among_full_nodes(20, |world| leader(world, 1));
-    for at in 0..3 {
-        let end = world.info(at).next_index;
-        world.shard(at).trim(1, end - 1, 1000 * MS);
+    // With seed 20, only the new replica has the entries that the voter lacks.
+    for seed in 18..22 {
+        let (mut world, replaced) = replace_among_full_nodes(seed, |world| leader(world, 1));
+        for at in 0..3 {
+            let end = world.info(at).next_index;
+            world.shard(at).trim(1, end - 1, 1000 * MS);
+        }
+        world.run_until(3000, |world| world.info(replaced).votes);
+        assert!(world.info(replaced).votes, "seed {seed}");
     }
-    world.run_until(30_000, |world| world.info(replaced).votes);
-    assert!(world.info(replaced).votes);
 }
 
 fn a_wal_leaves_room_for_the_next_checkpoint() {
@@ -331,7 +334,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     an_exclusive_writers_log_has_a_window_only_if_it_was_given_one shows WritersLogsHaveAWindow,
     a_restarted_quorum_gives_a_log_its_first_writer,
     full_voters_lead_beside_a_replaced_node shows FullVotersYieldToLearners,
-    a_trim_lets_a_full_voter_that_lags_admit_a_replaced_node,
+    a_trim_lets_a_full_voter_that_lags_admit_a_replaced_node shows VotersAskNoLearner,
     a_wal_leaves_room_for_the_next_checkpoint shows WalsCrowdCheckpointsOut,
     a_full_witness_still_tells_what_is_chosen shows FullWitnessesTrimAll,
 ];

@@ -1,16 +1,18 @@
 //! Restores state machines from installed checkpoints, and tracks the missing entries that peers have trimmed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use super::CatchUp;
+use super::learners::{learn_request, sources};
 use crate::checkpoint::StoreOp;
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 use crate::state::peer_idx::PeerIdx;
 
 /// How long a replica keeps requesting entries that some peers lack, before it installs a peer's apply state.
-pub(super) const ENTRY_FETCH_TIMEOUT_NS: u64 = 5_000_000_000;
+const ENTRY_FETCH_TIMEOUT_NS: u64 = 5_000_000_000;
 
 /// Entries that a replica lacks, and the peers that report having trimmed them.
 #[derive(Default, Debug)]
@@ -18,29 +20,47 @@ pub(crate) struct MissingEntries {
     /// The first missing index.
     pub(super) from: u64,
     /// When a peer first reported the first missing entry as trimmed.
-    pub(super) since_ns: u64,
-    /// The peers that have trimmed `from`.
-    pub(super) trimmed_by: BTreeSet<PeerIdx>,
-    /// The lowest first index in the logs of the peers in `trimmed_by`.
-    pub(super) lowest_first_index: u64,
+    since_ns: u64,
+    /// The peers that have trimmed `from`, and where their logs begin.
+    first_indexes: BTreeMap<PeerIdx, u64>,
 }
 
 impl MissingEntries {
     /// Records that a peer's log begins at `first_index`, after the entry `from`. Returns whether that is news.
     pub(super) fn on_trimmed(&mut self, from: u64, peer: PeerIdx, first_index: u64, now_ns: u64) -> bool {
         if self.from != from {
-            *self = Self { from, since_ns: now_ns, trimmed_by: BTreeSet::new(), lowest_first_index: u64::MAX };
+            *self = Self { from, since_ns: now_ns, first_indexes: BTreeMap::new() };
         }
-        self.lowest_first_index = self.lowest_first_index.min(first_index);
-        self.trimmed_by.insert(peer)
+        self.first_indexes.insert(peer, first_index).is_none()
     }
 
-    /// Whether another of the `replicas` may still send the entries in time. After a restart, a peer that has not
-    /// connected yet may be about to.
-    pub(super) fn may_arrive(&self, replicas: &[PeerIdx], peers: &Peers, now_ns: u64) -> bool {
+    pub(super) fn is_trimmed_by(&self, peer: PeerIdx) -> bool {
+        self.first_indexes.contains_key(&peer)
+    }
+
+    /// Asks the learners that may still have the entries. A voter's own requests go only to voters.
+    pub(super) fn ask_learners(&self, group: &Group, peers: &mut Peers) {
+        let request = learn_request(group, group.replica.log().chosen().next(), 0);
+        for peer in sources(group, peers) {
+            let is_learner = peers.member_id_of(group, peer).learner_peer().is_some();
+            if group.replica.votes() && is_learner && !self.is_trimmed_by(peer) {
+                peers.send_message(group, peers.member_id_of(group, peer), &request);
+            }
+        }
+    }
+
+    /// Whether another replica may still send the entries in time. After a restart, a peer that has not connected yet
+    /// may be about to.
+    pub(super) fn may_arrive(&self, group: &Group, peers: &Peers, now_ns: u64) -> bool {
         let may_respond = |peer: PeerIdx| peers[peer].connection.is_some() || !peers[peer].liveness.has_connected;
         now_ns < self.since_ns + ENTRY_FETCH_TIMEOUT_NS
-            && replicas.iter().any(|peer| may_respond(*peer) && !self.trimmed_by.contains(peer))
+            && peers.replica_peers(group).into_iter().any(|peer| may_respond(peer) && !self.is_trimmed_by(peer))
+    }
+
+    /// Whether a peer that has reported a log from before `first_index` may still send its state in time.
+    pub(super) fn may_get_longer_log(&self, first_index: u64, now_ns: u64) -> bool {
+        now_ns < self.since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS
+            && self.first_indexes.values().any(|first| *first < first_index)
     }
 }
 

@@ -6,7 +6,6 @@ use synod_wal::ops::RecordPlace;
 
 use super::checkpoint_source::announce_checkpoint;
 use super::checkpoints::{checkpoint_failed, extend_peer_retention};
-use super::install::ENTRY_FETCH_TIMEOUT_NS;
 use super::limit::{CatchUpProgress, Pacing, WINDOW_BYTES_MAX};
 use super::serve::{Pull, cached_values, offer_checkpoint, offer_newest, send_learned, send_state};
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
@@ -125,8 +124,10 @@ impl Shard {
         if claimed >= offered.next_index || claimed > group.apply.next_index {
             return false;
         }
-        self.catch_up.missing[idx].on_trimmed(group.apply.next_index, peer, offered.next_index, now_ns);
-        self.catch_up.missing[idx].may_arrive(&self.peers.replica_peers(group), &self.peers, now_ns)
+        let missing = &mut self.catch_up.missing[idx];
+        missing.on_trimmed(group.apply.next_index, peer, offered.next_index, now_ns);
+        missing.ask_learners(group, &mut self.peers);
+        missing.may_arrive(group, &self.peers, now_ns)
     }
 
     fn on_fetch_finished(&mut self, idx: GroupIdx, part: FetchId, result: Result<CheckpointInfo, String>) {
@@ -354,8 +355,9 @@ impl Shard {
                 // A state machine must apply every entry, so it waits for a replica that has them.
                 return;
             }
-            let is_new_report =
-                self.catch_up.missing[idx].on_trimmed(first_missing, peer, state.next_index, self.cx.now_ns);
+            let missing = &mut self.catch_up.missing[idx];
+            let is_new_report = missing.on_trimmed(first_missing, peer, state.next_index, self.cx.now_ns);
+            missing.ask_learners(group, &mut self.peers);
             if group.role.has_machine() && !can_fill {
                 return self.report_if_trimmed_everywhere(idx, first_missing, state.next_index, is_new_report);
             }
@@ -378,8 +380,7 @@ impl Shard {
         is_new_report: bool,
     ) {
         let group = &self.groups[idx];
-        let trimmed_by = &self.catch_up.missing[idx].trimmed_by;
-        if !self.peers.replica_peers(group).iter().all(|peer| trimmed_by.contains(peer)) {
+        if !self.peers.replica_peers(group).into_iter().all(|peer| self.catch_up.missing[idx].is_trimmed_by(peer)) {
             return;
         }
         let id = group.ids.id;
@@ -408,9 +409,8 @@ impl Shard {
     fn awaits_longer_log(&self, idx: GroupIdx, peer_first_index: u64) -> bool {
         let missing = &self.catch_up.missing[idx];
         let now_ns = self.cx.now_ns;
-        let has_longest_log = missing.lowest_first_index == peer_first_index;
-        missing.may_arrive(&self.peers.replica_peers(&self.groups[idx]), &self.peers, now_ns)
-            || now_ns < missing.since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS && !has_longest_log
+        missing.may_arrive(&self.groups[idx], &self.peers, now_ns)
+            || missing.may_get_longer_log(peer_first_index, now_ns)
     }
 
     /// Continues a replica after a later state. Its log stays if entries up to there are needed, and the skipped slots
