@@ -19,6 +19,11 @@ impl Content {
         self.bytes
     }
 
+    /// Whether one is an unchanged clone of the other.
+    pub(super) fn is_shared_with(&self, other: &Self) -> bool {
+        Rc::ptr_eq(&self.pages, &other.pages)
+    }
+
     /// Truncates or zero-extends the file. Like a segment, it must be a whole number of pages.
     pub(super) fn set_len(&mut self, bytes: u64) {
         assert!(bytes.is_multiple_of(PAGE as u64), "a file of {bytes} bytes");

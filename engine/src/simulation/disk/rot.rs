@@ -13,7 +13,7 @@ use super::{
 };
 
 /// A range whose next reads fail.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct BadRead {
     generation: u64,
     start: u64,
@@ -134,6 +134,17 @@ impl SimDisk {
     pub fn peek(&self, generation: u64, offset: u64, bytes: usize) -> Vec<u8> {
         let file = self.directory.file(Name::Segment(generation)).expect("the segment is there");
         bytes_of(file, offset..offset + bytes as u64)
+    }
+
+    /// Whether the segments have not changed since `earlier` was cloned.
+    pub fn reads_like(&self, earlier: &Self) -> bool {
+        let is_shared = |name| match (self.directory.file(name), earlier.directory.file(name)) {
+            (Ok(file), Ok(earlier)) => file.current.is_shared_with(&earlier.current),
+            _ => false,
+        };
+        self.bad_reads == earlier.bad_reads
+            && self.segments() == earlier.segments()
+            && self.segments().into_iter().map(Name::Segment).all(is_shared)
     }
 
     /// Generations of all segment files, ascending.

@@ -15,7 +15,7 @@ use synod::propose::Outcome;
 use synod::simulation::merged_indexes;
 use synod::{GroupId, NodeId};
 use synod_wal::recover::{Salvaged, SegmentSource, find_strays, salvage};
-use synod_wal::{Expect, segment_name};
+use synod_wal::{Expect, PAGE_BYTES, SegmentHeader, segment_name};
 
 use super::{GROUPS, World};
 use crate::disk::harm::Stored;
@@ -88,6 +88,8 @@ pub(super) struct Audit {
     proposed: u64,
     /// Each shard's oldest segment when its disk was last read.
     oldest: BTreeMap<usize, u64>,
+    /// Each shard's durable files as they were last read, and their values.
+    read: BTreeMap<usize, (SimDisk, ValuesByReplica)>,
     /// The version of the catalog's last layout. A deposed leader may show an older one.
     catalog_slot: u64,
 }
@@ -95,8 +97,25 @@ pub(super) struct Audit {
 /// Intact records with values, each with the ids of its entries.
 type Values = Vec<(Stored, Vec<u64>)>;
 
-/// The values in a shard's WAL, by group uid and replica incarnation.
-fn values_on(mut disk: SimDisk, expect: Expect) -> BTreeMap<(u128, u64), Values> {
+/// By group uid and replica incarnation.
+type ValuesByReplica = BTreeMap<(u128, u64), Values>;
+
+/// A disk without its spare segments, in which a salvage would search every page. No fault of these runs damages a
+/// segment's header.
+fn without_spares(disk: &SimDisk) -> SimDisk {
+    let mut used = disk.clone();
+    for generation in disk.segments() {
+        if !SegmentHeader::decode(&disk.peek(generation, 0, PAGE_BYTES))
+            .is_ok_and(|header| header.generation == generation)
+        {
+            used.lose_file(generation);
+        }
+    }
+    used
+}
+
+/// The values in a shard's WAL.
+fn values_on(disk: &SimDisk, expect: Expect) -> ValuesByReplica {
     let mut values = BTreeMap::<u128, Vec<_>>::new();
     let mut incarnations = BTreeMap::new();
     let mut visit = |found: Salvaged<'_>| {
@@ -116,7 +135,7 @@ fn values_on(mut disk: SimDisk, expect: Expect) -> BTreeMap<(u128, u64), Values>
             values.entry(header.uid).or_default().push((Stored { place, frame: sequence, header: *header }, ids));
         }
     };
-    salvage(&mut disk, expect, &mut visit).expect("the WAL is readable");
+    salvage(&mut without_spares(disk), expect, &mut visit).expect("the WAL is readable");
     values.into_iter().map(|(uid, values)| ((uid, incarnations.get(&uid).copied().unwrap_or(0)), values)).collect()
 }
 
@@ -152,14 +171,14 @@ fn unconfirmed_on(shards: &Shards, at: usize, uid: u128) -> Unconfirmed {
         Salvaged::Gap { .. } => unconfirmed.append(&mut pending),
         _ => {}
     };
-    salvage(&mut shards.nodes[at].disk.clone(), shards.expect(at), &mut visit).expect("the WAL is readable");
+    salvage(&mut without_spares(&shards.nodes[at].disk), shards.expect(at), &mut visit).expect("the WAL is readable");
     Unconfirmed { passed: unconfirmed, at_end }
 }
 
 /// The slots of a group whose records have survived inside lost frames.
 fn strays_on(shards: &Shards, at: usize, uid: u128) -> BTreeSet<u64> {
     let (mut gaps, mut slots) = (Vec::new(), BTreeSet::new());
-    let disk = &mut shards.nodes[at].disk.clone();
+    let disk = &mut without_spares(&shards.nodes[at].disk);
     let mut visit = |found: Salvaged<'_>| {
         if let Salvaged::Gap { generation, offset, bytes } = found {
             gaps.push((generation, offset..offset.saturating_add(bytes).min(shards.setup().segment_bytes)));
@@ -270,7 +289,7 @@ impl Audit {
     pub(super) fn records_of(&self, world: &World, at: usize, group: GroupId, index: u64) -> Vec<Stored> {
         let log = &self.logs[&group];
         let (entry, replica) = (log.entries[&index], &log.replicas[&world.node_at(at)]);
-        let mut values = values_on(world.shards.nodes[at].disk.clone(), world.shards.expect(at));
+        let mut values = values_on(&world.shards.nodes[at].disk, world.shards.expect(at));
         let values = values.remove(&(replica.uid, replica.incarnation)).unwrap_or_default().into_iter();
         let has_entry =
             |(record, ids): &(Stored, Vec<u64>)| record.header.numbers[0] == entry.slot && ids.contains(&entry.id);
@@ -352,7 +371,11 @@ impl Audit {
         self.oldest.insert(at, world.shards.nodes[at].disk.extent().oldest);
         let mut durable = world.shards.nodes[at].disk.clone();
         durable.crash(&mut false);
-        let values = values_on(durable, world.shards.expect(at));
+        if !self.read.get(&at).is_some_and(|(earlier, _)| durable.reads_like(earlier)) {
+            let values = values_on(&durable, world.shards.expect(at));
+            self.read.insert(at, (durable, values));
+        }
+        let (_, values) = &self.read[&at];
         let mut gone = Vec::new();
         for (group, log) in &mut self.logs {
             let node = world.node_at(at);

@@ -72,11 +72,12 @@ impl Run {
 fn random_rot_loses_no_intact_entry() {
     // In the later ones, a move waits for a learner that is sent a state, a group migrates while its hole is filled, a
     // value below the floor is lost everywhere, twice a lone replica loses the start of its log, a log is trimmed
-    // past a hole to a summary within a large entry, the others have trimmed a part of a damaged span, and a learner that
-    // has skipped entries polls the wrong peer.
+    // past a hole to a summary within a large entry, the others have trimmed a part of a damaged span, a learner that
+    // has skipped entries polls the wrong peer, a record with an intact body lies behind a long lost span, and a log that
+    // uses an earlier incarnation's votes migrates.
     for seed in [
         1, 2, 3, 4, 12_501_197, 12_502_916, 12_560_766, 12_580_590, 12_620_427, 12_622_681, 12_623_580, 12_650_267,
-        14_003_462,
+        14_003_462, 14_109_867, 14_110_008,
     ] {
         super::run(seed);
     }

@@ -82,7 +82,9 @@ impl Arriving {
     fn matches_source(&self) -> bool {
         let Some(found) = self.recoverer.group(self.ids.uid) else { return false };
         let summary = found.summary();
-        let summary = Summary { apply: summary.apply.at_entry_boundary(), ..summary };
+        // After damage, the log may use an earlier incarnation's votes for chosen values. Their ballots raise the promise.
+        let promised = summary.promised.min(self.summary.promised);
+        let summary = Summary { apply: summary.apply.at_entry_boundary(), promised, ..summary };
         self.recoverer.malformed.is_none() && found.hole().is_none() && summary == self.summary
     }
 }

@@ -98,6 +98,9 @@ impl Repairs {
         for OwnedRecord { header, body } in repair.damage.take_confirmed() {
             self.append_replacement(repair, &header, &body, group, wal);
         }
+        for slot in Vec::from_iter(repair.damage.values.keys().copied()) {
+            self.copy_from_memory(repair, slot, group, wal);
+        }
         let GroupRepair { damage, search, .. } = &mut *repair;
         let uid = group.ids.uid;
         let mut sources = peers.replica_peers(group);
@@ -122,12 +125,14 @@ impl Repairs {
         {
             tracing::error!(group = group.ids.id, %slot, "no replica has a good copy of a damaged WAL record");
         }
-        let mut requested = None;
-        if let Some(slot) = slot {
-            let is_copied = self.copy_locally(group.idx, repair, slot, group, wal);
-            if !is_copied {
-                requested = Some(slot);
-            }
+        let requested = slot.filter(|slot| !repair.appended.contains_key(slot));
+        // The fault may be transient.
+        let is_reading =
+            |purpose: &ReadPurpose| matches!(purpose, ReadPurpose::Reread { group: idx } if *idx == group.idx);
+        if let Some(damaged) = requested.and_then(|slot| repair.damage.values.get(&slot))
+            && !wal.reads().any(is_reading)
+        {
+            wal.read_disk(vec![damaged.location], ReadPurpose::Reread { group: group.idx });
         }
         // While values arrive, one replica is enough. More holes than a request names are asked for in turns.
         let supplier = if repair.search.rounds == 1 { repair.supplier.take() } else { None };
@@ -144,32 +149,20 @@ impl Repairs {
         }
     }
 
-    /// Replaces a value from this node's memory, and returns whether that was possible. Otherwise reads the record
-    /// again, since the fault may be transient.
-    fn copy_locally(
-        &mut self,
-        idx: GroupIdx,
-        repair: &mut GroupRepair,
-        slot: Slot,
-        group: &Group,
-        wal: &mut Wal,
-    ) -> bool {
-        let Some(damaged) = repair.damage.values.get(&slot) else { return false };
+    /// Replaces a damaged value, if this node's memory has a good copy.
+    fn copy_from_memory(&mut self, repair: &mut GroupRepair, slot: Slot, group: &Group, wal: &mut Wal) {
         let mut record = Vec::new();
-        if let Some(entry) = group.replica.log().get(slot) {
+        if wal.memory_full() {
+            return;
+        } else if let Some(entry) = group.replica.log().get(slot) {
             wire::append_learned(&mut record, group.ids.uid, slot, slot, Slot::ZERO, &entry.value);
-        } else if let Some(OwnedRecord { header, body }) = damaged.good_copy() {
+        } else if let Some(OwnedRecord { header, body }) = repair.damage.values[&slot].good_copy() {
             wire::append_record(&mut record, header, &[body]);
         } else {
-            let is_reading = |purpose: &ReadPurpose| matches!(purpose, ReadPurpose::Reread { group } if *group == idx);
-            if !wal.reads().any(is_reading) {
-                wal.read_disk(vec![damaged.location], ReadPurpose::Reread { group: idx });
-            }
-            return false;
+            return;
         }
         let (header, body) = split_record(&record).expect("the record was just encoded");
         self.append_replacement(repair, &header, body, group, wal);
-        true
     }
 
     /// Appends a verified record of a chosen value, if its slot awaits repair.

@@ -76,10 +76,14 @@ impl Group {
 }
 
 impl GroupRepair {
-    /// Turns the damage into holes, which compaction and migration pass.
+    /// Turns the damage into holes, which compaction and migration pass. Good copies that await room stay.
     pub(super) fn write_off(&mut self, damaged_through: u64, group: &mut Group, cx: &mut Context, wal: &mut Wal) {
         debug_assert!(self.appended.is_empty(), "a replacement for a span has no index");
-        let damage = std::mem::take(&mut self.damage);
+        let mut damage = std::mem::take(&mut self.damage);
+        self.damage.values = damage.values.extract_if(.., |_, value| value.good_copy().is_some()).collect();
+        if damage.is_empty() {
+            return;
+        }
         wal.require_format(HOLES, cx);
         for slots in damage.slots() {
             tracing::warn!(group = group.ids.id, ?slots, "no replica can repair these slots now: they become a hole");
