@@ -198,6 +198,17 @@ pub(crate) fn incarnation_header(uid: u128, stay: u64) -> RecordHeader {
     plain_header(kind::ARRIVAL, uid, [0, 0, 0, 0, 0, stay, 0])
 }
 
+/// States that a replica incarnation has no records so far. A replay takes it for a commit index of 0.
+pub(crate) fn announcement_header(uid: u128, incarnation: u64) -> RecordHeader {
+    plain_header(kind::CHOSEN, uid, [0, 0, 0, 0, 0, incarnation, 0])
+}
+
+/// The incarnation in an [announcement](announcement_header).
+pub(crate) fn announced_incarnation(header: &RecordHeader) -> Option<u64> {
+    let [.., incarnation, _] = header.numbers;
+    (header.kind == kind::CHOSEN && incarnation > 0).then_some(incarnation)
+}
+
 /// The maximum runs per [`readable_record`], which must leave room for other records in its WAL frame.
 pub(crate) const READABLE_RUNS_MAX: usize = 2000;
 

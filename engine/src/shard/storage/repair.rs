@@ -220,6 +220,11 @@ impl Repairs {
         self.waiting.push(read);
     }
 
+    /// Whether a damaged segment is still in the WAL.
+    pub(crate) fn has_damaged_segment(&self, wal: &Wal) -> bool {
+        wal.writer().oldest().is_some_and(|oldest| oldest.generation <= self.damaged_through)
+    }
+
     /// Whether the oldest segment should be compacted because it is damaged, or precedes one that is.
     pub(super) fn is_purging_damage(&self, wal: &Wal) -> bool {
         let Some(oldest) = wal.writer().oldest().filter(|oldest| oldest.generation <= self.damaged_through) else {

@@ -40,6 +40,7 @@ impl Catalog {
         slot: Slot,
         assignment: &Assignment,
         cx: &Context,
+        storage: &mut Storage,
     ) -> Clearance {
         let away = cx.shard_table.away(id);
         let entry = cx.shard_table.roster_entry((id, slot));
@@ -64,7 +65,7 @@ impl Catalog {
         if needs_no_roster || next.incarnation() == current.incarnation() {
             Clearance::Now
         } else if next.supersedes(current) {
-            self.placing.roster_writer.request((id, slot), next, cx);
+            self.placing.roster_writer.request_change((id, slot), next, cx, storage);
             Clearance::Later
         } else {
             Clearance::Never

@@ -1,12 +1,15 @@
 //! Persists a shard's changes to the [roster](crate::api::roster): one write of the `meta` file at a time, for all
 //! groups that wait.
 
+use std::collections::BTreeMap;
+
 use crate::api::roster::{GroupKey, Roster, RosterEntry};
 use crate::checkpoint::StoreOp;
 use crate::data_dir::meta::MigrationUpdate;
 use crate::shard::catalog::migration::{MetaWriter, meta_op};
 use crate::shard::context::Context;
 use crate::shard::context::due::Part;
+use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
 /// The backoff after a failed write.
@@ -19,6 +22,8 @@ pub(crate) struct RosterWriter {
     /// The entries of failed writes, which the file may have.
     failed: Roster,
     retry_ns: u64,
+    /// The WAL frames that announce new replicas, by group and incarnation.
+    announcements: BTreeMap<(GroupKey, u64), u64>,
 }
 
 impl RosterWriter {
@@ -33,6 +38,21 @@ impl RosterWriter {
             self.requested.advance([(group, entry)]);
             cx.due.mark(Part::Catalog);
         }
+    }
+
+    /// Like [`Self::request`], for an entry that may create a replica. A crash may come before its first record, and
+    /// recovery must then know that no gap hides one. So a damaged WAL first gets an announcement.
+    pub(super) fn request_change(&mut self, group: GroupKey, entry: RosterEntry, cx: &Context, storage: &mut Storage) {
+        if let Some(incarnation) = entry.incarnation()
+            && storage.repairs.has_damaged_segment(&storage.wal)
+        {
+            let announce = || storage.wal.announce_incarnation(cx.config.uid_of_group(group.0, group.1), incarnation);
+            let frame = *self.announcements.entry((group, incarnation)).or_insert_with(announce);
+            if !storage.wal.is_durable(frame) {
+                return;
+            }
+        }
+        self.request(group, entry, cx);
     }
 
     /// Whether the file may have an entry for the group that the roster in memory lacks. Such a group must not migrate:
@@ -60,6 +80,7 @@ impl RosterWriter {
         match result {
             Ok(()) => {
                 cx.shard_table.advance_roster(entries.iter());
+                self.announcements.retain(|(group, _), _| entries.get(*group).is_none());
                 for (group, _) in entries.iter() {
                     self.failed.forget(group);
                 }

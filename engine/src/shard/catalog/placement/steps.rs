@@ -442,7 +442,7 @@ impl Shard {
     /// Makes one group's local replica match the catalog. Returns false if it must be retried.
     fn reconcile_replica(&mut self, id: GroupId) -> bool {
         let Some((slot, assignment)) = self.groups.listing_of(id) else { return true };
-        let assignment = match self.catalog.request_clearance(id, slot, assignment, &self.cx) {
+        let assignment = match self.catalog.request_clearance(id, slot, assignment, &self.cx, &mut self.storage) {
             Clearance::Now => assignment.clone(),
             Clearance::Later => return false,
             Clearance::Never => return true,

@@ -15,7 +15,9 @@ use super::cache::{CachedFrame, CachedValue};
 use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, PendingSend, TrackedRecord, TrackedSpan};
 use super::ledger::Grant;
 use super::position::WalPosition;
-use crate::codec::persist::{base_of, base_record, incarnation_header, interim_header, record_header};
+use crate::codec::persist::{
+    announcement_header, base_of, base_record, incarnation_header, interim_header, record_header,
+};
 use crate::codec::wire;
 use crate::codec::wire::{kind, record_slot};
 use crate::shard::context::Context;
@@ -370,6 +372,12 @@ impl Wal {
     pub(crate) fn persist_applied_slot(&mut self, group: &Group) -> u64 {
         let header = record_header(group.ids.uid, group.apply.slot, &Record::Chosen);
         let (open, _) = self.frames.push(&self.ledger.grant_state(), &header, &[]);
+        open.id
+    }
+
+    /// Records that a replica incarnation has no records so far, and returns the WAL frame.
+    pub(crate) fn announce_incarnation(&mut self, uid: u128, incarnation: u64) -> u64 {
+        let (open, _) = self.frames.push(&self.ledger.grant_state(), &announcement_header(uid, incarnation), &[]);
         open.id
     }
 
