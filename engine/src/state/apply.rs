@@ -292,6 +292,12 @@ impl ApplyState {
         }
     }
 
+    /// Whether a persisted state is this one. It never has a partly applied entry, but this state may: if that entry was
+    /// abandoned, and the next slot begins another, this slot is the boundary.
+    pub(crate) fn is_persisted_as(&self, persisted: &Self) -> bool {
+        self == persisted || self.unfinished.is_some() && Self { unfinished: None, ..self.clone() } == *persisted
+    }
+
     /// The group's retention policy, given the config's.
     pub(crate) fn retention(&self, configured: Retention) -> Retention {
         let has_writer = self.control().writer_epoch() > 0;

@@ -474,7 +474,7 @@ impl RecoveredGroup {
         let kept = summary.holes.and_then(|holes| holes.kept);
         self.advance_to(kept.unwrap_or(slot));
         let is_ahead = slot > self.apply.slot;
-        let differs = slot == self.apply.slot && summary.apply != self.apply;
+        let differs = slot == self.apply.slot && !self.apply.is_persisted_as(&summary.apply);
         if is_ahead || differs {
             if kept == Some(self.apply.slot) {
                 self.holes.open(self.apply.slot.next()..=slot, self.apply.next_index..next_index, &mut self.indexes);
@@ -844,6 +844,22 @@ mod tests {
         assert_eq!((recovered.floor, group.apply.next_index), (Slot(5), 3));
         assert_eq!((Vec::from_iter(group.indexes.iter_from(0)), group.indexes.slots(Slot(3))), (vec![(Slot(3), 2)], 3));
         assert!((3..=5).all(|slot| recoverer.index.get(7, slot).is_some()));
+    }
+
+    #[test]
+    fn a_summary_between_an_abandoned_entry_and_the_next_keeps_the_log() {
+        let (mut apply, mut recoverer) = (ApplyState::default(), Recoverer::default());
+        for (slot, value) in (1..).zip([epoch_start(1), batch(ballot(1), b"kept"), part(0), part(0)]) {
+            apply.apply(Slot(slot), &value);
+            feed(&mut recoverer, 0, &accept(slot, 1, value));
+        }
+        let apply = apply.at_entry_boundary();
+        let summary =
+            Summary { promised: ballot(1), chosen: Slot(4), apply, arrival: 0, stay: 0, accepted: vec![], holes: None };
+        feed_raw(&mut recoverer, summary.encode(7));
+        let (recovered, group) = recoverer.finish(1, 7).unwrap();
+        assert_eq!((group.reclaimed_to, recovered.floor), (Slot::ZERO, Slot(4)));
+        assert_eq!(Vec::from_iter(group.indexes.iter_from(0)), [(Slot(2), 1)]);
     }
 
     /// A replica had accepted values that were never chosen, installed a peer's state, and restarted.
