@@ -174,7 +174,8 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
     let down: Vec<String> =
         survey.nodes.iter().filter(|entry| entry.1.is_err()).map(|entry| format!("node {}", entry.0)).collect();
     let now = match down.len() {
-        0 => "an election may be in progress. If too few nodes have a vote, see `synod help repair`".into(),
+        0 => "an election may be in progress, or waits for nodes that are out of space. If too few nodes have a vote, see \
+              `synod help repair`".into(),
         1 => format!("{} does not answer", down[0]),
         _ => format!("{} do not answer", down.join(", ")),
     };

@@ -266,3 +266,35 @@ fn a_voter_that_has_missed_a_replacement_forms_a_quorum_with_the_new_node() {
     cluster.start_node(3);
     assert_eq!(submit(&cluster, 4, 1), 2);
 }
+
+/// Three nodes with four logs of 11 MiB, and a fourth node with room for about one of them.
+fn with_small_newcomer(are_placed: bool) -> (Cluster, Member) {
+    let mut cluster = Cluster::start(3, |config| {
+        (config.groups, config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 8, 128)
+    });
+    for group in 1..=4 {
+        for _ in 0..44 {
+            cluster.node(1).submit(group, &[7; 256 << 10], PATIENCE).wait().unwrap();
+        }
+        if are_placed {
+            let place = PlacementCommand::Place { group, replicas: Replicas::Nodes(vec![1, 2, 3]), force: false };
+            client(&cluster).place_replicas(&place).unwrap();
+        }
+    }
+    let small = start_joining(&mut cluster, 1, |config| config.wal_mib_max = 24);
+    (cluster, small)
+}
+
+#[test]
+fn a_node_without_room_for_all_groups_gets_no_vote() {
+    for are_placed in [false, true] {
+        let (cluster, small) = with_small_newcomer(are_placed);
+        let refusal = client(&cluster).change_nodes(NodeChange::Replace(3, small), PATIENCE, |_| ()).unwrap_err();
+        assert!(refusal.to_string().contains("within `wal_mib_max`"), "{refusal}");
+        for group in [1, 2, 3, 4, catalog_group(0)] {
+            assert_eq!(voters(&cluster, group), [1, 2, 3], "{refusal}");
+        }
+        change_at(&cluster, 1, NodeChange::Remove(4));
+        assert_eq!(submit(&cluster, 3, 4), 45);
+    }
+}

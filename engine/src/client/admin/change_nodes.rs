@@ -4,10 +4,12 @@
 //! finds nothing to do. So it can be repeated after any failure, and it covers groups that are created meanwhile.
 
 mod job;
+mod room;
 mod steps;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use self::job::{Job, Outcome};
@@ -160,6 +162,12 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
     let unplaced = layout.groups.iter().filter(|group| !group.is_dropped() && group.policy.is_none());
     let states = Vec::from_iter(unplaced.map(|group| Step::AwaitState(group.group)));
     job.set_groups(states.len() + layout.directories as usize);
+    if let Some(new) = goal.newcomer() {
+        let copies = Vec::from_iter(states.iter().map(|step| Step::AwaitCopy(step.group(), OnceLock::new())));
+        job.run_steps(client, goal, &copies)?;
+        room::check_writable(job, client, new)?;
+        room::check_moves(job, client, goal, new)?;
+    }
     job.run_steps(client, goal, &states)?;
     claim_succession(job, client, goal, &states)?;
     let mut is_drained = false;
@@ -180,7 +188,7 @@ fn carry_out(job: &Job<'_>, client: &mut Client, goal: Goal) -> Result<(), Error
         let groups = group_steps(goal, &layout, moves);
         let catalogs = Vec::from_iter((0..layout.directories).map(|number| Step::Voters(catalog_group(number))));
         job.set_groups(groups.len() + catalogs.len());
-        // The groups come first: they may not fit. A new group inherits its catalog's voters, so the
+        // The groups come first: they may have outgrown the node. A new group inherits its catalog's voters, so the
         // pass after the catalogs' change sees each group that has the old ones.
         let had_groups_to_do = job.run_steps(client, goal, &groups)?;
         let had_catalogs_to_do = job.run_steps(client, goal, &catalogs)?;

@@ -32,6 +32,8 @@ pub(super) enum Outcome<T> {
     Changed,
     /// What the cluster has yet to do.
     Waits(String),
+    /// Only an operator can remove the obstacle.
+    Refused(ErrorKind, String),
 }
 
 #[derive(Default)]
@@ -112,7 +114,7 @@ impl<'a> Job<'a> {
                     lock(&failure).get_or_insert(error);
                     return self.has_failed.store(true, Ordering::Relaxed);
                 }
-                if !matches!(step, Step::AwaitState(_)) {
+                if !matches!(step, Step::AwaitCopy(..) | Step::AwaitState(_)) {
                     lock(&self.state).done.insert(step.group());
                 }
             }
@@ -172,6 +174,7 @@ impl<'a> Job<'a> {
             drop(call);
             match attempted {
                 Ok(Outcome::Done(value)) => break Ok(value),
+                Ok(Outcome::Refused(kind, text)) => break Err(Error::new(kind, about(&text))),
                 Ok(Outcome::Changed) => {
                     lock(&self.state).repeats += 1;
                     continue;

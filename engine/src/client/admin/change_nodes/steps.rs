@@ -1,6 +1,9 @@
 //! What a change of nodes does to one group or catalog.
 
+use std::sync::OnceLock;
+
 use super::job::{Attempt, Outcome};
+use super::room::await_copy;
 use crate::api::groups::name_of;
 use crate::api::membership::MembershipChange;
 use crate::api::outcome::{GroupId, NodeId};
@@ -26,6 +29,11 @@ impl Goal {
         self.leaving.filter(|old| self.joining.is_none_or(|new| new.node != *old))
     }
 
+    /// The node that gets entries which it has never had.
+    pub(super) fn newcomer(self) -> Option<NodeId> {
+        self.joining.map(|new| new.node).filter(|new| self.leaving != Some(*new) && !self.is_witness)
+    }
+
     pub(super) fn nodes(self) -> impl Iterator<Item = NodeId> {
         self.leaving.into_iter().chain(self.joining.map(|new| new.node))
     }
@@ -47,6 +55,8 @@ impl Goal {
 }
 
 pub(super) enum Step {
+    /// Wait until the newcomer has a group's log, up to its end at the first attempt.
+    AwaitCopy(GroupId, OnceLock<u64>),
     /// Wait until the nodes on which a group's quorum will depend have its state.
     AwaitState(GroupId),
     /// Change the voters of a catalog, or of a group that has a replica on every node.
@@ -60,15 +70,18 @@ pub(super) enum Step {
 impl Step {
     pub(super) fn group(&self) -> GroupId {
         match self {
-            Self::AwaitState(group) | Self::Voters(group) | Self::Settle(group) | Self::Move(Move { group, .. }) => {
-                *group
-            }
+            Self::AwaitCopy(group, _)
+            | Self::AwaitState(group)
+            | Self::Voters(group)
+            | Self::Settle(group)
+            | Self::Move(Move { group, .. }) => *group,
         }
     }
 
     /// Does what is missing, or says what the step waits for.
     pub(super) fn attempt(&self, client: &mut Client, goal: Goal) -> Attempt<()> {
         let outcome = match self {
+            Self::AwaitCopy(group, end) => await_copy(client, goal, *group, end),
             Self::AwaitState(group) => await_state(client, goal, *group),
             Self::Voters(group) => change_voters(client, goal, *group),
             Self::Move(step) => start_move(client, goal, step),
@@ -155,7 +168,7 @@ fn await_vote(client: &mut Client, goal: Goal, group: GroupId, voters: &[NodeId]
 }
 
 /// How far the joining node is behind, if it is.
-fn lag(client: &mut Client, goal: Goal, group: GroupId) -> Option<String> {
+pub(super) fn lag(client: &mut Client, goal: Goal, group: GroupId) -> Option<String> {
     let node = goal.joining?.node;
     let (_, leader) = client.leader(group).ok()?;
     let next_index = client.group_info(node, group, CONNECT_TIMEOUT).ok()??.next_index;

@@ -107,8 +107,10 @@ impl PlacementState {
         map.free.extend(reports.iter().map(|(node, report)| (*node, report.shards.clone())));
 
         // A report may be older than the end of a move, so the report says what has arrived, and not the catalog.
-        let mut expect = |id: GroupId, node: NodeId| {
-            let report = reports.iter().find(|(other, report)| *other == node && report.replicas.is_some());
+        let mut expect = |id: GroupId, node: NodeId, is_moving: bool| {
+            // A new node lists no replicas until it has learned the catalog.
+            let report =
+                reports.iter().find(|(other, report)| *other == node && (is_moving || report.replicas.is_some()));
             let Some((_, report)) = report else { return };
             let arrived = replica_in(report, id);
             if !arrived.is_some_and(|replica| replica.is_settled) {
@@ -121,7 +123,7 @@ impl PlacementState {
         let catalog = &groups[idx].apply.catalog;
         for (id, assignment) in catalog.placements().iter().flat_map(|placements| &placements.groups) {
             for newcomer in assignment.wanted.iter().filter(|holder| holder.incarnation > 0) {
-                expect(*id, newcomer.node);
+                expect(*id, newcomer.node, assignment.stage != Stage::Settled);
             }
         }
         for pending in self.commands.pending.iter().filter(|pending| pending.catalog == idx) {
@@ -129,7 +131,7 @@ impl PlacementState {
                 && let Some(assignment) = catalog.assignment(*id)
             {
                 for node in nodes.iter().filter(|node| !assignment.wants(**node)) {
-                    expect(*id, *node);
+                    expect(*id, *node, true);
                 }
             }
         }
