@@ -61,7 +61,8 @@ pub enum LogError {
     /// The group does not exist, or was dropped, even if another group has its id now.
     #[error("there is no such group, or the group was dropped")]
     NotFound,
-    /// The entry exceeds 64 MiB or its log's share of `wal_mib_max`, or `before_propose` made the entries of one `append_batch` too large.
+    /// The entry exceeds 64 MiB or its log's share of `wal_mib_max`, or `before_propose` made the entries of one
+    /// `append_batch` too large.
     #[error(
         "an entry is larger than 64 MiB or than `wal_mib_max` leaves for its log, or the state machine has enlarged a \
          batch beyond 512 KiB: split it, or raise `wal_mib_max`"

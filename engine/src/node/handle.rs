@@ -58,7 +58,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(5);
 
 /// A handle to a running node, for use from any thread or async task. Cheap to clone.
 ///
-/// Most programs need only these calls. `query`, `read_index` and `info` need a replica of the group; the rest work at any node.
+/// Most programs need only these calls. `query`, `read_index` and `info` need a replica of the group; the rest
+/// work at any node.
 ///
 /// | to | call |
 /// |---|---|

@@ -71,8 +71,9 @@ pub(super) fn await_copy(client: &mut Client, goal: Goal, group: GroupId, end: &
 }
 
 /// If the leaders are full too, the new node is no worse than they are.
-pub(super) fn check_writable(job: &Job<'_>, client: &mut Client, node: NodeId) -> Result<(), Error> {
-    job.repeat(client, None, |client| {
+pub(super) fn check_writable(job: &Job<'_>, client: &Client, node: NodeId) -> Result<(), Error> {
+    // A connection from before the registration may have no role: the node did not know the caller's yet.
+    job.repeat(&mut client.connector().client(), None, |client| {
         for log in client.logs(node, CONNECT_TIMEOUT)? {
             let Some(own) = limit(&log) else { continue };
             let (leader, _) = client.leader(log.group)?;
