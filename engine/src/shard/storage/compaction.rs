@@ -418,6 +418,9 @@ impl Compaction {
                     // Nothing would record the loss, so the segment stays until the slot is repaired, or is a hole.
                     let reason = format!("slot {slot} is damaged, or missing from the WAL index");
                     return self.fail_compaction(idx, &reason, cx, groups);
+                } else if slot == cut.position.slot && group.retention.holes.contains(slot) {
+                    // This slot stands in for all entries of its hole, so the cut is not the state that a replay gives.
+                    push(CopyItem::Absent, None);
                 } else if slot <= cut.position.slot {
                     push(CopyItem::Dead(slot), location);
                 } else if !wal.has_copy_after(group, slot, generation) {

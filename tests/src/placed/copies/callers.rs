@@ -74,10 +74,11 @@ fn random_rot_loses_no_intact_entry() {
     // value below the floor is lost everywhere, twice a lone replica loses the start of its log, a log is trimmed
     // past a hole to a summary within a large entry, the others have trimmed a part of a damaged span, a learner that
     // has skipped entries polls the wrong peer, a record with an intact body lies behind a long lost span, a log that
-    // uses an earlier incarnation's votes migrates, and a damaged node crashes before a new replica's first record.
+    // uses an earlier incarnation's votes migrates, a damaged node crashes before a new replica's first record, and
+    // compaction cuts a log at a hole whose first value is intact.
     for seed in [
         1, 2, 3, 4, 12_501_197, 12_502_916, 12_560_766, 12_580_590, 12_620_427, 12_622_681, 12_623_580, 12_650_267,
-        14_003_462, 14_109_867, 14_110_008, 14_122_692,
+        14_003_462, 14_109_867, 14_110_008, 14_122_692, 14_200_926,
     ] {
         super::run(seed);
     }
