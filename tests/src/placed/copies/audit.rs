@@ -288,7 +288,9 @@ impl Audit {
     /// An entry's records on a shard; for a large entry those of its last part.
     pub(super) fn records_of(&self, world: &World, at: usize, group: GroupId, index: u64) -> Vec<Stored> {
         let log = &self.logs[&group];
-        let (entry, replica) = (log.entries[&index], &log.replicas[&world.node_at(at)]);
+        let entry = log.entries[&index];
+        // The catalog may have just let the replica go.
+        let Some(replica) = log.replicas.get(&world.node_at(at)) else { return Vec::new() };
         let mut values = values_on(&world.shards.nodes[at].disk, world.shards.expect(at));
         let values = values.remove(&(replica.uid, replica.incarnation)).unwrap_or_default().into_iter();
         let has_entry =
