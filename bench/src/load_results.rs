@@ -317,6 +317,8 @@ impl LoadResults {
         }
         self.allow_down = self.allow_down.min(other.allow_down);
         self.failover |= other.failover;
+        self.leader_failed_at_seconds =
+            self.leader_failed_at_seconds.into_iter().chain(other.leader_failed_at_seconds).reduce(f64::max);
         self.seeds.extend(&other.seeds);
         self.class_results.extend_from_slice(&other.class_results);
         self.trimmed_unread = self.trimmed_unread.saturating_add(other.trimmed_unread);

@@ -398,10 +398,11 @@ fn no_entry_is_left_out_when_the_leader_freezes_across_the_end() {
 fn a_frozen_follower_fails_a_gate() {
     let _turn = turn();
     let root = tempfile::tempdir().unwrap();
-    let run = start_measuring(root.path(), "--seconds 1 --rate 100 --threshold errors<=100");
+    let run = start_measuring(root.path(), "--seconds 5 --rate 100 --threshold errors<=500");
     let follower = processes(&root.path().join("node-3.toml"), "replica");
     signal(&follower, Signal::STOP);
-    std::thread::sleep(Duration::from_secs(3));
+    // A pause counts from three seconds on.
+    std::thread::sleep(Duration::from_secs(4));
     signal(&follower, Signal::CONT);
     let output = run.wait_with_output().unwrap();
     assert!(!output.status.success() && text(&output.stdout).contains("node 3 did not run for"), "{output:?}");
