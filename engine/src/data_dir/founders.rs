@@ -15,7 +15,7 @@ use crate::state::varint;
 
 const MAGIC: [u8; 8] = *b"SYNODFND";
 const FORMAT: u32 = 1;
-const FOUNDERS: &str = "founders";
+pub(super) const FOUNDERS: &str = "founders";
 
 /// The fingerprint of a founder's random id.
 pub(super) fn fingerprint(id: u128) -> u32 {

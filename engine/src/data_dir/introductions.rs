@@ -16,10 +16,10 @@ use crate::stable_layout::{Bytes, archived};
 
 const MAGIC: [u8; 8] = *b"SYNODINT";
 const FORMAT: u32 = 1;
-const REGISTRATIONS_FILE: &str = "introduced";
+pub(super) const REGISTRATIONS_FILE: &str = "introduced";
 const ADDRESSES_MAGIC: [u8; 8] = *b"SYNODADR";
 const ADDRESSES_FORMAT: u32 = 1;
-const ADDRESSES_FILE: &str = "addresses";
+pub(super) const ADDRESSES_FILE: &str = "addresses";
 
 archived! {
     struct IntroducedV1 {

@@ -75,22 +75,35 @@ pub(crate) fn create(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 
 /// Reserves the blocks for a file's next replacement, if there is space. The last replacement must be durable.
 pub(super) fn reserve(dir: &Path, name: &str) {
-    let Ok(found) = fs::metadata(dir.join(name)) else { return };
-    if is_reserved(dir, name) {
+    let (next, second) = (temporary(dir, name), dir.join(format!("{name}.spare")));
+    let found = fs::metadata(dir.join(name));
+    if found.is_err() {
+        // The first version leaves no old one whose blocks could take the second.
+        allocate(&second, 0);
+    } else if !has_blocks(&next) {
+        let _ = fs::rename(second, &next);
+    }
+    allocate(&next, found.map_or(0, |found| found.len()));
+}
+
+fn allocate(spare: &Path, bytes: u64) {
+    if has_blocks(spare) {
         return;
     }
-    let spare = temporary(dir, name);
     // On btrfs, less than a page would get no block.
-    let zeros = vec![0; found.len().clamp(synod_wal::PAGE_BYTES as u64, FILE_BYTES_MAX) as usize];
-    if let Err(error) = create_overwritable(&spare).and_then(|mut file| file.write_all(&zeros)) {
+    let zeros = vec![0; bytes.clamp(synod_wal::PAGE_BYTES as u64, FILE_BYTES_MAX) as usize];
+    if let Err(error) = create_overwritable(spare).and_then(|mut file| file.write_all(&zeros)) {
         tracing::warn!(file = %spare.display(), %error, "cannot reserve space for the file's next update");
     }
 }
 
 /// Whether the blocks for a file's next replacement are reserved.
 pub(super) fn is_reserved(dir: &Path, name: &str) -> bool {
-    let spare = temporary(dir, name);
-    is_reusable(&spare) && fs::metadata(&spare).is_ok_and(|spare| spare.len() > 0)
+    has_blocks(&temporary(dir, name))
+}
+
+fn has_blocks(spare: &Path) -> bool {
+    is_reusable(spare) && fs::metadata(spare).is_ok_and(|spare| spare.len() > 0)
 }
 
 /// Whether a file can take the next version on a full disk. A copy made of hard links must keep its content.
@@ -135,4 +148,28 @@ pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 /// Makes a directory's entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_was_reserved_before_its_first_version_needs_no_further_blocks() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = || fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+        let inodes = || BTreeSet::from_iter(paths().map(|path| fs::metadata(path).unwrap().ino()));
+        reserve(dir.path(), "book");
+        assert!(!dir.path().join("book").exists());
+        // While they are open, no new file can get their numbers.
+        let _open = Vec::from_iter(paths().map(|path| File::open(path).unwrap()));
+        let reserved = inodes();
+        for version in ["first", "second", "third"] {
+            replace(dir.path(), "book", version.as_bytes()).unwrap();
+            assert_eq!(read(&dir.path().join("book")).unwrap(), version.as_bytes());
+            assert_eq!(inodes(), reserved);
+        }
+    }
 }

@@ -16,6 +16,8 @@ use super::{DataDir, renewal};
 use crate::config::Config;
 use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::file_lock::{FileLock, LOCK_TIMEOUT};
+use crate::data_dir::founders::FOUNDERS;
+use crate::data_dir::introductions::{ADDRESSES_FILE, REGISTRATIONS_FILE};
 use crate::data_dir::machines::MachinesFile;
 use crate::data_dir::superblock::SuperblockFile;
 use crate::data_dir::{cursors, disks, peers, pins, sealed};
@@ -78,7 +80,7 @@ impl DataDir {
         make_room_for_start(path, &logs, meta.logs.len());
         // The boot count is durable before any peer hears it, so that no two starts share a count.
         write_meta(path, &meta)?;
-        for name in [peers::PEERS, pins::PINS, cursors::CURSORS] {
+        for name in [peers::PEERS, pins::PINS, cursors::CURSORS, FOUNDERS, REGISTRATIONS_FILE, ADDRESSES_FILE] {
             sealed::reserve(path, name);
         }
         renewal::finish_interrupted(path, &mut meta)?;
