@@ -17,6 +17,7 @@ use crate::error::ToolError;
 use crate::holes::SilentCopies;
 use crate::placement::{self, Where};
 use crate::retry::retry_unknown;
+use crate::room::with_full_nodes;
 use crate::target::{ClusterFile, Target, check_node};
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -227,7 +228,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
                 // The quorum may have been lost since.
                 quorum::check_drop(&mut client, target.group)?;
             }
-            let MadeGroupV1 { group, uid, .. } = dropped?;
+            let MadeGroupV1 { group, uid, .. } =
+                dropped.map_err(|error| with_full_nodes(&mut client, target.group, error.into()))?;
             say(format_args!("group {group}, uid {uid:032x}, is dropped\n"));
         }
         Action::Move(Move { target, to_shard }) => {

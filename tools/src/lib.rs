@@ -37,6 +37,7 @@ mod read_ahead;
 mod reader;
 mod repair;
 mod retry;
+mod room;
 mod serve;
 mod signals;
 mod start;

@@ -8,6 +8,7 @@ use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::holes::{SilentCopies, needed_copies};
+use crate::room::with_full_nodes;
 
 /// The polling interval for a replica move.
 pub(crate) const PAUSE: Duration = Duration::from_millis(20);
@@ -79,7 +80,8 @@ pub(crate) fn still_moving(client: &mut Client, group: GroupId) -> ToolError {
         Some((node, copy)) => format!("and waits because {copy}, which node {node} lacks"),
         None => "while a quorum of its voters and all its new nodes are up".into(),
     };
-    ToolError::Failed(format!(
+    let text = format!(
         "group {group} is still moving; the move continues in the background {condition}: see `synod status --placement`"
-    ))
+    );
+    with_full_nodes(client, group, ToolError::Failed(text))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
+use crate::room::with_full_nodes;
 use crate::target::{ClusterFile, check_group, check_node};
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -44,7 +45,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Waiting::new(&cluster, WaitFor::Leader(args.group), format!("to transfer leadership to node {}", args.to));
     let (mut client, timeout) = (cluster.client(), Duration::from_millis(u64::from(args.timeout_ms)));
     client.set_timeout(timeout);
-    client.transfer_leadership(args.group, args.to, timeout)?;
+    let transferred = client.transfer_leadership(args.group, args.to, timeout);
+    transferred.map_err(|error| with_full_nodes(&mut client, args.group, error.into()))?;
     // A leader that was just cut off would report a transfer to itself as done.
     let leader = client.confirmed_leader(args.group)?;
     if leader != args.to {

@@ -59,6 +59,21 @@ fn a_drain_that_does_not_fit_moves_nothing_until_a_trim_makes_room() {
 }
 
 #[test]
+fn a_transfer_to_a_node_that_lags_for_lack_of_room_names_the_limit() {
+    let cluster = TestCluster::start_with(3, 1, 1, |config| {
+        small(config);
+        if config.node == 3 {
+            config.wal_mib_max = 32;
+        }
+    });
+    cluster.run("transfer --group 1 --to 1").success();
+    cluster.append_all(1, &megabytes(64)).success();
+    let mut client = cluster.client();
+    wait_for("a full log", || client.log(3, 1, PATIENCE).ok()??.refuses);
+    cluster.run("transfer --group 1 --to 3").check_failure(&["node 3 has no room within `wal_mib_max`"]);
+}
+
+#[test]
 fn a_full_wal_names_first_the_reader_and_then_the_trim() {
     let cluster = TestCluster::start_with(1, 2, 1, |config| {
         small(config);
