@@ -198,13 +198,13 @@ pub(crate) fn incarnation_header(uid: u128, stay: u64) -> RecordHeader {
     plain_header(kind::ARRIVAL, uid, [0, 0, 0, 0, 0, stay, 0])
 }
 
-/// States that a replica incarnation has no records so far. A replay takes it for a commit index of 0.
-pub(crate) fn announcement_header(uid: u128, incarnation: u64) -> RecordHeader {
+/// A *birth record* states that a replica incarnation has no records so far. A replay takes it for a commit index of 0.
+pub(crate) fn birth_header(uid: u128, incarnation: u64) -> RecordHeader {
     plain_header(kind::CHOSEN, uid, [0, 0, 0, 0, 0, incarnation, 0])
 }
 
-/// The incarnation in an [announcement](announcement_header).
-pub(crate) fn announced_incarnation(header: &RecordHeader) -> Option<u64> {
+/// The incarnation in a [birth record](birth_header).
+pub(crate) fn born_incarnation(header: &RecordHeader) -> Option<u64> {
     let [.., incarnation, _] = header.numbers;
     (header.kind == kind::CHOSEN && incarnation > 0).then_some(incarnation)
 }

@@ -400,6 +400,58 @@ fn a_leader_refuses_what_full_voters_cannot_choose() {
     }
 }
 
+/// Node 1 proposes a burst just before these nodes' disks are full, and is cut off before it hears of any vote. The next
+/// leader writes those values again. The segments are large enough for the burst to exceed their margin.
+fn drop_after_a_burst_is_adopted(small: &[usize]) {
+    const BULK: [u8; 40_000] = [7; 40_000];
+    let filled = |entries: u64| {
+        let world = Shards::new(Setup { segment_bytes: 1 << 20, ..Setup::default() });
+        let mut world =
+            world.configured(|config| (config.keep, config.batch_entries_max) = (Retention::UntilTrimmed, 1)).led();
+        small.iter().for_each(|at| world.nodes[*at].disk.limit_bytes(10 << 20));
+        create(&mut world, 9);
+        let is_taken = |index: &u64| {
+            world.propose_in(9, 0, &BULK);
+            (0..500).any(|_| {
+                world.run(1);
+                world.shard(small[0]).info(9).unwrap().next_index > *index
+            })
+        };
+        let taken = (1..=entries).take_while(is_taken).count() as u64;
+        (world, taken)
+    };
+    let (_, entries_max) = filled(1000);
+    for left in [1, 4, 7, 8] {
+        let (mut world, _) = filled(entries_max - left);
+        world.held.extend([(1, 0), (2, 0)]);
+        for _ in 0..24 {
+            world.submit(9, 0, &BULK);
+        }
+        world.run(20);
+        world.cut_off(0);
+        world.run(3000);
+        world.held.clear();
+        world.dial();
+        world.run(3000);
+        // Any of them may lead the catalog.
+        for at in 0..3 {
+            world.change_groups(at, 9, false, 5000);
+        }
+        world.run(6000);
+        for at in 0..3 {
+            assert!(world.shard(at).info(9).is_none(), "with room for {left} entries, node {} keeps the group", at + 1);
+        }
+    }
+}
+
+fn a_leader_leaves_room_to_write_its_burst_again() {
+    drop_after_a_burst_is_adopted(&[0, 1, 2]);
+}
+
+fn a_full_follower_learns_of_a_drop_after_an_election() {
+    drop_after_a_burst_is_adopted(&[2]);
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_learner_that_keeps_its_reserve_catches_up_as_fast_as_it_gets_segments shows LearnersWaitForTheirNextPoll,
     a_large_entry_that_fills_the_disk_does_not_keep_it_full shows HalfEntriesWaitForRoom,
@@ -418,4 +470,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     half_of_a_large_entry_does_not_keep_the_oldest_segment_of_a_full_disk shows PartsAreNotMoved,
     a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,
     a_leader_refuses_what_full_voters_cannot_choose,
+    a_leader_leaves_room_to_write_its_burst_again shows OneGrantFillsAFrame,
+    a_full_follower_learns_of_a_drop_after_an_election shows AdoptedValuesTakeTheMargin,
 ];

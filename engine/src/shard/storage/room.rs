@@ -88,8 +88,12 @@ impl Storage {
         let first_part =
             header.part.filter(|part| part.number > 0).map(|part| slot.0.saturating_sub(part.number.into()));
         let purpose = if first_part.is_some() { Purpose::LaterPart } else { Purpose::Value };
+        // The index and the ledger know only the frames that are submitted.
+        let open_bytes = || self.wal.frames().open_bytes() as u64;
+        // The spare segments hold only a margin beyond the reserve, so a larger value would wait forever.
+        let own_bytes = || u64::from(header.bytes).min(self.wal.margin_bytes());
         // The next leader would write the unchosen values again.
-        if let Some(grant) = self.wal.grant(purpose, || self.wal.unchosen_bytes(group)) {
+        if let Some(grant) = self.wal.grant(purpose, || self.wal.unchosen_bytes(group) + open_bytes() + own_bytes()) {
             return Some(grant);
         }
         let is_in_oldest = |first| !self.wal.is_stored_after(group, Slot(first), self.wal.oldest_generation());
@@ -97,8 +101,11 @@ impl Storage {
         let is_adopted = matches!(message, Message::Accept { ballot, .. } if *ballot != value.origin);
         let frees_space =
             !group.kind.is_user_group() || releases_entries(header.client) || first_part.is_some_and(is_in_oldest);
-        if frees_space || is_adopted || *slot <= group.replica.log().last() {
+        if frees_space {
             return control();
+        }
+        if is_adopted || *slot <= group.replica.log().last() {
+            return self.wal.grant(Purpose::Adopted, || open_bytes() + own_bytes());
         }
         mark(Mark::ValueLeftForReserve);
         None

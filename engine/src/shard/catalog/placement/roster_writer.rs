@@ -22,8 +22,8 @@ pub(crate) struct RosterWriter {
     /// The entries of failed writes, which the file may have.
     failed: Roster,
     retry_ns: u64,
-    /// The WAL frames that announce new replicas, by group and incarnation.
-    announcements: BTreeMap<(GroupKey, u64), u64>,
+    /// The WAL frames with the birth records of new replicas, by group and incarnation.
+    births: BTreeMap<(GroupKey, u64), u64>,
 }
 
 impl RosterWriter {
@@ -41,13 +41,13 @@ impl RosterWriter {
     }
 
     /// Like [`Self::request`], for an entry that may create a replica. A crash may come before its first record, and
-    /// recovery must then know that no gap hides one. So a damaged WAL first gets an announcement.
+    /// recovery must then know that no gap hides one. So a damaged WAL first gets a birth record.
     pub(super) fn request_change(&mut self, group: GroupKey, entry: RosterEntry, cx: &Context, storage: &mut Storage) {
         if let Some(incarnation) = entry.incarnation()
             && storage.repairs.has_damaged_segment(&storage.wal)
         {
-            let announce = || storage.wal.announce_incarnation(cx.config.uid_of_group(group.0, group.1), incarnation);
-            let frame = *self.announcements.entry((group, incarnation)).or_insert_with(announce);
+            let persist = || storage.wal.persist_birth(cx.config.uid_of_group(group.0, group.1), incarnation);
+            let frame = *self.births.entry((group, incarnation)).or_insert_with(persist);
             if !storage.wal.is_durable(frame) {
                 return;
             }
@@ -80,7 +80,7 @@ impl RosterWriter {
         match result {
             Ok(()) => {
                 cx.shard_table.advance_roster(entries.iter());
-                self.announcements.retain(|(group, _), _| entries.get(*group).is_none());
+                self.births.retain(|(group, _), _| entries.get(*group).is_none());
                 for (group, _) in entries.iter() {
                     self.failed.forget(group);
                 }

@@ -47,7 +47,7 @@ pub(crate) fn yields_leadership(group: &Group, cx: &Context, peers: &Peers, wal:
     };
     let has_room = |peer: PeerIdx| may_lead(&peers[peer]) && !peers[peer].disk_full;
     peers.replica_peers(group).into_iter().any(has_room)
-        || !group.replica.leads() && wal.grant(Purpose::Control, || wal.unchosen_bytes(group)).is_none()
+        || !group.replica.leads() && wal.grant(Purpose::Adopted, || wal.unchosen_bytes(group)).is_none()
 }
 
 impl Leadership {

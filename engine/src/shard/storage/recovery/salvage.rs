@@ -20,7 +20,7 @@ use super::{AcceptedValue, RecoveredGroup, Recoverer};
 use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::GroupId;
 use crate::api::shard_table::ShardTable;
-use crate::codec::persist::{Summary, announced_incarnation, is_interim};
+use crate::codec::persist::{Summary, born_incarnation, is_interim};
 use crate::codec::wire::{kind, packed_ballot, record_slot};
 use crate::config::Config;
 use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage, OwnedRecord};
@@ -37,8 +37,8 @@ const REMAINS_BYTES_MAX: usize = 64 << 20;
 pub(crate) struct Salvager {
     gaps: Vec<Gap>,
     groups: HashMap<u128, SalvagedGroup>,
-    /// By uid and incarnation: how many gaps precede the announcement of a replica, and so hide none of its records.
-    announced: HashMap<(u128, u64), usize>,
+    /// By uid and incarnation: how many gaps precede a replica's birth record, and so hide none of its records.
+    births: HashMap<(u128, u64), usize>,
     /// The generations of the damaged segments.
     segments: BTreeSet<u64>,
     remains_bytes: usize,
@@ -95,8 +95,8 @@ impl Salvager {
         is_intact: bool,
         recoverer: &mut Recoverer,
     ) {
-        if let Some(incarnation) = announced_incarnation(header) {
-            self.announced.insert((header.uid, incarnation), self.gaps.len());
+        if let Some(incarnation) = born_incarnation(header) {
+            self.births.insert((header.uid, incarnation), self.gaps.len());
             return;
         }
         let slot = record_slot(header);
@@ -230,7 +230,7 @@ impl Salvager {
         predates_gap: bool,
     ) -> Result<(), String> {
         let found = recoverer.group(uid).filter(|group| group.incarnation == incarnation).zip(self.groups.get(&uid));
-        if found.is_none() && self.announced.get(&(uid, incarnation)) == Some(&self.gaps.len()) {
+        if found.is_none() && self.births.get(&(uid, incarnation)) == Some(&self.gaps.len()) {
             return Ok(());
         }
         let is_summarized = found.is_some_and(|(_, group)| group.gaps_seen == self.gaps.len() && !group.needs_summary);
@@ -347,13 +347,13 @@ impl SalvagedGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::persist::announcement_header;
+    use crate::codec::persist::birth_header;
 
-    /// Whether incarnation 5 of a replica without records may start. `None` is a gap, a number an announcement.
+    /// Whether incarnation 5 of a replica without records may start. `None` is a gap, a number a birth record.
     fn may_start(wal: &[Option<u64>]) -> bool {
         let (mut salvager, mut recoverer) = (Salvager::default(), Recoverer::default());
-        for (generation, announced) in (1..).zip(wal) {
-            let header = announced.map(|incarnation| announcement_header(7, incarnation));
+        for (generation, born) in (1..).zip(wal) {
+            let header = born.map(|incarnation| birth_header(7, incarnation));
             let place = RecordPlace { generation, offset: 4096, bytes: 96 };
             let found = match &header {
                 Some(header) => Salvaged::Record { place, sequence: generation, header, body: &[], is_intact: true },
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_gap_before_its_announcement_cannot_hide_a_replica() {
+    fn only_a_gap_before_its_birth_record_cannot_hide_a_replica() {
         assert!(may_start(&[None, Some(5)]) && may_start(&[Some(5), None, Some(5)]));
         assert!(!may_start(&[None]) && !may_start(&[None, Some(4)]) && !may_start(&[None, Some(5), None]));
     }

@@ -36,7 +36,9 @@ pub(crate) enum Purpose {
     Backfill,
     /// Pages of remembered requests.
     Requests,
-    /// Promises, adopted values, commands that free space, installed states, and replacements of damaged records.
+    /// Entries that an election writes again.
+    Adopted,
+    /// Promises, commands that free space, installed states, and replacements of damaged records.
     Control,
     /// Records that only limit what damage could hide.
     Redundancy,
@@ -82,7 +84,7 @@ impl Ledger {
     }
 
     /// Whether data must leave the reserve. With ample space, queueing it for the next segment is cheaper.
-    fn is_short(&self) -> bool {
+    pub(crate) fn is_short(&self) -> bool {
         self.is_low_on_space || self.short_until_ns.is_some()
     }
 
@@ -103,7 +105,7 @@ impl Wal {
     /// Permits records for a purpose, if its allowance has room for `bytes`. Those are only counted when space is short.
     #[inline]
     pub(crate) fn grant(&self, purpose: Purpose, bytes: impl FnOnce() -> u64) -> Option<Grant> {
-        let is_control = matches!(purpose, Purpose::Control | Purpose::Redundancy);
+        let is_control = matches!(purpose, Purpose::Adopted | Purpose::Control | Purpose::Redundancy);
         self.allows(purpose, bytes).then_some(Grant { is_control })
     }
 
@@ -118,6 +120,8 @@ impl Wal {
             Purpose::LaterPart => self.fits_data(bytes),
             Purpose::Backfill => !self.is_full() && self.fits_data(bytes),
             Purpose::Requests => !self.is_disk_full(),
+            // A node without any room for control records could not even learn that the entries' group is dropped.
+            Purpose::Adopted => !self.may_get_no_segment() || self.fits_control(bytes() + self.margin_bytes() / 4),
             Purpose::Control => !self.may_get_no_segment() || self.fits_control(bytes()),
             // The rest of the margin is for votes.
             Purpose::Redundancy => {
@@ -148,7 +152,7 @@ impl Wal {
         self.writer.room_bytes() >= bytes + self.frames.open_bytes() as u64
     }
 
-    fn margin_bytes(&self) -> u64 {
+    pub(crate) fn margin_bytes(&self) -> u64 {
         self.writer.segment_capacity() / 4
     }
 

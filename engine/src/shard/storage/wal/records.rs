@@ -15,9 +15,7 @@ use super::cache::{CachedFrame, CachedValue};
 use super::frames::{FramedValue, InFlightFrame, LastRecord, OpenFrame, PendingSend, TrackedRecord, TrackedSpan};
 use super::ledger::Grant;
 use super::position::WalPosition;
-use crate::codec::persist::{
-    announcement_header, base_of, base_record, incarnation_header, interim_header, record_header,
-};
+use crate::codec::persist::{base_of, base_record, birth_header, incarnation_header, interim_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{kind, record_slot};
 use crate::shard::context::Context;
@@ -376,8 +374,8 @@ impl Wal {
     }
 
     /// Records that a replica incarnation has no records so far, and returns the WAL frame.
-    pub(crate) fn announce_incarnation(&mut self, uid: u128, incarnation: u64) -> u64 {
-        let (open, _) = self.frames.push(&self.ledger.grant_state(), &announcement_header(uid, incarnation), &[]);
+    pub(crate) fn persist_birth(&mut self, uid: u128, incarnation: u64) -> u64 {
+        let (open, _) = self.frames.push(&self.ledger.grant_state(), &birth_header(uid, incarnation), &[]);
         open.id
     }
 

@@ -13,7 +13,7 @@ use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::shard::Shard;
 use crate::shard::groups::prefetch::{FAR, NEAR, PrefetchFor, fetch_bytes};
 use crate::shard::leadership::transfer::LeaderTransfer;
-use crate::shard::storage::wal::ledger::Purpose;
+use crate::shard::storage::wal::ledger::{Grant, Purpose};
 use crate::shard::writes::Writes;
 use crate::shard::writes::batches::{OpenBatch, ProposalReply};
 use crate::shard::writes::proposals::Proposals;
@@ -75,21 +75,24 @@ impl Shard {
         }
     }
 
-    fn begin_pass(&self) -> Pass {
+    /// The grant for entries, or else for the commands that may free space.
+    fn grant_slot(&self) -> Option<Grant> {
         let wal = &self.storage.wal;
-        let frames = wal.frames();
         // The next leader would write them again.
         let unchosen = || self.writes.proposals.slot_bytes as u64;
         let is_contended = self.writes.scheduler.sharing.is_contended(self.cx.now_ns);
+        wal.grant(Purpose::Proposal { is_contended }, unchosen).or_else(|| wal.grant(Purpose::Control, || 0))
+    }
+
+    fn begin_pass(&self) -> Pass {
+        let frames = self.storage.wal.frames();
         Pass {
             slots: 0,
             light_slots: 0,
             parts: 0,
             first_without_room: None,
             local_entries: 0,
-            grant: wal
-                .grant(Purpose::Proposal { is_contended }, unchosen)
-                .or_else(|| wal.grant(Purpose::Control, || 0)),
+            grant: self.grant_slot(),
             inherited_frame: (frames.open() > 0).then(|| frames.newest()),
             compresses: self.cx.config.compression,
         }
@@ -266,6 +269,10 @@ impl Shard {
             self.close_part(idx, rank, pass);
         } else {
             self.close_batch(idx, rank, pass);
+        }
+        // A whole frame may exceed the margin that a grant leaves.
+        if self.storage.wal.ledger().is_short() {
+            pass.grant = self.grant_slot();
         }
     }
 
