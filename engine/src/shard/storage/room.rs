@@ -88,12 +88,9 @@ impl Storage {
         let first_part =
             header.part.filter(|part| part.number > 0).map(|part| slot.0.saturating_sub(part.number.into()));
         let purpose = if first_part.is_some() { Purpose::LaterPart } else { Purpose::Value };
-        // The index and the ledger know only the frames that are submitted.
-        let open_bytes = || self.wal.frames().open_bytes() as u64;
-        // The spare segments hold only a margin beyond the reserve, so a larger value would wait forever.
-        let own_bytes = || u64::from(header.bytes).min(self.wal.margin_bytes());
+        let unindexed = || self.wal.unindexed_bytes(header.bytes);
         // The next leader would write the unchosen values again.
-        if let Some(grant) = self.wal.grant(purpose, || self.wal.unchosen_bytes(group) + open_bytes() + own_bytes()) {
+        if let Some(grant) = self.wal.grant(purpose, || self.wal.unchosen_bytes(group) + unindexed()) {
             return Some(grant);
         }
         let is_in_oldest = |first| !self.wal.is_stored_after(group, Slot(first), self.wal.oldest_generation());
@@ -105,7 +102,7 @@ impl Storage {
             return control();
         }
         if is_adopted || *slot <= group.replica.log().last() {
-            return self.wal.grant(Purpose::Adopted, || open_bytes() + own_bytes());
+            return self.wal.grant(Purpose::Adopted, unindexed);
         }
         mark(Mark::ValueLeftForReserve);
         None

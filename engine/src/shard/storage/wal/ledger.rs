@@ -84,7 +84,7 @@ impl Ledger {
     }
 
     /// Whether data must leave the reserve. With ample space, queueing it for the next segment is cheaper.
-    pub(crate) fn is_short(&self) -> bool {
+    fn is_short(&self) -> bool {
         self.is_low_on_space || self.short_until_ns.is_some()
     }
 
@@ -152,7 +152,7 @@ impl Wal {
         self.writer.room_bytes() >= bytes + self.frames.open_bytes() as u64
     }
 
-    pub(crate) fn margin_bytes(&self) -> u64 {
+    fn margin_bytes(&self) -> u64 {
         self.writer.segment_capacity() / 4
     }
 
@@ -162,8 +162,18 @@ impl Wal {
     }
 
     /// Whether the disk is full, or so nearly full that the preallocations in flight may fail.
-    fn may_get_no_segment(&self) -> bool {
+    pub(crate) fn may_get_no_segment(&self) -> bool {
         self.is_disk_full() || self.ledger.disk_lacks(self.writer.segment_bytes())
+    }
+
+    /// What a value of `bytes` and the open frames will add to the index, if the last segments must hold it twice. While
+    /// further segments come, a follower that counted this would only drop values in vain.
+    pub(crate) fn unindexed_bytes(&self, bytes: u32) -> u64 {
+        if !self.may_get_no_segment() {
+            return 0;
+        }
+        // The spare segments hold only a margin beyond the reserve.
+        self.frames.open_bytes() as u64 + u64::from(bytes).min(self.margin_bytes())
     }
 
     /// Whether the values that leaders had in flight at the limit have had their room too.

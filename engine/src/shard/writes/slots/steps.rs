@@ -271,7 +271,7 @@ impl Shard {
             self.close_batch(idx, rank, pass);
         }
         // A whole frame may exceed the margin that a grant leaves.
-        if self.storage.wal.ledger().is_short() {
+        if self.storage.wal.may_get_no_segment() {
             pass.grant = self.grant_slot();
         }
     }
