@@ -287,9 +287,10 @@ fn with_small_newcomer(are_placed: bool) -> (Cluster, Member) {
 
 #[test]
 fn a_node_without_room_for_all_groups_gets_no_vote() {
-    for are_placed in [false, true] {
+    for (are_placed, replaces) in [(false, false), (false, true), (true, true)] {
         let (cluster, small) = with_small_newcomer(are_placed);
-        let refusal = client(&cluster).change_nodes(NodeChange::Replace(3, small), PATIENCE, |_| ()).unwrap_err();
+        let change = if replaces { NodeChange::Replace(3, small) } else { NodeChange::Add(small) };
+        let refusal = client(&cluster).change_nodes(change, PATIENCE, |_| ()).unwrap_err();
         assert!(refusal.to_string().contains("within `wal_mib_max`"), "{refusal}");
         for group in [1, 2, 3, 4, catalog_group(0)] {
             assert_eq!(voters(&cluster, group), [1, 2, 3], "{refusal}");
