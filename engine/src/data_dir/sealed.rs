@@ -75,7 +75,8 @@ pub(crate) fn create(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 
 /// Reserves the blocks for a file's next replacement, if there is space. The last replacement must be durable.
 pub(super) fn reserve(dir: &Path, name: &str) {
-    let (next, second) = (temporary(dir, name), dir.join(format!("{name}.spare")));
+    let next = temporary(dir, name);
+    let second = dir.join(format!("{name}.spare"));
     let found = fs::metadata(dir.join(name));
     if found.is_err() {
         // The first version leaves no old one whose blocks could take the second.
