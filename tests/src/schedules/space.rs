@@ -403,7 +403,7 @@ fn a_leader_refuses_what_full_voters_cannot_choose() {
 /// Node 1 proposes a burst just before these nodes' disks are full, and is cut off before it hears of any vote. The next
 /// leader writes those values again. The segments are large enough for the burst to exceed their margin.
 fn drop_after_a_burst_is_adopted(small: &[usize]) {
-    const BULK: [u8; 40_000] = [7; 40_000];
+    static BULK: [u8; 40_000] = [7; 40_000];
     let filled = |entries: u64| {
         let world = Shards::new(Setup { segment_bytes: 1 << 20, ..Setup::default() });
         let mut world =
