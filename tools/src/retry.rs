@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 use synod::client::{ClientError, ErrorKind};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A catalog takes one command for a group at a time, and its own end within a commit. Other obstacles may last.
+const BUSY_GRACE: Duration = Duration::from_secs(3);
 
 /// Whether a failed command may have been executed anyway.
 pub(crate) fn may_have_taken_effect(error: &ClientError) -> bool {
@@ -24,6 +26,7 @@ pub(crate) fn retry_unknown<T>(
     loop {
         match command() {
             Err(error) if may_have_taken_effect(&error) && start.elapsed() < limit => is_repeated = true,
+            Err(error) if error.kind() == ErrorKind::Busy && start.elapsed() < limit.min(BUSY_GRACE) => {}
             Err(error) if is_repeated && done == Some(error.kind()) => return Ok(None),
             outcome => return outcome.map(Some),
         }
@@ -49,7 +52,10 @@ mod tests {
         let unknown = || Err(GroupError::Unknown);
         assert_eq!(create(60, &[unknown(), unknown(), Ok(7)]), Ok(Some(7)));
         assert_eq!(create(60, &[unknown(), Err(GroupError::Exists(9))]), Ok(None));
-        assert_eq!(create(60, &[Err(GroupError::Exists(9))]), Err(exists));
+        assert_eq!(create(60, &[Err(GroupError::Exists(9))]), Err(exists.clone()));
+        assert_eq!(create(60, &[Err(GroupError::Busy), Ok(7)]), Ok(Some(7)));
+        assert_eq!(create(60, &[Err(GroupError::Busy), Err(GroupError::Exists(9))]), Err(exists));
+        assert_eq!(create(0, &[Err(GroupError::Busy)]), Err(GroupError::Busy.to_string()));
         assert_eq!(create(60, &[unknown(), Err(GroupError::TooMany)]), Err(GroupError::TooMany.to_string()));
         assert_eq!(create(0, &[unknown()]), Err(GroupError::Unknown.to_string()));
     }
