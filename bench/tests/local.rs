@@ -398,7 +398,7 @@ fn no_entry_is_left_out_when_the_leader_freezes_across_the_end() {
 fn a_frozen_follower_fails_a_gate() {
     let _turn = turn();
     let root = tempfile::tempdir().unwrap();
-    let run = start_measuring(root.path(), "--seconds 5 --rate 100 --threshold errors<=500");
+    let run = start_measuring(root.path(), "--seconds 5 --rate 100 --threshold errors<=100");
     let follower = processes(&root.path().join("node-3.toml"), "replica");
     signal(&follower, Signal::STOP);
     // A pause counts from three seconds on.

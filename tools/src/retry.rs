@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use synod::client::{ClientError, ErrorKind};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// A catalog takes one command for a group at a time, and its own end within a commit. Other obstacles may last.
+/// A catalog takes one command for a group at a time, so a group is busy for a commit. Other causes may last.
 const BUSY_GRACE: Duration = Duration::from_secs(3);
 
 /// Whether a failed command may have been executed anyway.
@@ -15,7 +15,7 @@ pub(crate) fn may_have_taken_effect(error: &ClientError) -> bool {
 
 /// Sends a command, and retries for up to `limit` while its outcome is unknown. A retry may be rejected because an
 /// earlier attempt succeeded, so a rejection of kind `done` after a retry gives `None`. Another client's command could
-/// cause the same rejection.
+/// cause the same rejection. A command that finds its group busy had no effect, and is repeated briefly too.
 pub(crate) fn retry_unknown<T>(
     limit: Duration,
     done: Option<ErrorKind>,
