@@ -402,7 +402,7 @@ fn a_leader_refuses_what_full_voters_cannot_choose() {
 
 /// Node 1 proposes a burst just before these nodes' disks are full, and is cut off before it hears of any vote. The next
 /// leader writes those values again. The segments are large enough for the burst to exceed their margin.
-fn drop_after_a_burst_is_adopted(small: &[usize]) {
+fn drop_after_a_burst_is_adopted(small: &[usize], remedy: impl Fn(&mut Shards)) {
     static BULK: [u8; 40_000] = [7; 40_000];
     let filled = |entries: u64| {
         let world = Shards::new(Setup { segment_bytes: 1 << 20, ..Setup::default() });
@@ -438,6 +438,7 @@ fn drop_after_a_burst_is_adopted(small: &[usize]) {
             world.change_groups(at, 9, false, 5000);
         }
         world.run(6000);
+        remedy(&mut world);
         for at in 0..3 {
             assert!(world.shard(at).info(9).is_none(), "with room for {left} entries, node {} keeps the group", at + 1);
         }
@@ -445,11 +446,22 @@ fn drop_after_a_burst_is_adopted(small: &[usize]) {
 }
 
 fn a_leader_leaves_room_to_write_its_burst_again() {
-    drop_after_a_burst_is_adopted(&[0, 1, 2]);
+    drop_after_a_burst_is_adopted(&[0, 1, 2], |_| {});
 }
 
 fn a_full_follower_learns_of_a_drop_after_an_election() {
-    drop_after_a_burst_is_adopted(&[2]);
+    drop_after_a_burst_is_adopted(&[2], |_| {});
+}
+
+/// The leader has room for values that neither follower can take, so the drop waits behind them.
+fn a_trim_of_full_followers_completes_a_drop() {
+    drop_after_a_burst_is_adopted(&[1, 2], |world| {
+        for at in [1, 2] {
+            let next_index = world.shard(at).info(9).expect("the drop waits").next_index;
+            world.shard(at).trim(9, next_index, 100 * MS);
+        }
+        world.run(6000);
+    });
 }
 
 pub(super) const SCHEDULES: &[Schedule] = schedules![
@@ -472,4 +484,5 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_leader_refuses_what_full_voters_cannot_choose,
     a_leader_leaves_room_to_write_its_burst_again shows OneGrantFillsAFrame,
     a_full_follower_learns_of_a_drop_after_an_election shows AdoptedValuesTakeTheMargin,
+    a_trim_of_full_followers_completes_a_drop,
 ];

@@ -146,6 +146,7 @@ tests! {
     a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,
     a_leader_leaves_room_to_write_its_burst_again,
     a_full_follower_learns_of_a_drop_after_an_election,
+    a_trim_of_full_followers_completes_a_drop,
     a_wal_that_has_lost_its_end_does_not_vote,
     restarted_peers_expose_an_older_copy_of_a_node,
     no_single_page_of_an_idle_wal_costs_the_vote,
