@@ -17,7 +17,7 @@ use crate::error::ToolError;
 use crate::holes::SilentCopies;
 use crate::placement::{self, Where};
 use crate::retry::retry_unknown;
-use crate::room::with_full_nodes;
+use crate::room::explain_wait;
 use crate::target::{ClusterFile, Target, check_node};
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -229,7 +229,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
                 quorum::check_drop(&mut client, target.group)?;
             }
             let MadeGroupV1 { group, uid, .. } =
-                dropped.map_err(|error| with_full_nodes(&mut client, target.group, error.into()))?;
+                dropped.map_err(|error| explain_wait(&mut client, target.group, error))?;
             say(format_args!("group {group}, uid {uid:032x}, is dropped\n"));
         }
         Action::Move(Move { target, to_shard }) => {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use synod::client::Client;
+use synod::client::{Client, ClientError, ErrorKind};
 use synod::error::Overload;
 use synod::{GroupId, NodeId};
 
@@ -10,6 +10,16 @@ use crate::error::ToolError;
 use crate::placement::holders;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Adds the group's full nodes to an error that their lag may have caused.
+pub(crate) fn explain_wait(client: &mut Client, group: GroupId, error: ClientError) -> ToolError {
+    match error.kind() {
+        ErrorKind::Unavailable | ErrorKind::OutcomeUnknown | ErrorKind::Busy | ErrorKind::Overloaded => {
+            with_full_nodes(client, group, error.into())
+        }
+        _ => error.into(),
+    }
+}
 
 /// Adds the group's full nodes to the error of a command that needs them to catch up.
 pub(crate) fn with_full_nodes(client: &mut Client, group: GroupId, error: ToolError) -> ToolError {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
-use crate::room::with_full_nodes;
+use crate::room::explain_wait;
 use crate::target::{ClusterFile, check_group, check_node};
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let (mut client, timeout) = (cluster.client(), Duration::from_millis(u64::from(args.timeout_ms)));
     client.set_timeout(timeout);
     let transferred = client.transfer_leadership(args.group, args.to, timeout);
-    transferred.map_err(|error| with_full_nodes(&mut client, args.group, error.into()))?;
+    transferred.map_err(|error| explain_wait(&mut client, args.group, error))?;
     // A leader that was just cut off would report a transfer to itself as done.
     let leader = client.confirmed_leader(args.group)?;
     if leader != args.to {

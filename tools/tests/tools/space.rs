@@ -71,6 +71,9 @@ fn a_transfer_to_a_node_that_lags_for_lack_of_room_names_the_limit() {
     let mut client = cluster.client();
     wait_for("a full log", || client.log(3, 1, PATIENCE).ok()??.refuses);
     cluster.run("transfer --group 1 --to 3").check_failure(&["node 3 has no room within `wal_mib_max`"]);
+    let refused = cluster.run("group drop --group 1");
+    refused.check_failure(&["one of the `groups` in the config"]);
+    assert!(!refused.stderr.contains("no room"), "{}", refused.stderr);
 }
 
 #[test]
