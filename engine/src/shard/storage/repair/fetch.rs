@@ -6,7 +6,6 @@ use synod_wal::record::RecordHeader;
 use super::damage::{BorrowedValue, OwnedRecord, splice};
 use super::status::possible_holders;
 use super::{AppendedReplacement, GroupRepair, RepairState, Replacement};
-use crate::api::outcome::NodeId;
 use crate::codec::persist::{kept_header, relearned_header};
 use crate::codec::wire::holes::{RANGES_MAX, wanted_record};
 use crate::codec::wire::{self, REPAIR_REQUEST_BYTES, record_slot, value_with};
@@ -104,14 +103,24 @@ impl Repairs {
         let GroupRepair { damage, search, .. } = &mut *repair;
         let uid = group.ids.uid;
         let mut sources = peers.replica_peers(group);
-        sources.retain(|peer| peers[*peer].is_up() && !peers.replica_of(group, *peer).is_witness());
+        sources.retain(|peer| peers[*peer].connection.is_some() && !peers.replica_of(group, *peer).is_witness());
         // A replica that has yet to learn the voters cannot tell whether it has asked all of them.
         let configuration = group.replica.configuration();
         let knows_voters = !configuration.voters.is_empty() || configuration.is_end();
-        let is_source = |node: NodeId| sources.iter().any(|peer| peers[*peer].node == node);
-        let reaches_all = knows_voters && possible_holders(group, cx, peers).into_iter().all(is_source);
+        let holders = possible_holders(group, cx, peers);
+        let has_all = |sources: &[PeerIdx]| {
+            knows_voters && holders.iter().all(|node| sources.iter().any(|peer| peers[*peer].node == *node))
+        };
+        if !has_all(&sources) {
+            search.rounds_with_all_voters = 0;
+        }
+        // A round with a late heartbeat does not count. It undoes no others, or a lossy link would keep the search open.
+        sources.retain(|peer| peers[*peer].is_up());
+        let reaches_all = has_all(&sources);
+        if reaches_all {
+            search.rounds_with_all_voters = search.rounds_with_all_voters.saturating_add(1);
+        }
         search.rounds = search.rounds.saturating_add(1);
-        search.rounds_with_all_voters = if reaches_all { search.rounds_with_all_voters.saturating_add(1) } else { 0 };
         search.due_ns = cx.now_ns + if search.is_slow() { SLOW_ROUND_NS } else { ROUND_NS };
         // Doubtful values come last: they are usually confirmed once the missing ones have arrived.
         let missing = damage.next_missing(search.next).or_else(|| damage.next_missing(Slot::ZERO));
@@ -121,6 +130,7 @@ impl Repairs {
         let first = first.filter(|first| search.rounds > 1 && Some(*first) != slot);
         search.next = slot.map_or(Slot::ZERO, Slot::next);
         if let Some(slot) = slot
+            && reaches_all
             && search.rounds_with_all_voters == FAILED_ROUNDS
         {
             tracing::error!(group = group.ids.id, %slot, "no replica has a good copy of a damaged WAL record");
