@@ -30,7 +30,7 @@ pub use helper::yield_to_shards;
 pub use in_place::{create_overwritable, restore_blocks};
 pub use portable::PortableDisk;
 pub use signal::Signal;
-pub use smooth::{PIECE_BYTES, write_smoothly};
+pub use smooth::{PIECE_BYTES, write_received, write_smoothly};
 #[cfg(all(feature = "uring", target_os = "linux"))]
 pub use uring::UringDisk;
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use synod_wal::PAGE_BYTES;
-use synod_wal::disk::{PIECE_BYTES, private, write_smoothly};
+use synod_wal::disk::{PIECE_BYTES, private, write_received, write_smoothly};
 
 use crate::platform::DIRECT_FLAG;
 
@@ -168,7 +168,7 @@ impl Files for SystemFiles {
         if let Some(writing) = self.writing.iter_mut().find(|writing| writing.name == name) {
             return writing.append(bytes);
         }
-        write_smoothly(&OpenOptions::new().append(true).open(self.path.join(name))?, bytes)
+        write_received(&OpenOptions::new().append(true).open(self.path.join(name))?, bytes)
     }
 
     fn read(&mut self, name: &str, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {

@@ -6,8 +6,9 @@
 
 use std::io::{self, Read, Write};
 
-use crc32c::{crc32c, crc32c_append};
+use crc32c::crc32c;
 use serde::{Deserialize, Serialize};
+use synod_wal::crc32c_append;
 use zerocopy::little_endian::{U32, U64, U128};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 

@@ -73,9 +73,19 @@ pub(crate) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
 }
 
 /// Starts writing part of a file from the page cache to the disk, and waits for it; without its metadata.
-#[allow(unsafe_code)]
 pub(crate) fn write_back(file: &File, offset: u64, bytes: usize) -> io::Result<()> {
-    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    sync_file_range(file, offset, bytes, libc::SYNC_FILE_RANGE_WAIT_AFTER)
+}
+
+/// Waits for the file's pages that are being written to the disk, and then starts writing the others.
+pub(crate) fn start_write_back(file: &File) -> io::Result<()> {
+    // A length of 0 means the rest of the file.
+    sync_file_range(file, 0, 0, 0)
+}
+
+#[allow(unsafe_code)]
+fn sync_file_range(file: &File, offset: u64, bytes: usize, more_flags: libc::c_uint) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | more_flags;
     // SAFETY: the call takes only integers, and the descriptor is open as long as `file` is borrowed.
     let result = unsafe { libc::sync_file_range(file.as_raw_fd(), offset as i64, bytes as i64, flags) };
     if result == 0 {

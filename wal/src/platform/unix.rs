@@ -41,6 +41,10 @@ pub(crate) fn write_back(_: &File, _: u64, _: usize) -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn start_write_back(_: &File) -> io::Result<()> {
+    Ok(())
+}
+
 pub(crate) fn prefetch(_: &File, _: u64, _: u64) {}
 
 pub(crate) fn advise_huge_pages(_: &MmapMut) {}
