@@ -27,3 +27,4 @@ pub(crate) mod router;
 pub(crate) mod shard_map;
 pub(crate) mod shard_table;
 pub(crate) mod submit;
+pub(crate) mod yielding;

@@ -72,7 +72,6 @@ mod superblock_thread;
 mod thread_limit;
 pub(crate) mod thread_start;
 mod watchdog;
-mod yielding;
 
 use apply_threads::ApplyThreads;
 use event_log::{EventLogger, LogDedup};

@@ -185,6 +185,12 @@ impl<T: Send + 'static> Responder<T> {
         self.finish(response);
     }
 
+    /// For a responder of one call.
+    pub(crate) fn respond_once(self, response: T) {
+        let mut response = Some(response);
+        self.respond(|_| response.take().expect("the responder has one call"));
+    }
+
     fn finish(&mut self, mut response: impl FnMut(u32) -> T) {
         let numbers = std::mem::take(&mut self.numbers);
         let first = numbers.start as usize;

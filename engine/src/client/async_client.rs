@@ -1,8 +1,8 @@
 //! The async client; see `docs/client.md`.
 //!
 //! A call gets a node from [`routing`], and sends its request over one of the [`pool`]'s [`connection`]s. A submission
-//! passes through an [`inbox`] to its group's task ([`submitting`]), where [`batching`] merges concurrent ones. Any other
-//! call is a task of its own.
+//! passes through an [`inbox`] to its group's task ([`submitting`]), where [`batching`] merges concurrent ones. Concurrent
+//! [queries](querying) share a task too. Any other call is a task of its own.
 //!
 //! Invariant: only the client's tasks hold its locks, places in its queues, windows and timers. A caller's future just
 //! waits for an outcome, so one that is dropped, forgotten or never polled again affects no other call.
@@ -37,6 +37,7 @@ use self::call::{Answered, Submission};
 pub use self::error::CallError;
 use self::inbox::Inboxes;
 use self::log_link::ClientLink;
+use self::querying::OpenRounds;
 use self::routing::Router;
 use super::background::Background;
 use super::budget::Budget;
@@ -76,6 +77,8 @@ pub struct AsyncClient {
     /// The router of reads and subscriptions.
     readers: Arc<Router>,
     inboxes: Arc<Inboxes>,
+    /// The queries that take the routes of `readers`.
+    rounds: Arc<OpenRounds>,
     budget: Budget,
     /// Limits the threads for commands about groups.
     commands: Arc<Semaphore>,
@@ -109,7 +112,17 @@ impl AsyncClient {
         let inboxes = Arc::new(Inboxes::new());
         let budget = Budget::new();
         let commands = Semaphore::new(groups::COMMANDS_MAX).into();
-        Self { readers: Arc::clone(&router), router, budget, commands, inboxes, background, timeout: DEFAULT_TIMEOUT }
+        let rounds = Arc::default();
+        Self {
+            readers: Arc::clone(&router),
+            router,
+            budget,
+            commands,
+            inboxes,
+            rounds,
+            background,
+            timeout: DEFAULT_TIMEOUT,
+        }
     }
 
     /// Returns a clone whose calls retry for `timeout` instead of 30 s, plus up to a second to learn the outcome.
@@ -122,7 +135,7 @@ impl AsyncClient {
     /// follows a leader. Writes still go to the leader.
     #[must_use]
     pub fn with_zone(&self, zone: &str) -> Self {
-        Self { readers: Arc::new(self.router.for_zone(zone)), ..self.clone() }
+        Self { readers: Arc::new(self.router.for_zone(zone)), rounds: Arc::default(), ..self.clone() }
     }
 
     /// A group's log, for ordered and fenced [writers](crate::log::Writer), truncation and sealing.

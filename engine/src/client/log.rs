@@ -1,5 +1,6 @@
 //! [`Log`]: a group's writers and log commands, over any [`Link`] to a node.
 
+pub(super) mod attempts;
 pub(crate) mod commit;
 pub(crate) mod download;
 mod import;
@@ -12,18 +13,16 @@ pub(crate) mod writer;
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use self::pipeline::{Pipeline, no_response, obstacle_and_pause};
+use self::attempts::Attempts;
+use self::pipeline::Pipeline;
 use self::writer::Writer;
 use super::background::Background;
 use super::budget::Budget;
-use super::flow::ATTEMPT_TIMEOUT;
-use super::milliseconds;
-use super::retry::{Deadline, Failure, GRACE};
+use super::retry::{Deadline, GRACE};
 use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
@@ -272,39 +271,17 @@ impl Log {
         deadline: Deadline,
         result_in: fn(&LogOutcome) -> Option<T>,
     ) -> Result<T, LogError> {
-        let open_attempts = Arc::new(AtomicU32::new(0));
-        let link = Arc::clone(&self.link);
-        let binding = self.binding.clone();
-        let entries = Arc::clone(entries);
-        let in_doubt = Arc::clone(&open_attempts);
-        let retried = async move {
-            let attempt = || async {
-                let wait_ms = milliseconds(deadline.left().min(ATTEMPT_TIMEOUT));
-                let call = LogCall { uid: binding.uid(), wait_ms, operation };
-                // The attempt counts as in doubt before it is sent, so the count stays true if it is cancelled.
-                let open = in_doubt.fetch_add(1, Ordering::Relaxed) + 1;
-                let limit = Duration::from_nanos(call.wait_ns()) + GRACE;
-                let outcome = tokio::time::timeout(limit, link.call(call, Arc::clone(&entries))).await;
-                let outcome = outcome.unwrap_or(LogOutcome::Unknown);
-                in_doubt.store(outcome.attempts_in_doubt(open), Ordering::Relaxed);
-                result_in(&outcome).ok_or_else(|| match outcome {
-                    LogOutcome::Failed(error) | LogOutcome::Rejected(error) => Failure::Final(error),
-                    outcome => {
-                        let (obstacle, pause) = obstacle_and_pause(outcome);
-                        Failure::Transient(obstacle, pause)
-                    }
-                })
-            };
-            deadline.retry_async(attempt, no_response).await
-        };
-        let outcome = self.background.run(retried).await;
+        let attempts = Attempts::new(Arc::clone(&self.link), operation, Arc::clone(entries));
+        let attempts = Arc::new(attempts.with_binding(self.binding.clone()));
+        let running = Arc::clone(&attempts);
+        let outcome = self.background.run(async move { running.run(deadline, result_in).await }).await;
         let error = match outcome {
             Ok(Ok(result)) => return Ok(result),
             Ok(Err(error)) => error,
             Err(ended) => LogError::Unavailable(ended.to_string()),
         };
         let is_command = matches!(operation, Operation::Command(_) | Operation::Backup(BackupCall::Command(_)));
-        if is_command && open_attempts.load(Ordering::Relaxed) > 0 {
+        if is_command && attempts.are_in_doubt() {
             return Err(LogError::OutcomeUnknown(error.to_string()));
         }
         Err(error)

@@ -10,7 +10,7 @@ use std::task::Poll;
 
 use synod_transport::net::connection::Connection;
 
-use super::yielding::yield_now;
+use crate::api::yielding::yield_now;
 
 /// Creates the task that serves a connection. Called on the shard's thread.
 pub(crate) type Serve = Box<dyn FnOnce(ShardStream) -> Pin<Box<dyn Future<Output = ()>>> + Send>;

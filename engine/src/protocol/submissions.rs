@@ -241,14 +241,18 @@ pub(crate) fn put_submit(
 }
 
 pub(crate) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries) -> Vec<u8> {
-    let head = varint::encode(call);
     let mut out = Vec::with_capacity(entries.body_bytes() + 128);
-    put(&mut out, &[LOG_CALL, group, head.len() as u64]);
+    put_log_call(&mut out, group, call, entries);
+    out
+}
+
+pub(crate) fn put_log_call(out: &mut Vec<u8>, group: GroupId, call: &LogCall, entries: &Entries) {
+    let head = varint::encode(call);
+    put(out, &[LOG_CALL, group, head.len() as u64]);
     out.extend_from_slice(&head);
     if !entries.is_empty() {
-        put_entries(&mut out, entries);
+        put_entries(out, entries);
     }
-    out
 }
 
 /// The fragments of a long request.

@@ -1,6 +1,7 @@
 //! Calls that any real node takes, whether or not it leads or has a replica.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use synod::client::AsyncClient;
@@ -136,4 +137,43 @@ async fn long_responses_to_more_queries_than_an_outbox_holds_all_arrive() {
     let (_cluster, client) = start_with_machines().await;
     let responses = join_all((0..24).map(|_| client.query_bytes(COUNTER, Consistency::Stale, b"long"))).await;
     assert!(responses.into_iter().all(|response| response.unwrap().len() == MIB));
+}
+
+#[tokio::test]
+async fn each_of_many_concurrent_queries_gets_its_own_outcome() {
+    let (mut cluster, client) = start_with_machines().await;
+    let request_of = |number: usize| match number % 50 {
+        0 => b"refuse".to_vec(),
+        length => number.to_string().repeat(length * length).into_bytes(),
+    };
+    let check = async || {
+        let query = async |number| client.query_bytes(COUNTER, Consistency::Stale, &request_of(number)).await;
+        for (number, outcome) in join_all((0..1000).map(query)).await.into_iter().enumerate() {
+            let expected = if number % 50 == 0 { Err(ErrorKind::Refused) } else { Ok(request_of(number)) };
+            assert_eq!(outcome.map_err(|error| error.kind()), expected, "{number}");
+        }
+    };
+    check().await;
+    // The client's route still names the leader, so the first attempts fail.
+    let leader = cluster.node(1).wait_leader_async(COUNTER, PATIENCE).await.unwrap();
+    cluster.stop_node(leader);
+    check().await;
+}
+
+#[tokio::test]
+async fn a_query_that_waits_or_times_out_affects_no_other() {
+    let (_cluster, client) = start_with_machines().await;
+    let index = client.submit(COUNTER, b"entry").await.unwrap().committed.first_index;
+    let hasty = client.with_timeout(Duration::from_millis(50));
+    let later = Consistency::AtLeast(index + 1);
+    let (patient, ()) = tokio::join!(client.query_bytes(COUNTER, later, b""), async {
+        let (late, present) = tokio::join!(
+            hasty.query_bytes(COUNTER, later, b""),
+            client.query_bytes(COUNTER, Consistency::AtLeast(index), b"")
+        );
+        assert_eq!(late.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(present, Ok(vec![1]));
+        client.submit(COUNTER, b"entry").await.unwrap();
+    });
+    assert_eq!(patient, Ok(vec![2]));
 }

@@ -85,8 +85,7 @@ impl Call {
     /// Gives the caller its outcome, unless the call is closed.
     pub(super) fn finish(&mut self, outcome: Outcome) {
         if let Some(responder) = self.responder.take() {
-            let mut outcome = Some(outcome);
-            responder.respond(|_| outcome.take().expect("the responder has one call"));
+            responder.respond_once(outcome);
         }
     }
 }

@@ -38,7 +38,7 @@ use crate::protocol::v1::{ReplyV1, Request};
 /// The limit on the expected bytes of outstanding responses.
 const RESPONSES_BYTES_MAX: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;
 /// Covers a wire frame's header and a short response.
-const OVERHEAD_BYTES: usize = 256;
+pub(super) const OVERHEAD_BYTES: usize = 256;
 /// A request of up to this size does not queue for the [`Window`].
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// The time between pings.

@@ -10,6 +10,7 @@ use tokio::sync::MutexGuard;
 
 use super::CallError;
 use super::connection::{Connection, Purpose};
+use super::querying::Round;
 use super::routing::Router;
 use super::waiter::Lost;
 use crate::api::batch::Entries;
@@ -36,11 +37,17 @@ pub(super) struct ClientLink {
     order: tokio::sync::Mutex<()>,
     waited_ns: AtomicU64,
     budget: Budget,
+    /// The queries that each call sends, in place of its entries.
+    round: Option<Arc<Round>>,
 }
 
 impl ClientLink {
     pub(super) fn new(router: Arc<Router>, budget: Budget, group: GroupId) -> Self {
-        Self { router, group, budget, waited_ns: 0.into(), order: tokio::sync::Mutex::default() }
+        Self { router, group, budget, waited_ns: 0.into(), order: tokio::sync::Mutex::default(), round: None }
+    }
+
+    pub(super) fn for_round(self, round: Arc<Round>) -> Self {
+        Self { round: Some(round), ..self }
     }
 
     /// Awaits `step`, and counts the time in which the connection makes progress.
@@ -67,6 +74,9 @@ impl ClientLink {
         turn: Option<MutexGuard<'_, ()>>,
         outcome: &mut Option<LogOutcome>,
     ) -> Result<LogOutcome, CallError> {
+        if let Some(round) = &self.round {
+            return round.attempt(to, call).await;
+        }
         let reservation =
             self.under_backpressure(to, to.reserve(entries.body_bytes(), response_bytes(call.operation))).await?;
         let response =
@@ -74,13 +84,7 @@ impl ClientLink {
         *outcome = Some(LogOutcome::Unknown);
         drop(turn);
         let response = if entries.is_large() { self.under_backpressure(to, response).await } else { response.await };
-        Ok(match response {
-            Ok(Response::Submit(SubmitResponse::Log(outcome))) => outcome,
-            Ok(Response::V1(ReplyV1::Rejected { .. })) => LogOutcome::retry("the node is overloaded or stopping"),
-            Ok(Response::V1(ReplyV1::Failed { text })) => return Err(CallError::reported(to.member.node, &text)),
-            Err(Lost::Unsent(error)) => return Err(error),
-            Ok(_) | Err(Lost::InFlight(_)) => LogOutcome::Unknown,
-        })
+        outcome_in(response, to)
     }
 }
 
@@ -99,6 +103,9 @@ impl Link for ClientLink {
 
     fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome> {
         Box::pin(async move {
+            if self.round.as_ref().is_some_and(|round| !round.is_awaited()) {
+                return LogOutcome::Done(0);
+            }
             let turn = if entries.is_empty() { None } else { Some(self.order.lock().await) };
             // A connection for submissions needs the role `write`.
             let purpose = if call.operation.only_reads() { Purpose::Reads } else { Purpose::Submissions };
@@ -165,6 +172,16 @@ impl Link for SurvivorLink {
             })
         })
     }
+}
+
+pub(super) fn outcome_in(response: Result<Response, Lost>, from: &Connection) -> Result<LogOutcome, CallError> {
+    Ok(match response {
+        Ok(Response::Submit(SubmitResponse::Log(outcome))) => outcome,
+        Ok(Response::V1(ReplyV1::Rejected { .. })) => LogOutcome::retry("the node is overloaded or stopping"),
+        Ok(Response::V1(ReplyV1::Failed { text })) => return Err(CallError::reported(from.member.node, &text)),
+        Err(Lost::Unsent(error)) => return Err(error),
+        Ok(_) | Err(Lost::InFlight(_)) => LogOutcome::Unknown,
+    })
 }
 
 fn response_bytes(operation: Operation) -> usize {

@@ -1,13 +1,42 @@
 //! Queries of state machines.
+//!
+//! Concurrent short queries of one group form a *round*, which shares a task, its timers, a route and a write. On the
+//! wire each is a call of its own.
+//!
+//! Invariants:
+//! - A round takes no query after its first attempt has begun, so each query is served after its call.
+//! - A round's queries have the same consistency and timeout, so none waits for a condition of another.
 
-use std::sync::Arc;
+use std::future::poll_fn;
+use std::mem::{Discriminant, discriminant};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
-use super::AsyncClient;
-use super::log_link::ClientLink;
+use rustc_hash::FxHashMap;
+use tokio::sync::mpsc;
+
+use super::connection::{Connection, OVERHEAD_BYTES, SMALL_BYTES};
+use super::log_link::{ClientLink, outcome_in};
+use super::waiter::{Bodies, Numbered, Respond};
+use super::{AsyncClient, CallError, lock};
+use crate::api::batch::Entries;
 use crate::api::error::Error;
+use crate::api::log::LogError;
 use crate::api::outcome::GroupId;
 use crate::api::reads::Consistency;
+use crate::api::responses::{Responder, Response, Responses};
+use crate::api::yielding::yield_now;
+use crate::client::background::Ended;
 use crate::client::log::Log;
+use crate::client::log::attempts::Attempts;
+use crate::client::retry::Deadline;
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::protocol::submissions::put_log_call;
+
+/// A future that is kept holds the memory of its whole round's responses.
+const QUERIES_MAX: usize = 128;
+
+type Outcome = Result<Vec<u8>, Error>;
 
 impl AsyncClient {
     /// Passes a request to [`StateMachine::query_bytes`](crate::StateMachine::query_bytes) at a replica that satisfies
@@ -21,7 +50,163 @@ impl AsyncClient {
         consistency: Consistency,
         request: &[u8],
     ) -> Result<Vec<u8>, Error> {
-        let link = ClientLink::new(Arc::clone(&self.readers), self.budget.clone(), group);
-        Log::new(link, Arc::clone(&self.background), self.timeout).query(consistency, request).await
+        let link = || ClientLink::new(Arc::clone(&self.readers), self.budget.clone(), group);
+        if request.len() > SMALL_BYTES {
+            let log = Log::new(link(), Arc::clone(&self.background), self.timeout);
+            // Boxed, so that it does not inflate the common path's future.
+            return Box::pin(log.query(consistency, request)).await;
+        }
+        let terms = Terms { group, consistency, timeout: self.timeout };
+        let mut response = self.rounds.join(terms, request, |round| {
+            let link = link().for_round(Arc::clone(&round));
+            self.background.spawn(run(Arc::clone(&self.rounds), round, link));
+        });
+        poll_fn(|context| response.poll(context.waker())).await
+    }
+}
+
+/// What the queries of a round have in common.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Terms {
+    group: GroupId,
+    consistency: Consistency,
+    timeout: Duration,
+}
+
+type Key = (GroupId, Discriminant<Consistency>);
+
+impl Terms {
+    fn key(self) -> Key {
+        (self.group, discriminant(&self.consistency))
+    }
+}
+
+/// The rounds that take queries. Only its task keeps a round, so the callers get an outcome even if the runtime ends.
+#[derive(Default)]
+pub(super) struct OpenRounds(Mutex<FxHashMap<Key, Weak<Round>>>);
+
+impl OpenRounds {
+    /// Adds a query to an open round, or passes a new round to `start`.
+    fn join(&self, terms: Terms, request: &[u8], start: impl FnOnce(Arc<Round>)) -> Response<Outcome> {
+        let mut open = lock(&self.0);
+        let newest = open.entry(terms.key()).or_default();
+        if let Some(round) = newest.upgrade()
+            && let Some(response) = round.add(terms, request)
+        {
+            drop(open);
+            return response;
+        }
+        let round = Arc::new(Round::new(terms));
+        let response = round.add(terms, request).expect("an empty round has room");
+        *newest = Arc::downgrade(&round);
+        drop(open);
+        start(round);
+        response
+    }
+
+    fn close(&self, round: &Arc<Round>) {
+        let mut open = lock(&self.0);
+        let key = round.terms.key();
+        if open.get(&key).is_some_and(|newest| newest.as_ptr() == Arc::as_ptr(round)) {
+            open.remove(&key);
+        }
+    }
+}
+
+pub(super) struct Round {
+    terms: Terms,
+    responses: Arc<Responses<Outcome>>,
+    queries: Mutex<Queries>,
+}
+
+#[derive(Default)]
+struct Queries {
+    requests: Entries,
+    /// For each request; `None` once its caller has an outcome, or has left.
+    callers: Vec<Option<Responder<Outcome>>>,
+}
+
+impl Round {
+    fn new(terms: Terms) -> Self {
+        let responses = Responses::new(|| Err(LogError::Unavailable(Ended.to_string()).into()), 1);
+        Self { terms, responses, queries: Mutex::default() }
+    }
+
+    fn add(&self, terms: Terms, request: &[u8]) -> Option<Response<Outcome>> {
+        let Queries { requests, callers } = &mut *lock(&self.queries);
+        let number = callers.len();
+        if terms != self.terms || number == QUERIES_MAX || requests.bytes.len() + request.len() > SMALL_BYTES {
+            return None;
+        }
+        requests.append_one(request);
+        callers.push(Some(self.responses.responder(number as u32..number as u32 + 1)));
+        Some(self.responses.response(number))
+    }
+
+    /// Whether any caller still waits for its outcome.
+    pub(super) fn is_awaited(&self) -> bool {
+        lock(&self.queries).callers.iter().flatten().any(Responder::is_awaited)
+    }
+
+    /// Sends the queries that have no outcome yet, and gives each caller its response. Returns what has kept a query
+    /// from its response, if anything.
+    pub(super) async fn attempt(&self, to: &Connection, call: LogCall) -> Result<LogOutcome, CallError> {
+        let (bodies, numbers) = self.encode(call);
+        let reservation = to.reserve(0, SMALL_BYTES + numbers.len() * OVERHEAD_BYTES).await?;
+        let (sender, mut responses) = mpsc::unbounded_channel();
+        let respond = Respond::Each { to: sender, first_number: 0 };
+        to.send_all(reservation, bodies, Duration::from_nanos(call.wait_ns()), respond);
+        let mut obstacle = Ok(LogOutcome::Done(0));
+        while let Some(Numbered { number, response, .. }) = responses.recv().await {
+            match outcome_in(response, to) {
+                Ok(LogOutcome::Queried(response)) => {
+                    self.finish(numbers[number as usize], response.map_err(Error::from))
+                }
+                other => obstacle = other,
+            }
+        }
+        obstacle
+    }
+
+    /// The calls of the queries that have no outcome, and their numbers in the round.
+    fn encode(&self, call: LogCall) -> (Bodies, Vec<usize>) {
+        let Queries { requests, callers } = &*lock(&self.queries);
+        let mut bodies = Bodies::default();
+        let mut numbers = Vec::with_capacity(callers.len());
+        let mut entry = Entries::new();
+        for (number, request) in requests.iter().enumerate().filter(|(number, _)| callers[*number].is_some()) {
+            entry.clear();
+            entry.append_one(request);
+            bodies.push(1, |out| put_log_call(out, self.terms.group, &call, &entry));
+            numbers.push(number);
+        }
+        (bodies, numbers)
+    }
+
+    fn finish(&self, number: usize, outcome: Outcome) {
+        let caller = lock(&self.queries).callers[number].take();
+        if let Some(caller) = caller {
+            caller.respond_once(outcome);
+        }
+    }
+
+    fn fail(&self, error: &Error) {
+        let callers = std::mem::take(&mut lock(&self.queries).callers);
+        for caller in callers.into_iter().flatten() {
+            caller.respond_once(Err(error.clone()));
+        }
+    }
+}
+
+/// A round's task.
+async fn run(open: Arc<OpenRounds>, round: Arc<Round>, link: ClientLink) {
+    // tokio runs a new task next, so every query would be sent alone.
+    yield_now().await;
+    open.close(&round);
+    let Terms { consistency, timeout, .. } = round.terms;
+    let is_done = |outcome: &LogOutcome| matches!(outcome, LogOutcome::Done(_)).then_some(());
+    let attempts = Attempts::new(Arc::new(link), Operation::Query(consistency), Arc::default());
+    if let Err(error) = attempts.run(Deadline::after(timeout), is_done).await {
+        round.fail(&error.into());
     }
 }

@@ -13,9 +13,9 @@ use super::tasks::Signal;
 use crate::api::limits::CLIENT_BODY_BYTES_MAX;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
+use crate::api::yielding::yield_now;
 use crate::node::dialers::DialerEvent;
 use crate::node::shard_pairs::Pair;
-use crate::node::yielding::yield_now;
 use crate::shard::Shard;
 use crate::shard::peers::peer::PeerHello;
 

@@ -207,8 +207,8 @@ impl EmbedderTasks {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::yielding::yield_now;
     use crate::node::mailbox::mailbox;
-    use crate::node::yielding::yield_now;
 
     #[test]
     fn only_other_tasks_keep_an_idle_thread_awake() {

@@ -9,9 +9,9 @@ use synod_transport::net::datagrams::DatagramSocket;
 
 use super::Driver;
 
+use crate::api::yielding::yield_now;
 use crate::clock::now_ns;
 use crate::config::hosts;
-use crate::node::yielding::yield_now;
 use crate::shard::Shard;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
 

@@ -1,10 +1,10 @@
-//! Cooperative yielding for the tasks on a shard's thread.
+//! Cooperative yielding on any executor.
 
 use std::future::poll_fn;
 use std::task::Poll;
 
 /// Lets all other ready tasks run first.
-pub(super) async fn yield_now() {
+pub(crate) async fn yield_now() {
     let mut is_first = true;
     poll_fn(|context| {
         if std::mem::take(&mut is_first) {
