@@ -84,7 +84,7 @@ enum Mode {
     },
     /// Measure the latency and the throughput of each call of a `Handle`, a writer and an `AsyncClient`
     Calls {
-        /// The length of each of the 28 measurements
+        /// The length of each of the 30 measurements
         #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(10..=60_000))]
         milliseconds: u64,
     },

@@ -479,5 +479,5 @@ fn every_call_of_the_manual_is_measured() {
     assert!(output.status.success(), "{}", text(&output.stderr));
     let figures: BTreeMap<String, f64> =
         serde_json::from_slice(&std::fs::read(root.path().join("figures.json")).unwrap()).unwrap();
-    assert_eq!(figures.keys().filter(|name| name.ends_with("_per_second")).count(), 13, "{figures:?}");
+    assert_eq!(figures.keys().filter(|name| name.ends_with("_per_second")).count(), 14, "{figures:?}");
 }

@@ -39,6 +39,7 @@ enum Call {
     QueryWithLease,
     QueryAtFollower,
     QueryBytes,
+    AsyncQueryBytes,
     ReadIndex,
     /// From `submit` at the leader until a follower's subscription yields the entry.
     Subscribe,
@@ -49,7 +50,7 @@ enum Call {
 }
 
 /// Each call with the name of its figures.
-const CALLS: [(Call, &str); 15] = [
+const CALLS: [(Call, &str); 16] = [
     (Call::Submit, "submit"),
     (Call::SubmitAtFollower, "submit_at_follower"),
     (Call::SubmitOnce, "submit_once"),
@@ -59,6 +60,7 @@ const CALLS: [(Call, &str); 15] = [
     (Call::QueryWithLease, "query_with_lease"),
     (Call::QueryAtFollower, "query_at_follower"),
     (Call::QueryBytes, "query_bytes"),
+    (Call::AsyncQueryBytes, "async_query_bytes"),
     (Call::ReadIndex, "read_index"),
     (Call::Subscribe, "subscribe"),
     (Call::Append, "append"),
@@ -155,6 +157,7 @@ impl Cluster {
             Call::QueryWithLease => _ = leader.query(GROUP, Linearizable, TIMEOUT, Pages::applied).await?,
             Call::QueryAtFollower => _ = follower.query(GROUP, Quorum, TIMEOUT, Pages::applied).await?,
             Call::QueryBytes => _ = leader.query_bytes(GROUP, Quorum, TIMEOUT, b"applied").await?,
+            Call::AsyncQueryBytes => _ = client.query_bytes(GROUP, Quorum, b"applied").await?,
             Call::ReadIndex => _ = leader.read_index(GROUP, Quorum, TIMEOUT).await?,
             Call::Subscribe => {
                 let mut entry = ENTRY;

@@ -216,7 +216,7 @@ fn overload() -> Table {
 }
 
 /// The row's name, and the names of its latency and throughput in the figures of `synod-bench upkeep calls`.
-const CALLS: [(&str, &str, Option<&str>); 15] = [
+const CALLS: [(&str, &str, Option<&str>); 16] = [
     ("`submit`", "submit_p50_ms", Some("submit_per_second")),
     ("`submit` at a follower", "submit_at_follower_p50_ms", Some("submit_at_follower_per_second")),
     ("`submit_once`", "submit_once_p50_ms", Some("submit_once_per_second")),
@@ -226,6 +226,7 @@ const CALLS: [(&str, &str, Option<&str>); 15] = [
     ("`query` with a lease", "query_with_lease_p50_ms", Some("query_with_lease_per_second")),
     ("`query` at a follower", "query_at_follower_p50_ms", Some("query_at_follower_per_second")),
     ("`query_bytes`", "query_bytes_p50_ms", Some("query_bytes_per_second")),
+    ("`AsyncClient::query_bytes`, over TCP", "async_query_bytes_p50_ms", Some("async_query_bytes_per_second")),
     ("`read_index`", "read_index_p50_ms", Some("read_index_per_second")),
     ("`subscribe` at a follower, from the leader's `submit` on", "subscribe_p50_ms", Some("subscribe_per_second")),
     ("`open_log`: `append` of an exclusive writer", "append_p50_ms", Some("append_per_second")),
