@@ -107,14 +107,18 @@ pub fn neighbour(runner: &Runner, dir: &Path) -> Result<Figures> {
     Ok(figures)
 }
 
-/// Writes lines of pseudo-random letters, which a disk cannot compress away.
+/// Fills whole words with pseudo-random letters, which a disk cannot compress away.
+pub fn fill_with_letters(bytes: &mut [u8], state: &mut u64) {
+    for word in bytes.as_chunks_mut().0 {
+        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        *word = (*state & 0x3f3f_3f3f_3f3f_3f3f | 0x4040_4040_4040_4040).to_le_bytes();
+    }
+}
+
 fn write_lines(path: &Path) -> Result<()> {
     let (mut file, mut line, mut state) = (BufWriter::new(File::create(path)?), [0; LINE_BYTES], 1_u64);
     for _ in 0..LOG_MB * 1_000_000 / LINE_BYTES {
-        for word in line.as_chunks_mut().0 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            *word = (state & 0x3f3f_3f3f_3f3f_3f3f | 0x4040_4040_4040_4040).to_le_bytes();
-        }
+        fill_with_letters(&mut line, &mut state);
         line[LINE_BYTES - 1] = b'\n';
         file.write_all(&line)?;
     }

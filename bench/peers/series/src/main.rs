@@ -2,6 +2,7 @@
 
 mod cluster;
 mod conditions;
+mod disk;
 mod figures;
 mod page;
 mod plan;

@@ -119,7 +119,12 @@ pub fn curve((_, program, flags): Curve) -> impl Iterator<Item = Run> {
 }
 
 pub fn tables() -> Vec<Table> {
-    comparisons().into_iter().chain(settings()).chain([overload(), calls(), neighbours()]).chain(operations()).collect()
+    comparisons()
+        .into_iter()
+        .chain(settings())
+        .chain([bandwidth(), overload(), calls(), neighbours()])
+        .chain(operations())
+        .collect()
 }
 
 /// The tables with the peers.
@@ -198,6 +203,19 @@ fn settings() -> [Table; 4] {
             vec![("load", label(load)), ("one shard", rate(one)), ("two shards", rate(two)), ("ratio", gain)]
         }),
     ]
+}
+
+fn bandwidth() -> Table {
+    let submitted = [MANY, BULK, closed(4, 64 << 10, 64), closed(2, 1 << 20, 8)].map(|load| synod(load, SUBMIT));
+    // The generator's tasks make entries of at most 1 MiB.
+    let produced = synod(closed(1, 16 << 20, 3), "");
+    Table::new("bandwidth", [Run::Disk].into_iter().chain(submitted).chain([produced]), |run| {
+        vec![
+            ("load", run.load().map_or_else(|| text(&run), label)),
+            ("MB/s of each replica", Cell::Number((run.clone(), MEGABYTES))),
+            ("to the first row", ratio((run, MEGABYTES), (Run::Disk, MEGABYTES))),
+        ]
+    })
 }
 
 fn overload() -> Table {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::cluster::{Cluster, neighbour};
+use crate::disk;
 use crate::figures::{self, Figures};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,20 +107,22 @@ pub enum Run {
     Neighbour,
     /// See [`Cluster::reading`].
     Reading,
+    /// See [`disk::bandwidth`].
+    Disk,
 }
 
 impl Run {
     pub const fn program(&self) -> Program {
         match self {
             Self::Load { program, .. } => *program,
-            Self::Upkeep(_) | Self::Neighbour | Self::Reading => Program::Synod,
+            Self::Upkeep(_) | Self::Neighbour | Self::Reading | Self::Disk => Program::Synod,
         }
     }
 
     pub const fn load(&self) -> Option<Load> {
         match self {
             Self::Load { load, .. } => Some(*load),
-            Self::Upkeep(_) | Self::Neighbour | Self::Reading => None,
+            Self::Upkeep(_) | Self::Neighbour | Self::Reading | Self::Disk => None,
         }
     }
 }
@@ -147,6 +150,7 @@ impl fmt::Display for Run {
             Self::Upkeep(mode) => write!(formatter, "synod-bench upkeep {mode}"),
             Self::Neighbour => formatter.write_str("synod-bench run, small commits and bulk"),
             Self::Reading => formatter.write_str("synod append, synod tail"),
+            Self::Disk => formatter.write_str("plain synced writes"),
         }
     }
 }
@@ -196,6 +200,7 @@ impl Runner {
             Run::Upkeep(mode) => self.upkeep(mode, &data),
             Run::Neighbour => neighbour(self, &data),
             Run::Reading => Cluster::start(self, &data).and_then(|cluster| cluster.reading()),
+            Run::Disk => disk::bandwidth(&data, self.seconds),
         };
         let _ = std::fs::remove_dir_all(&data);
         figures
