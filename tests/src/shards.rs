@@ -203,6 +203,24 @@ impl Node {
         }
     }
 
+    fn place(&self, at: usize, setup: Setup) -> SimPlace {
+        let (config, founders) = (&self.config, 1..=setup.nodes as u64);
+        let first = self.copied_log.unwrap_or(first_replica(config, config.node, self.index));
+        let founds = self.replica == first && founders.contains(&config.node);
+        let founders_of = |shard| (shard, founders.clone().map(|of| (of, first_replica(config, of, shard))).collect());
+        SimPlace {
+            shard: self.index,
+            replica: self.replica,
+            founders: (0..config.first_shards.unwrap_or(config.shards)).filter(|_| founds).map(founders_of).collect(),
+            moves: self.moves.clone(),
+            segment_bytes: setup.segment_bytes,
+            tight_memory: false,
+            part_bytes: setup.part_bytes,
+            pull_bytes: setup.pull_bytes,
+            seed: setup.seed + at as u64 + 10 * self.boot,
+        }
+    }
+
     /// Whether it runs.
     pub fn is_up(&self) -> bool {
         self.shard.is_some()
@@ -370,21 +388,7 @@ impl Shards {
             node.held.retain(|_, _| kind != Kind::InMemory);
         }
         node.boot += 1;
-        let (config, founders) = (&node.config, 1..=setup.nodes as u64);
-        let first = node.copied_log.unwrap_or(first_replica(config, config.node, node.index));
-        let founds = node.replica == first && founders.contains(&config.node);
-        let founders_of = |shard| (shard, founders.clone().map(|of| (of, first_replica(config, of, shard))).collect());
-        let place = SimPlace {
-            shard: node.index,
-            replica: node.replica,
-            founders: (0..config.first_shards.unwrap_or(config.shards)).filter(|_| founds).map(founders_of).collect(),
-            moves: node.moves.clone(),
-            segment_bytes: setup.segment_bytes,
-            tight_memory: false,
-            part_bytes: setup.part_bytes,
-            pull_bytes: setup.pull_bytes,
-            seed: setup.seed + at as u64 + 10 * node.boot,
-        };
+        let place = node.place(at, setup);
         for group in 1..=node.config.groups {
             node.held.entry(group).or_default();
         }
@@ -415,6 +419,16 @@ impl Shards {
         }
         self.turn(at);
         Ok(())
+    }
+
+    /// Whether a shard's WAL would be too damaged to vote after a power cut now. Changes nothing.
+    pub fn would_lose_vote(&self, at: usize) -> bool {
+        let node = &self.nodes[at];
+        let place = SimPlace { moves: node.moves.started(&node.config), ..node.place(at, self.setup) };
+        let mut disk = node.disk.clone();
+        disk.crash(&mut false);
+        let recovered = SimShard::recover(&node.config, place, &mut disk, &SimFiles::default(), None);
+        matches!(recovered, Err(NoShard::Damaged(_)))
     }
 
     /// Connects two shards, if they may share groups, their nodes know each other, and one needs the other.

@@ -283,6 +283,10 @@ impl Run {
                 // The damage may hide a vote.
                 self.world.shards.nodes[at].disk = before;
                 self.world.shards.nodes[at].ended = None;
+            } else if !restarts && self.world.shards.would_lose_vote(at) {
+                // The shard has applied the entry, but its disk does not show yet that the entry is chosen.
+                self.count("rot that would cost a vote");
+                self.world.shards.nodes[at].disk = before;
             }
             if restarts {
                 for at in self.world.shards_of(node) {

@@ -74,3 +74,9 @@ fn a_partitioned_database_keeps_its_promises() {
     assert!(runs.iter().map(|run| run.rows).sum::<u64>() > 1000, "{runs:?}");
     assert_eq!(synod_sim::database::run(1), runs[0], "a seed happens again");
 }
+
+/// The power fails just after the rot, before the node's disk shows that the damaged entry is chosen.
+#[test]
+fn a_run_of_copies_damages_no_vote() {
+    assert_eq!(placed::copies::run(14_281_579).get("rot that would cost a vote"), Some(&1));
+}
