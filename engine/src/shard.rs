@@ -784,7 +784,7 @@ impl Shard {
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.record_sync_time(sync_ns);
-            self.storage.wal.record_write_latency(sync_ns);
+            self.storage.wal.record_write_latency(sync_ns, self.cx.now_ns);
             self.cx.counters.log_sync.record_weighted(sync_ns, 1);
             for (step, &LastRecord { group: idx, seq, is_awaited }) in waiters.last_records.iter().enumerate() {
                 match waiters.last_records.get(step + FAR) {

@@ -129,6 +129,17 @@ fn a_disk_that_takes_long_for_each_frame_is_not_stuck() {
     assert_eq!(stuck_ms, 0);
 }
 
+/// Each disk writes three full frames in a row, so the later ones take longer than a stall may last.
+fn a_frame_that_waits_behind_another_is_not_late() {
+    let load = Load { groups: 3, is_spread: true, ..SLOW_DISK };
+    let mut world = load.cluster();
+    let epochs = load.epochs(&mut world);
+    let told = [1, 2, 3].map(|group| world.propose_in(group, load.leader(group), &vec![7; 1_000_000]));
+    world.run(3000);
+    assert_eq!(load.epochs(&mut world), epochs);
+    assert!(told.iter().all(|told| matches!(*told.lock().unwrap(), Some(Ok(_)))), "{told:?}");
+}
+
 /// The queue is far longer than what has committed meanwhile, but the disks have not become slower.
 fn a_stall_of_all_disks_refuses_nothing() {
     let mut world = Load { bytes_per_ms: 100_000, ..SLOW_DISK }.cluster();
@@ -146,5 +157,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     an_overloaded_disk_stays_busy_and_the_excess_is_refused_at_once shows BacklogsAreAdmitted,
     overload_elects_nobody_whatever_the_groups_entries_and_leaders shows SlotsAreNotPaced,
     a_disk_that_takes_long_for_each_frame_is_not_stuck shows BusyDisksCountAsStuck,
+    a_frame_that_waits_behind_another_is_not_late shows QueuedFramesAreLate,
     a_stall_of_all_disks_refuses_nothing,
 ];

@@ -74,6 +74,7 @@ tests! {
     an_overloaded_disk_stays_busy_and_the_excess_is_refused_at_once,
     overload_elects_nobody_whatever_the_groups_entries_and_leaders,
     a_disk_that_takes_long_for_each_frame_is_not_stuck,
+    a_frame_that_waits_behind_another_is_not_late,
     a_stall_of_all_disks_refuses_nothing,
     a_move_that_does_not_fit_is_refused_with_the_figures,
     a_plan_gives_no_node_more_than_it_has_room_for,

@@ -11,16 +11,19 @@ const EXPECTED_NS_MAX: u64 = 1_500_000_000;
 
 #[derive(Default, Debug)]
 pub(super) struct Progress {
-    /// The latencies of the last frames. One stall delays at most two.
-    recent_ns: [u64; 3],
+    /// The latencies of the last frames. One stall delays at most two, so it leaves their median alone.
+    recent_ns: [u64; 5],
+    /// When the last frame became durable.
+    durable_ns: u64,
     /// Since when the WAL has had no open segment.
     closed_since_ns: Option<u64>,
 }
 
 impl Wal {
-    pub(crate) fn record_write_latency(&mut self, took_ns: u64) {
-        let [newest, second, _] = self.progress.recent_ns;
-        self.progress.recent_ns = [took_ns, newest, second];
+    pub(crate) fn record_write_latency(&mut self, took_ns: u64, now_ns: u64) {
+        self.progress.recent_ns.rotate_right(1);
+        self.progress.recent_ns[0] = took_ns;
+        self.progress.durable_ns = now_ns;
     }
 
     /// Called on each tick.
@@ -31,9 +34,13 @@ impl Wal {
 
     /// Whether the WAL has stalled. Such a node must not remain leader.
     pub(crate) fn is_stuck(&self, cx: &Context) -> bool {
-        let usual_ns = self.progress.recent_ns.into_iter().fold(u64::MAX, u64::min);
+        let mut recent_ns = self.progress.recent_ns;
+        recent_ns.sort_unstable();
+        let [_, _, usual_ns, ..] = recent_ns;
         let limit_ns = (2 * usual_ns).min(EXPECTED_NS_MAX) + cx.timeouts.over(0).scaled(LATE_NS);
-        let mut waits = [self.frames.oldest_submitted_ns(), self.progress.closed_since_ns].into_iter().flatten();
+        // A frame that waits while the disk completes another is not late.
+        let writing_since_ns = self.frames.oldest_submitted_ns().map(|ns| ns.max(self.progress.durable_ns));
+        let mut waits = [writing_since_ns, self.progress.closed_since_ns].into_iter().flatten();
         waits.any(|since_ns| cx.now_ns > since_ns + limit_ns)
     }
 }
