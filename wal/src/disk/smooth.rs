@@ -10,7 +10,7 @@ use crate::platform::{start_write_back, write_back};
 
 /// Background writes reach the disk in pieces of this many bytes, one at a time.
 pub const PIECE_BYTES: usize = 64 << 10;
-/// Likewise, for data whose sender limits its rate.
+/// Likewise, for data that arrives over the network.
 const RECEIVED_PIECE_BYTES: usize = 256 << 10;
 
 /// Writes at the file's position, waiting for each piece to reach the disk, so that WAL writes never queue for long.

@@ -122,7 +122,7 @@ pub(super) struct Round {
 #[derive(Default)]
 struct Queries {
     requests: Entries,
-    /// For each request; `None` once its caller has an outcome, or has left.
+    /// For each request; `None` once its caller has an outcome.
     callers: Vec<Option<Responder<Outcome>>>,
 }
 
