@@ -37,7 +37,7 @@ use self::call::{Answered, Submission};
 pub use self::error::CallError;
 use self::inbox::Inboxes;
 use self::log_link::ClientLink;
-use self::querying::OpenRounds;
+use self::querying::OpenBatches;
 use self::routing::Router;
 use super::background::Background;
 use super::budget::Budget;
@@ -78,7 +78,7 @@ pub struct AsyncClient {
     readers: Arc<Router>,
     inboxes: Arc<Inboxes>,
     /// The queries that take the routes of `readers`.
-    rounds: Arc<OpenRounds>,
+    queries: Arc<OpenBatches>,
     budget: Budget,
     /// Limits the threads for commands about groups.
     commands: Arc<Semaphore>,
@@ -112,14 +112,14 @@ impl AsyncClient {
         let inboxes = Arc::new(Inboxes::new());
         let budget = Budget::new();
         let commands = Semaphore::new(groups::COMMANDS_MAX).into();
-        let rounds = Arc::default();
+        let queries = Arc::default();
         Self {
             readers: Arc::clone(&router),
             router,
             budget,
             commands,
             inboxes,
-            rounds,
+            queries,
             background,
             timeout: DEFAULT_TIMEOUT,
         }
@@ -135,7 +135,7 @@ impl AsyncClient {
     /// follows a leader. Writes still go to the leader.
     #[must_use]
     pub fn with_zone(&self, zone: &str) -> Self {
-        Self { readers: Arc::new(self.router.for_zone(zone)), rounds: Arc::default(), ..self.clone() }
+        Self { readers: Arc::new(self.router.for_zone(zone)), queries: Arc::default(), ..self.clone() }
     }
 
     /// A group's log, for ordered and fenced [writers](crate::log::Writer), truncation and sealing.

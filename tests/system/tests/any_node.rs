@@ -1,9 +1,10 @@
 //! Calls that any real node takes, whether or not it leads or has a replica.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt, join_all};
 use synod::client::AsyncClient;
 use synod::error::GroupError;
 use synod::machine::Router;
@@ -43,6 +44,8 @@ const ROUTED: GroupId = 11;
 const MUTE: GroupId = 12;
 const BARE: GroupId = 13;
 
+static QUERIES: AtomicU8 = AtomicU8::new(0);
+
 struct Counter(u8);
 
 impl StateMachine for Counter {
@@ -60,6 +63,7 @@ impl StateMachine for Counter {
             b"" => Ok(vec![self.0]),
             b"refuse" => Err("no such table".into()),
             b"panic" => panic!("a bug in the query"),
+            b"count" => Ok(vec![QUERIES.fetch_add(1, Ordering::Relaxed) + 1]),
             b"flood" => Ok(vec![0; MIB + 1]),
             b"long" => Ok(vec![0; MIB]),
             echo => Ok(echo.into()),
@@ -176,4 +180,13 @@ async fn a_query_that_waits_or_times_out_affects_no_other() {
         client.submit(COUNTER, b"entry").await.unwrap();
     });
     assert_eq!(patient, Ok(vec![2]));
+}
+
+#[tokio::test]
+async fn a_query_that_is_dropped_early_is_not_sent_with_its_batch() {
+    let (cluster, _) = start_with_machines().await;
+    // On this test's one thread, the batch cannot leave before the second query has joined it.
+    let client = AsyncClient::on_tokio(cluster.configs[0].cluster()).unwrap().with_timeout(PATIENCE);
+    assert!(client.query_bytes(COUNTER, Consistency::Stale, b"count").now_or_never().is_none());
+    assert_eq!(client.query_bytes(COUNTER, Consistency::Stale, b"count").await, Ok(vec![1]));
 }

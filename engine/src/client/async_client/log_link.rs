@@ -10,7 +10,6 @@ use tokio::sync::MutexGuard;
 
 use super::CallError;
 use super::connection::{Connection, Purpose};
-use super::querying::Round;
 use super::routing::Router;
 use super::waiter::Lost;
 use crate::api::batch::Entries;
@@ -37,17 +36,41 @@ pub(super) struct ClientLink {
     order: tokio::sync::Mutex<()>,
     waited_ns: AtomicU64,
     budget: Budget,
-    /// The queries that each call sends, in place of its entries.
-    round: Option<Arc<Round>>,
 }
 
 impl ClientLink {
     pub(super) fn new(router: Arc<Router>, budget: Budget, group: GroupId) -> Self {
-        Self { router, group, budget, waited_ns: 0.into(), order: tokio::sync::Mutex::default(), round: None }
+        Self { router, group, budget, waited_ns: 0.into(), order: tokio::sync::Mutex::default() }
     }
 
-    pub(super) fn for_round(self, round: Arc<Round>) -> Self {
-        Self { round: Some(round), ..self }
+    /// Runs `send` at the best node. If that is cancelled, the outcome is the one that `send` has left in its argument.
+    pub(super) async fn route(
+        &self,
+        call: LogCall,
+        send: impl AsyncFnOnce(Connection, &mut Option<LogOutcome>) -> Result<LogOutcome, CallError>,
+    ) -> LogOutcome {
+        // A connection for submissions needs the role `write`.
+        let purpose = if call.operation.only_reads() { Purpose::Reads } else { Purpose::Submissions };
+        let mut outcome = None;
+        let attempt = async |to: Connection| {
+            let ended = send(to, &mut outcome).await;
+            match outcome.insert(ended.unwrap_or_else(|error| without_effect(&error))) {
+                // Only backpressure names a delay, and another node would not help against it.
+                LogOutcome::NotLeader(_) | LogOutcome::Unknown | LogOutcome::Retry { after_ms: 0, .. } => {
+                    Err(Failure::transient(CallError::timed_out(self.group)))
+                }
+                _ => Ok(()),
+            }
+        };
+        match (self.router.attempt(self.group, purpose, attempt).await, outcome) {
+            (Err(Failure::Transient(error, _)), None) => LogOutcome::retry(error),
+            // The lookup has found that of every node.
+            (Err(Failure::Final(error)), None) if error.kind() == ErrorKind::NeedsUpgrade => {
+                LogOutcome::Rejected(LogError::NeedsUpgrade(self.router.nodes()[0]))
+            }
+            (Err(Failure::Final(error)), None) => without_effect(&error),
+            (_, outcome) => outcome.expect("an attempt that ends has an outcome"),
+        }
     }
 
     /// Awaits `step`, and counts the time in which the connection makes progress.
@@ -74,9 +97,6 @@ impl ClientLink {
         turn: Option<MutexGuard<'_, ()>>,
         outcome: &mut Option<LogOutcome>,
     ) -> Result<LogOutcome, CallError> {
-        if let Some(round) = &self.round {
-            return round.attempt(to, call).await;
-        }
         let reservation =
             self.under_backpressure(to, to.reserve(entries.body_bytes(), response_bytes(call.operation))).await?;
         let response =
@@ -103,32 +123,8 @@ impl Link for ClientLink {
 
     fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome> {
         Box::pin(async move {
-            if self.round.as_ref().is_some_and(|round| !round.is_awaited()) {
-                return LogOutcome::Done(0);
-            }
             let turn = if entries.is_empty() { None } else { Some(self.order.lock().await) };
-            // A connection for submissions needs the role `write`.
-            let purpose = if call.operation.only_reads() { Purpose::Reads } else { Purpose::Submissions };
-            let mut outcome = None;
-            let attempt = async |to: Connection| {
-                let ended = self.attempt(&to, call, &entries, turn, &mut outcome).await;
-                match outcome.insert(ended.unwrap_or_else(|error| without_effect(&error))) {
-                    // Only backpressure names a delay, and another node would not help against it.
-                    LogOutcome::NotLeader(_) | LogOutcome::Unknown | LogOutcome::Retry { after_ms: 0, .. } => {
-                        Err(Failure::transient(CallError::timed_out(self.group)))
-                    }
-                    _ => Ok(()),
-                }
-            };
-            match (self.router.attempt(self.group, purpose, attempt).await, outcome) {
-                (Err(Failure::Transient(error, _)), None) => LogOutcome::retry(error),
-                // The lookup has found that of every node.
-                (Err(Failure::Final(error)), None) if error.kind() == ErrorKind::NeedsUpgrade => {
-                    LogOutcome::Rejected(LogError::NeedsUpgrade(self.router.nodes()[0]))
-                }
-                (Err(Failure::Final(error)), None) => without_effect(&error),
-                (_, outcome) => outcome.expect("an attempt that ends has an outcome"),
-            }
+            self.route(call, async |to, outcome| self.attempt(&to, call, &entries, turn, outcome).await).await
         })
     }
 }

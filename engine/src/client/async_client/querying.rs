@@ -1,17 +1,18 @@
 //! Queries of state machines.
 //!
-//! Concurrent short queries of one group form a *round*, which shares a task, its timers, a route and a write. On the
+//! Concurrent short queries of one group form a *batch*, which shares a task, its timers, a route and a write. On the
 //! wire each is a call of its own.
 //!
 //! Invariants:
-//! - A round takes no query after its first attempt has begun, so each query is served after its call.
-//! - A round's queries have the same consistency and timeout, so none waits for a condition of another.
+//! - A batch takes no query after its first attempt has begun, so each query is served after its call.
+//! - A batch's queries have the same consistency and timeout, so none waits for a condition of another.
 
 use std::future::poll_fn;
 use std::mem::{Discriminant, discriminant};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustc_hash::FxHashMap;
 use tokio::sync::mpsc;
 
@@ -27,13 +28,14 @@ use crate::api::reads::Consistency;
 use crate::api::responses::{Responder, Response, Responses};
 use crate::api::yielding::yield_now;
 use crate::client::background::Ended;
-use crate::client::log::Log;
+use crate::client::budget::Budget;
 use crate::client::log::attempts::Attempts;
+use crate::client::log::{Link, Log};
 use crate::client::retry::Deadline;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::protocol::submissions::put_log_call;
 
-/// A future that is kept holds the memory of its whole round's responses.
+/// A future that is kept holds the memory of its whole batch's responses.
 const QUERIES_MAX: usize = 128;
 
 type Outcome = Result<Vec<u8>, Error>;
@@ -57,15 +59,14 @@ impl AsyncClient {
             return Box::pin(log.query(consistency, request)).await;
         }
         let terms = Terms { group, consistency, timeout: self.timeout };
-        let mut response = self.rounds.join(terms, request, |round| {
-            let link = link().for_round(Arc::clone(&round));
-            self.background.spawn(run(Arc::clone(&self.rounds), round, link));
+        let mut response = self.queries.join(terms, request, |batch| {
+            self.background.spawn(run(Arc::clone(&self.queries), BatchLink { link: link(), batch }));
         });
         poll_fn(|context| response.poll(context.waker())).await
     }
 }
 
-/// What the queries of a round have in common.
+/// What the queries of a batch have in common.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Terms {
     group: GroupId,
@@ -81,39 +82,39 @@ impl Terms {
     }
 }
 
-/// The rounds that take queries. Only its task keeps a round, so the callers get an outcome even if the runtime ends.
+/// The batches that take queries. Only its task keeps a batch, so the callers get an outcome even if the runtime ends.
 #[derive(Default)]
-pub(super) struct OpenRounds(Mutex<FxHashMap<Key, Weak<Round>>>);
+pub(super) struct OpenBatches(Mutex<FxHashMap<Key, Weak<Batch>>>);
 
-impl OpenRounds {
-    /// Adds a query to an open round, or passes a new round to `start`.
-    fn join(&self, terms: Terms, request: &[u8], start: impl FnOnce(Arc<Round>)) -> Response<Outcome> {
+impl OpenBatches {
+    /// Adds a query to an open batch, or passes a new batch to `start`.
+    fn join(&self, terms: Terms, request: &[u8], start: impl FnOnce(Arc<Batch>)) -> Response<Outcome> {
         let mut open = lock(&self.0);
         let newest = open.entry(terms.key()).or_default();
-        if let Some(round) = newest.upgrade()
-            && let Some(response) = round.add(terms, request)
+        if let Some(batch) = newest.upgrade()
+            && let Some(response) = batch.add(terms, request)
         {
             drop(open);
             return response;
         }
-        let round = Arc::new(Round::new(terms));
-        let response = round.add(terms, request).expect("an empty round has room");
-        *newest = Arc::downgrade(&round);
+        let batch = Arc::new(Batch::new(terms));
+        let response = batch.add(terms, request).expect("an empty batch has room");
+        *newest = Arc::downgrade(&batch);
         drop(open);
-        start(round);
+        start(batch);
         response
     }
 
-    fn close(&self, round: &Arc<Round>) {
+    fn close(&self, batch: &Arc<Batch>) {
         let mut open = lock(&self.0);
-        let key = round.terms.key();
-        if open.get(&key).is_some_and(|newest| newest.as_ptr() == Arc::as_ptr(round)) {
+        let key = batch.terms.key();
+        if open.get(&key).is_some_and(|newest| newest.as_ptr() == Arc::as_ptr(batch)) {
             open.remove(&key);
         }
     }
 }
 
-pub(super) struct Round {
+struct Batch {
     terms: Terms,
     responses: Arc<Responses<Outcome>>,
     queries: Mutex<Queries>,
@@ -126,7 +127,7 @@ struct Queries {
     callers: Vec<Option<Responder<Outcome>>>,
 }
 
-impl Round {
+impl Batch {
     fn new(terms: Terms) -> Self {
         let responses = Responses::new(|| Err(LogError::Unavailable(Ended.to_string()).into()), 1);
         Self { terms, responses, queries: Mutex::default() }
@@ -143,14 +144,18 @@ impl Round {
         Some(self.responses.response(number))
     }
 
-    /// Whether any caller still waits for its outcome.
-    pub(super) fn is_awaited(&self) -> bool {
-        lock(&self.queries).callers.iter().flatten().any(Responder::is_awaited)
+    /// Forgets the queries whose futures were dropped. Returns whether any is left.
+    fn retain_awaited(&self) -> bool {
+        let callers = &mut lock(&self.queries).callers;
+        for caller in callers.iter_mut() {
+            caller.take_if(|caller| !caller.is_awaited());
+        }
+        callers.iter().any(Option::is_some)
     }
 
     /// Sends the queries that have no outcome yet, and gives each caller its response. Returns what has kept a query
     /// from its response, if anything.
-    pub(super) async fn attempt(&self, to: &Connection, call: LogCall) -> Result<LogOutcome, CallError> {
+    async fn attempt(&self, to: &Connection, call: LogCall) -> Result<LogOutcome, CallError> {
         let (bodies, numbers) = self.encode(call);
         let reservation = to.reserve(0, SMALL_BYTES + numbers.len() * OVERHEAD_BYTES).await?;
         let (sender, mut responses) = mpsc::unbounded_channel();
@@ -168,7 +173,7 @@ impl Round {
         obstacle
     }
 
-    /// The calls of the queries that have no outcome, and their numbers in the round.
+    /// The calls of the queries that have no outcome, and their numbers in the batch.
     fn encode(&self, call: LogCall) -> (Bodies, Vec<usize>) {
         let Queries { requests, callers } = &*lock(&self.queries);
         let mut bodies = Bodies::default();
@@ -198,15 +203,37 @@ impl Round {
     }
 }
 
-/// A round's task.
-async fn run(open: Arc<OpenRounds>, round: Arc<Round>, link: ClientLink) {
+/// Sends a batch's queries in place of a call's entries. The outcome is `Done` once no caller waits.
+struct BatchLink {
+    link: ClientLink,
+    batch: Arc<Batch>,
+}
+
+impl Link for BatchLink {
+    fn budget(&self) -> &Budget {
+        self.link.budget()
+    }
+
+    fn call(&self, call: LogCall, _: Arc<Entries>) -> BoxFuture<'_, LogOutcome> {
+        Box::pin(async move {
+            if !self.batch.retain_awaited() {
+                return LogOutcome::Done(0);
+            }
+            self.link.route(call, async |to, _| self.batch.attempt(&to, call).await).await
+        })
+    }
+}
+
+/// A batch's task.
+async fn run(open: Arc<OpenBatches>, link: BatchLink) {
+    let batch = Arc::clone(&link.batch);
     // tokio runs a new task next, so every query would be sent alone.
     yield_now().await;
-    open.close(&round);
-    let Terms { consistency, timeout, .. } = round.terms;
+    open.close(&batch);
+    let Terms { consistency, timeout, .. } = batch.terms;
     let is_done = |outcome: &LogOutcome| matches!(outcome, LogOutcome::Done(_)).then_some(());
     let attempts = Attempts::new(Arc::new(link), Operation::Query(consistency), Arc::default());
     if let Err(error) = attempts.run(Deadline::after(timeout), is_done).await {
-        round.fail(&error.into());
+        batch.fail(&error.into());
     }
 }
