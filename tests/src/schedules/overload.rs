@@ -130,15 +130,38 @@ fn a_disk_that_takes_long_for_each_frame_is_not_stuck() {
     assert_eq!(stuck_ms, 0);
 }
 
-/// Each disk writes three full frames in a row, so the later ones take longer than a stall may last.
-fn a_frame_that_waits_behind_another_is_not_late() {
-    let load = Load { groups: 3, is_spread: true, ..SLOW_DISK };
+/// After some small entries, each leader proposes one that fills a frame.
+fn full_frames_elect_nobody(load: Load, small_entries: usize) {
     let mut world = load.cluster();
     let epochs = load.epochs(&mut world);
-    let told = [1, 2, 3].map(|group| world.propose_in(group, load.leader(group), &vec![7; 1_000_000]));
+    for _ in 0..small_entries {
+        world.propose_in(1, load.leader(1), b"small");
+        world.run(50);
+    }
+    let propose = |group| world.propose_in(group, load.leader(group), &vec![7; 1_000_000]);
+    let told: Vec<_> = (1..=load.groups).map(propose).collect();
     world.run(3000);
     assert_eq!(load.epochs(&mut world), epochs);
     assert!(told.iter().all(|told| matches!(*told.lock().unwrap(), Some(Ok(_)))), "{told:?}");
+}
+
+/// The frame takes longer than a stall may last.
+fn a_large_frame_may_take_longer_than_small_ones() {
+    full_frames_elect_nobody(Load { groups: 1, bytes_per_ms: 1200, ..SLOW_DISK }, 5);
+}
+
+/// Each disk was fast until now, and writes three full frames in a row.
+fn a_frame_that_waits_behind_another_is_not_late() {
+    full_frames_elect_nobody(Load { groups: 3, is_spread: true, ..SLOW_DISK }, 0);
+}
+
+/// Each leader may exceed its pace by a batch, and all of them write to every disk.
+fn several_leaders_keep_a_slow_disks_queue_short() {
+    let load = Load { groups: 3, is_spread: true, times: 5, ..SLOW_DISK };
+    let mut world = load.cluster();
+    load.run(&mut world);
+    let write_ms = world.shard(0).metrics().shards[0].log_sync.value_at_quantile(0.9) / 1_000_000;
+    assert!(write_ms <= 300, "{write_ms} ms");
 }
 
 /// The queue is far longer than what has committed meanwhile, but the disks have not become slower.
@@ -158,6 +181,8 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     an_overloaded_disk_stays_busy_and_the_excess_is_refused_at_once shows BacklogsAreAdmitted,
     overload_elects_nobody_whatever_the_groups_entries_and_leaders shows SlotsAreNotPaced,
     a_disk_that_takes_long_for_each_frame_is_not_stuck shows BusyDisksCountAsStuck,
+    a_large_frame_may_take_longer_than_small_ones shows LargeFramesAreLate,
     a_frame_that_waits_behind_another_is_not_late shows QueuedFramesAreLate,
+    several_leaders_keep_a_slow_disks_queue_short shows BatchesIgnoreThePace,
     a_stall_of_all_disks_refuses_nothing,
 ];

@@ -197,7 +197,7 @@ impl Writes {
             batch.kind_fields.is_none()
                 && batch.large.is_none()
                 && batch.entries.has_room(entries, bytes, self.admission.batch_entries_max)
-                && batch.entries.bytes.len() < self.scheduler.sharing.batch_bytes_max(cx.now_ns)
+                && batch.entries.bytes.len() < self.scheduler.batch_bytes_max(cx.now_ns)
         };
         if !self.queues[idx].open.back().is_some_and(fits) {
             let entries = self.spare_entries();
@@ -218,7 +218,7 @@ impl Writes {
         let bytes = entries.body_bytes() - 4;
         cx.phases.queue.record_weighted(cx.now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         let entries_max = self.admission.batch_entries_max;
-        let bytes_max = self.scheduler.sharing.batch_bytes_max(cx.now_ns);
+        let bytes_max = self.scheduler.batch_bytes_max(cx.now_ns);
         let open = &mut self.queues[idx].open;
         if let Some(OpenBatch { entries: earlier, requests: Some(earlier_block), runs, .. }) = open.back_mut()
             && earlier.has_room(entries.len(), entries.bytes.len() + earlier_block.bytes() + block.bytes(), entries_max)

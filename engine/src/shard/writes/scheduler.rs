@@ -116,6 +116,11 @@ impl Scheduler {
         }
     }
 
+    /// The size up to which proposals are merged into one batch.
+    pub(super) fn batch_bytes_max(&self, now_ns: u64) -> usize {
+        self.sharing.batch_bytes_max(now_ns).min(self.pace.batch_bytes_max())
+    }
+
     /// When a batch that waits only for the spacing of slots, bursts or overtaking is due.
     pub(crate) fn next_slot_ns(&self, now_ns: u64) -> u64 {
         let pass_ns = self.sharing.overtaking.due_ns().unwrap_or(u64::MAX).max(now_ns);

@@ -9,6 +9,7 @@
 
 use synod_wal::record::RECORD_HEADER_BYTES;
 
+use super::sharing::QUANTUM_BYTES;
 use crate::metrics::SlotTimes;
 
 /// Well below the timeouts of a leader and of a WAL.
@@ -42,6 +43,8 @@ pub(crate) struct Place {
 #[derive(Default, Debug)]
 pub(crate) struct Pace {
     limit_bytes: u64,
+    /// What would have committed within the target, at the speed of the latest slot that was not small.
+    estimate_bytes: Option<u64>,
     sent: Sent,
     /// The bytes that have left the queues.
     cleared: Sent,
@@ -69,6 +72,11 @@ impl Pace {
 
     fn in_flight(&self) -> u64 {
         self.sent.total() - self.cleared.total()
+    }
+
+    /// The size at which batches are cut. The last slot that is admitted exceeds the limit by up to this much.
+    pub(super) fn batch_bytes_max(&self) -> usize {
+        self.estimate_bytes.map_or(usize::MAX, |bytes| QUANTUM_BYTES.max(bytes.max(self.link_bytes) as usize / 4))
     }
 
     /// Whether another slot may be proposed. Each class can have half of the limit, however busy the other is.
@@ -109,8 +117,9 @@ impl Pace {
             return;
         }
         let target_ns = self.target_ns();
+        let estimate_bytes = *self.estimate_bytes.insert(place.in_flight * target_ns / took_ns);
         if took_ns > target_ns {
-            self.limit_bytes = self.limit_bytes.min(place.in_flight * target_ns / took_ns);
+            self.limit_bytes = self.limit_bytes.min(estimate_bytes);
         } else if 2 * place.in_flight > self.limit_bytes {
             // At most doubled: a throttled disk serves a short burst at any speed.
             self.limit_bytes = self.limit_bytes.max(place.in_flight * target_ns / took_ns.max(target_ns / 2));

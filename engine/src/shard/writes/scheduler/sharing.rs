@@ -113,8 +113,8 @@ impl Sharing {
         self.budget.path = Path { write_ns: typical_ns, base_ns_max: self.is_contended(now_ns).then(estimate_ns) };
     }
 
-    /// The size up to which proposals are merged into one batch.
-    pub(crate) fn batch_bytes_max(&self, now_ns: u64) -> usize {
+    /// The size at which batches are cut for the sake of light groups.
+    pub(super) fn batch_bytes_max(&self, now_ns: u64) -> usize {
         if !self.is_isolating(now_ns) {
             return BATCH_BYTES_MAX;
         }
