@@ -778,13 +778,13 @@ impl Shard {
 
     /// Reports durable records to their replicas, and sends the votes that waited for them.
     fn on_durable(&mut self, through: u64) {
-        while let Some(InFlightFrame { id, bytes, submitted_ns, waiters, .. }) = self.storage.wal.pop_durable(through) {
+        while let Some(InFlightFrame { id, submitted_ns, waiters, .. }) = self.storage.wal.pop_durable(through) {
             self.catalog.on_durable(id, &self.cx);
             self.writes.scheduler.on_frame_durable(self.cx.now_ns);
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.record_sync_time(sync_ns);
-            self.storage.wal.record_write_latency(bytes, sync_ns, self.cx.now_ns);
+            self.storage.wal.record_write_latency(sync_ns);
             self.cx.counters.log_sync.record_weighted(sync_ns, 1);
             for (step, &LastRecord { group: idx, seq, is_awaited }) in waiters.last_records.iter().enumerate() {
                 match waiters.last_records.get(step + FAR) {

@@ -130,29 +130,31 @@ fn a_disk_that_takes_long_for_each_frame_is_not_stuck() {
     assert_eq!(stuck_ms, 0);
 }
 
-/// After some small entries, each leader proposes one that fills a frame.
-fn full_frames_elect_nobody(load: Load, small_entries: usize) {
+/// Each disk was fast until now, and writes three full frames in a row: the later ones take longer than a stall may last.
+fn full_frames_get_the_time_for_their_bytes() {
+    let load = Load { groups: 3, is_spread: true, ..SLOW_DISK };
     let mut world = load.cluster();
     let epochs = load.epochs(&mut world);
-    for _ in 0..small_entries {
-        world.propose_in(1, load.leader(1), b"small");
-        world.run(50);
-    }
-    let propose = |group| world.propose_in(group, load.leader(group), &vec![7; 1_000_000]);
-    let told: Vec<_> = (1..=load.groups).map(propose).collect();
+    let told = [1, 2, 3].map(|group| world.propose_in(group, load.leader(group), &vec![7; 1_000_000]));
     world.run(3000);
     assert_eq!(load.epochs(&mut world), epochs);
     assert!(told.iter().all(|told| matches!(*told.lock().unwrap(), Some(Ok(_)))), "{told:?}");
 }
 
-/// The frame takes longer than a stall may last.
-fn a_large_frame_may_take_longer_than_small_ones() {
-    full_frames_elect_nobody(Load { groups: 1, bytes_per_ms: 1200, ..SLOW_DISK }, 5);
-}
-
-/// Each disk was fast until now, and writes three full frames in a row.
-fn a_frame_that_waits_behind_another_is_not_late() {
-    full_frames_elect_nobody(Load { groups: 3, is_spread: true, ..SLOW_DISK }, 0);
+/// Two disks complete a few writes at once, and then none until their next time slice. The third has a backlog.
+fn a_disk_with_a_backlog_is_not_slow_beside_throttled_ones() {
+    let load = Load { groups: 3, is_spread: true, bytes_per_ms: 0, ..SLOW_DISK };
+    let mut world = load.cluster();
+    let epochs = load.epochs(&mut world);
+    world.nodes[2].sync_ms = 180;
+    for ms in 0..8000 {
+        world.nodes[..2].iter_mut().for_each(|node| node.stalled = ms % 100 >= 6);
+        for group in 1..=3 {
+            world.propose_in(group, load.leader(group), b"entry");
+        }
+        world.run(1);
+    }
+    assert_eq!(load.epochs(&mut world), epochs);
 }
 
 /// Each leader may exceed its pace by a batch, and all of them write to every disk.
@@ -181,8 +183,8 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     an_overloaded_disk_stays_busy_and_the_excess_is_refused_at_once shows BacklogsAreAdmitted,
     overload_elects_nobody_whatever_the_groups_entries_and_leaders shows SlotsAreNotPaced,
     a_disk_that_takes_long_for_each_frame_is_not_stuck shows BusyDisksCountAsStuck,
-    a_large_frame_may_take_longer_than_small_ones shows LargeFramesAreLate,
-    a_frame_that_waits_behind_another_is_not_late shows QueuedFramesAreLate,
+    full_frames_get_the_time_for_their_bytes shows LargeFramesAreLate,
+    a_disk_with_a_backlog_is_not_slow_beside_throttled_ones shows ThrottledDisksReportTheirMean,
     several_leaders_keep_a_slow_disks_queue_short shows BatchesIgnoreThePace,
     a_stall_of_all_disks_refuses_nothing,
 ];

@@ -236,7 +236,7 @@ impl Leadership {
         let leaving = self.is_leaving();
         let refusals = self.refusal_flags(cx, groups, storage, writes);
         Condition {
-            sync_us: disk.typical_us(),
+            sync_us: disk.reported_us(),
             disk: disk.speed(),
             leaving,
             consents_to_shutdown,

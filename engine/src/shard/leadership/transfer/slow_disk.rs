@@ -1,7 +1,7 @@
 //! Detects that this shard's disk is much slower than the disks of its peers.
 //!
 //! The leader's WAL paces its batches, so a slow disk limits the leader's throughput even if the followers form a
-//! quorum by themselves. Each shard reports its typical sync time in its heartbeats, and judges only its own disk. The
+//! quorum by themselves. Each shard reports its sync time in its heartbeats, and judges only its own disk. The
 //! verdict is relative: if all disks are slow, another leader would not help.
 
 use std::time::Duration;
@@ -45,6 +45,9 @@ pub(crate) struct SlowDiskDetector {
     /// When that frame became durable.
     sampled_ns: u64,
     typical_us: u32,
+    /// The mean of the same samples, each weighted by its duration. A throttled disk that is busy all the time completes
+    /// most writes at once, so its plain mean would make a peer's equal disk look slow.
+    reported_us: u32,
     /// The peers' median sync time at the latest evaluation.
     peers_us: u32,
     speed: DiskSpeed,
@@ -57,8 +60,8 @@ impl SlowDiskDetector {
         self.speed
     }
 
-    pub(super) fn typical_us(&self) -> u32 {
-        self.typical_us
+    pub(super) fn reported_us(&self) -> u32 {
+        self.reported_us
     }
 
     /// Records a WAL frame's sync time, once per frame.
@@ -80,6 +83,8 @@ impl SlowDiskDetector {
         let sum: u64 = fastest.iter().copied().map(u64::from).sum();
         let own_us = sum.checked_div(fastest.len() as u64).map_or(0, |mean| mean.max(1));
         self.typical_us = own_us as u32;
+        let squares: u128 = fastest.iter().map(|us| u128::from(*us).pow(2)).sum();
+        self.reported_us = self.typical_us.max((squares / u128::from(sum.max(1))) as u32);
         self.peers_us = peers_us.unwrap_or(self.peers_us);
         let limit_us = FLOOR_US.max(FACTOR * u64::from(self.peers_us));
         let speed = match self.speed {

@@ -148,8 +148,7 @@ pub(crate) struct InFlightFrame {
     pub(crate) id: u64,
     pub(super) sequence: u64,
     pub(super) is_essential: bool,
-    /// With the padding.
-    pub(crate) bytes: u64,
+    pub(super) bytes: u64,
     pub(crate) submitted_ns: u64,
     pub(crate) waiters: FrameWaiters,
 }

@@ -8,35 +8,22 @@ use crate::shard::context::Context;
 const LATE_NS: u64 = 500_000_000;
 /// The longest that a write is expected to take.
 const EXPECTED_NS_MAX: u64 = 1_500_000_000;
-
-#[derive(Clone, Copy, Default, Debug)]
-struct Write {
-    bytes: u64,
-    took_ns: u64,
-}
-
-impl Write {
-    /// How long the disk would have taken for `bytes`, at worst.
-    fn scaled_ns(self, bytes: u64) -> u64 {
-        self.took_ns.max(self.took_ns.saturating_mul(bytes) / self.bytes.max(1))
-    }
-}
+/// Each byte in flight gets this much more time. Recent latencies do not show the bandwidth: a throttled disk serves a
+/// burst at any speed, and then holds all frames in flight until it has the credit for them.
+const NS_PER_BYTE: u64 = 250;
 
 #[derive(Default, Debug)]
 pub(super) struct Progress {
-    /// The last frames. One stall delays at most two, so it leaves their median alone.
-    recent: [Write; 5],
-    /// When the last frame became durable.
-    durable_ns: u64,
+    /// The latencies of the last frames. One stall delays at most two, so it leaves their median alone.
+    recent_ns: [u64; 5],
     /// Since when the WAL has had no open segment.
     closed_since_ns: Option<u64>,
 }
 
 impl Wal {
-    pub(crate) fn record_write_latency(&mut self, bytes: u64, took_ns: u64, now_ns: u64) {
-        self.progress.recent.rotate_right(1);
-        self.progress.recent[0] = Write { bytes, took_ns };
-        self.progress.durable_ns = now_ns;
+    pub(crate) fn record_write_latency(&mut self, took_ns: u64) {
+        self.progress.recent_ns.rotate_right(1);
+        self.progress.recent_ns[0] = took_ns;
     }
 
     /// Called on each tick.
@@ -47,15 +34,12 @@ impl Wal {
 
     /// Whether the WAL has stalled. Such a node must not remain leader.
     pub(crate) fn is_stuck(&self, cx: &Context) -> bool {
-        // A throttled disk may complete the frames in flight together.
-        let bytes = self.frames.in_flight.iter().map(|frame| frame.bytes).sum();
-        let mut recent_ns = self.progress.recent.map(|write| write.scaled_ns(bytes));
+        let mut recent_ns = self.progress.recent_ns;
         recent_ns.sort_unstable();
         let [_, _, usual_ns, ..] = recent_ns;
-        let limit_ns = usual_ns.saturating_mul(2).min(EXPECTED_NS_MAX) + cx.timeouts.over(0).scaled(LATE_NS);
-        // A frame that waits while the disk completes another is not late.
-        let writing_since_ns = self.frames.oldest_submitted_ns().map(|ns| ns.max(self.progress.durable_ns));
-        let mut waits = [writing_since_ns, self.progress.closed_since_ns].into_iter().flatten();
+        let transfer_ns = self.frames.in_flight.iter().map(|frame| frame.bytes * NS_PER_BYTE).sum::<u64>();
+        let limit_ns = (2 * usual_ns + transfer_ns).min(EXPECTED_NS_MAX) + cx.timeouts.over(0).scaled(LATE_NS);
+        let mut waits = [self.frames.oldest_submitted_ns(), self.progress.closed_since_ns].into_iter().flatten();
         waits.any(|since_ns| cx.now_ns > since_ns + limit_ns)
     }
 }

@@ -314,7 +314,7 @@ impl Wal {
             id: open.id,
             sequence,
             is_essential: open.is_essential,
-            bytes: sealed.len() as u64,
+            bytes: used,
             submitted_ns: cx.now_ns,
             waiters: open.waiters,
         };
