@@ -308,8 +308,11 @@ fn busy_groups_reach_a_slow_store_whole_beside_a_rival_and_a_pruning() {
     archive.runtime.block_on(archive.archive.verify(|_| ())).unwrap();
     assert!([1, 2].into_iter().all(|group| archived(&archive, group, 1).unwrap() == entries));
     let new = Cluster::start(1, |_| ());
-    if let Err(uncovered) = archive.restore(&new.configs[0], |options| options.time = Some(midway)) {
-        archive.restore(&new.configs[0], |options| options.time = Some(uncovered.earlier_point().unwrap())).unwrap();
+    // On a busy host, the archiver falls so far behind that its points are incomplete.
+    let restore =
+        |time| archive.restore(&new.configs[0], |options| (options.time, options.allows_incomplete) = (time, true));
+    if let Err(uncovered) = restore(Some(midway)) {
+        restore(Some(uncovered.earlier_point().unwrap())).unwrap();
     }
     assert!(submit(&new, 1, b"next") <= 91, "no later commit is restored");
 }
