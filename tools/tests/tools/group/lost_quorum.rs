@@ -138,9 +138,10 @@ fn a_rebuild_of_a_damaged_survivor_keeps_all_intact_entries() {
     assert!(std::fs::read_dir(&dir).unwrap().all(|file| file.unwrap().metadata().unwrap().mode() & 0o077 == 0));
     assert_eq!(cluster.tail(1, 9, &["--from", "3"]), lines[2]);
     cluster.run("tail --group 9 --until-end --reader audit --advance never").check_failure(&["is at index 1"]);
-    cluster.run("group create --group 10 --nodes 1").success();
-    cluster.run(&format!("import --group 10 {}", arg(&dir.join("entries-1")))).success();
-    assert_eq!(cluster.tail(1, 10, &[]), lines[0]);
+    // In the catalog of group 9: the restarted node would refuse the other's first placement while nodes are down.
+    cluster.run("group create --group 11 --nodes 1").success();
+    cluster.run(&format!("import --group 11 {}", arg(&dir.join("entries-1")))).success();
+    assert_eq!(cluster.tail(1, 11, &[]), lines[0]);
 }
 
 /// Concatenates its entries.
