@@ -115,7 +115,7 @@ fn overload_elects_nobody_whatever_the_groups_entries_and_leaders() {
 
 fn a_disk_that_takes_long_for_each_frame_is_not_stuck() {
     let mut world = Shards::new(Setup::default()).led();
-    // Even with two frames in flight, the disk completes none for longer than a stall may last.
+    // Each write takes longer than a stall may last.
     world.nodes[2].sync_ms = 1200;
     let mut stuck_ms = 0;
     for ms in 0..10_000 {

@@ -123,7 +123,7 @@ struct Batch {
 #[derive(Default)]
 struct Queries {
     requests: Entries,
-    /// For each request; `None` once its caller has an outcome.
+    /// For each request; `None` once its caller has an outcome, or has dropped its future.
     callers: Vec<Option<Responder<Outcome>>>,
 }
 

@@ -45,7 +45,7 @@ pub(crate) enum DiskSpeed {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Condition {
-    /// The typical latency of a durable write to the sender's WAL, in microseconds; 0 before the first write.
+    /// The time-weighted mean latency of a durable write to the sender's WAL, in microseconds; 0 before the first write.
     pub(crate) sync_us: u32,
     pub(crate) disk: DiskSpeed,
     /// The sender is about to stop.

@@ -83,7 +83,7 @@ impl Fitness {
         self.condition.map_or(DiskSpeed::Normal, |condition| condition.disk)
     }
 
-    /// The peer's typical sync time; 0 if unknown.
+    /// The sync time that the peer reports; 0 if unknown.
     pub(crate) fn sync_us(&self) -> u32 {
         self.condition.map_or(0, |condition| condition.sync_us)
     }
