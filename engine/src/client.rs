@@ -174,7 +174,9 @@ impl Client {
         let reply = self.connections.remove(&key).map_or_else(connect, Ok).and_then(|mut connection| {
             connection.set_deadline(deadline);
             let reply = run(&mut connection)?;
-            self.connections.insert(key, connection);
+            if !connection.shape().is_forming {
+                self.connections.insert(key, connection);
+            }
             Ok(reply)
         });
         match reply {

@@ -1,12 +1,13 @@
 //! A connector's handshakes, and the facts that all its clients learn from them.
 //!
 //! Sessions, epochs and log indexes mean nothing in another cluster, even if that has the same id. So a connector
-//! belongs to the first cluster whose [`Founders`] it learns.
+//! belongs to the first cluster whose [`Founders`] it learns. A connection to a node that [is still forming](is_forming)
+//! its cluster is not kept, since its handshake does not say to which cluster the later responses belong.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use synod_transport::Socket;
@@ -17,15 +18,11 @@ use synod_transport::tls::Tls;
 
 use super::error::lost;
 use super::known_nodes::KnownNodes;
-use super::{CONNECT_TIMEOUT, ClientError, lock};
+use super::{ClientError, lock};
 use crate::api::outcome::NodeId;
 use crate::config::{Member, hosts};
-use crate::platform::threads;
 use crate::protocol::texts::{OTHER_BOOTSTRAP, UNSUPPORTED_RELEASE};
 
-/// The first and the longest pause between the handshakes that wait for a new cluster's founders.
-const SETTLE_PAUSE_MIN: Duration = Duration::from_millis(50);
-const SETTLE_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How long another node has to say where a node is, and that node to respond there.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -40,8 +37,6 @@ pub(super) struct Contacts {
     founders: Mutex<Founders>,
     /// The founders are those of the connector's own node, so a node with others is a stray one.
     has_own_founders: bool,
-    /// A thread waits for the founders.
-    is_settling: AtomicBool,
     /// Where the nodes are that have moved, or whose names lead elsewhere.
     seen_at: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// Selects the node to ask for such an address, round-robin.
@@ -70,7 +65,7 @@ impl Contacts {
     /// Connects to one of `members`. The outer error means that the member has no address, is of another cluster, or
     /// runs a release that is too old.
     pub(super) fn shake_hands(
-        self: &Arc<Self>,
+        &self,
         member: Member,
         members: &[Member],
         hello: &Hello,
@@ -93,7 +88,7 @@ impl Contacts {
         if let Ok(Ok((reply, _))) = &dialled {
             // A connection error, so that callers go on to the other nodes.
             let facts = reply.facts.as_ref().ok_or_else(|| lost(member, UNSUPPORTED_RELEASE))?;
-            self.check_founders(member, hello, &facts.founders)?;
+            self.check_founders(member, &facts.founders)?;
         }
         dialled.map_err(|error| lost(member, error))
     }
@@ -129,12 +124,7 @@ impl Contacts {
         reply.facts?.sought_at
     }
 
-    fn check_founders(
-        self: &Arc<Self>,
-        member: Member,
-        hello: &Hello,
-        presented: &Founders,
-    ) -> Result<(), ClientError> {
+    fn check_founders(&self, member: Member, presented: &Founders) -> Result<(), ClientError> {
         let mut known = lock(&self.founders);
         if known.excludes(presented) && presented.is_settled() {
             if self.has_own_founders {
@@ -155,23 +145,8 @@ impl Contacts {
         }
         if presented.is_settled() {
             *known = known.union(presented);
-        } else if !known.is_settled() {
-            self.settle_later(member, hello);
         }
         Ok(())
-    }
-
-    /// A connection to a cluster that is still starting may last for the client's whole life. So a thread repeats the
-    /// handshake until the founders are known.
-    fn settle_later(self: &Arc<Self>, member: Member, hello: &Hello) {
-        if self.is_settling.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let contacts = Arc::downgrade(self);
-        let hello = hello.clone();
-        if threads::spawn("synod-founders", move || settle(&contacts, member, &hello)).is_err() {
-            self.is_settling.store(false, Ordering::Relaxed);
-        }
     }
 }
 
@@ -184,17 +159,8 @@ fn has_reached(dialled: &std::io::Result<Handshake>) -> bool {
     }
 }
 
-fn settle(contacts: &Weak<Contacts>, member: Member, hello: &Hello) {
-    let mut pause = SETTLE_PAUSE_MIN;
-    loop {
-        std::thread::sleep(pause);
-        let Some(contacts) = contacts.upgrade() else { return };
-        // Only the side effect matters.
-        let _ = contacts.shake_hands(member, &[], hello, CONNECT_TIMEOUT);
-        if lock(&contacts.founders).is_settled() {
-            return;
-        }
-        // The pause stays at a tenth of the time waited.
-        pause = (pause + pause / 10).min(SETTLE_PAUSE_MAX);
-    }
+/// Whether the node is an initial member that still waits for the others. It serves no group yet.
+pub(super) fn is_forming(welcome: &HelloReply) -> bool {
+    let is_unsettled = |founders: &Founders| !founders.fingerprints().is_empty() && !founders.is_settled();
+    welcome.founder && welcome.facts.as_ref().is_some_and(|facts| is_unsettled(&facts.founders))
 }

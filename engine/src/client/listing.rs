@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use synod_transport::hello::HelloReply;
 
+use super::contacts::is_forming;
 use super::error::unexpected;
 use super::{Client, ClientError};
 use crate::api::limits::GROUPS_TOLD_MAX;
@@ -18,17 +19,22 @@ pub(super) const PAGES_IN_FLIGHT: usize = 8;
 /// Likewise, for responses about one group.
 pub(super) const GROUPS_IN_FLIGHT: usize = 1024;
 
-/// The counts in a node's handshake, which may differ from the cluster file's.
+/// What a node's handshake says of it. The counts may differ from the cluster file's.
 #[derive(Clone, Copy)]
 pub(super) struct Shape {
     pub(super) shards: u64,
     pub(super) catalogs: u64,
+    pub(super) is_forming: bool,
 }
 
 impl Shape {
     pub(super) fn of(welcome: &HelloReply) -> Self {
         let valid = |count: u32| u64::from(count).clamp(1, SHARDS_MAX as u64);
-        Self { shards: valid(welcome.shard_count), catalogs: valid(welcome.first_shards) }
+        Self {
+            shards: valid(welcome.shard_count),
+            catalogs: valid(welcome.first_shards),
+            is_forming: is_forming(welcome),
+        }
     }
 }
 

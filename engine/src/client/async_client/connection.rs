@@ -23,6 +23,7 @@ use super::window::{self, Window};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, CLIENT_BODY_BYTES_MAX, CLIENT_OUTBOX_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::client::connector::refusal_in;
+use crate::client::contacts::is_forming;
 use crate::client::error::lost;
 use crate::client::flow::SILENCE;
 use crate::client::retry::GRACE;
@@ -269,6 +270,9 @@ async fn dial(
 ) -> Result<(u16, AsyncSocket), CallError> {
     let dialled = tokio::task::spawn_blocking(move || connector.shake_hands(member, group, CONNECT_TIMEOUT)).await;
     match dialled.map_err(|error| lost(member, error))?? {
+        Ok((reply, _)) if is_forming(&reply) => {
+            Err(lost(member, "it waits for the cluster's other initial members: start all of them").into())
+        }
         Ok((reply, socket)) => Ok((reply.version_max, AsyncSocket::new(socket).map_err(|error| lost(member, error))?)),
         // `Denied` is final for a submission, so report it only for lookups, which go on to try the other nodes.
         Err(error) if purpose == Purpose::Reads && refusal_in(&error).is_some() => {
