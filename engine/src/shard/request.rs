@@ -77,8 +77,8 @@ pub(crate) enum ShardRequest {
     Introductions { reply: ReplyTo<Vec<NodeRegistration>> },
     /// Create, drop or migrate a group, if this node leads its catalog.
     ChangeGroups { change: GroupChange, wait_ns: u64, reply: ReplyTo<GroupOutcome> },
-    /// Likewise, through whichever node leads the catalog.
-    GroupCommand { command: GroupCommand, wait_ns: u64, reply: Callback<CommandOutcome> },
+    /// Likewise, through whichever node leads the catalog. `token` is random, and tells this command from any other.
+    GroupCommand { command: GroupCommand, token: u64, wait_ns: u64, reply: Callback<CommandOutcome> },
     /// List the shard's dynamic groups: all, or one page with ids above `after`.
     Groups { after: Option<GroupId>, reply: ReplyTo<Vec<DynamicGroup>> },
     /// Change which nodes have replicas of a group.

@@ -148,8 +148,8 @@ impl Shard {
             ShardRequest::GroupCommand { reply, .. } if self.catalog.handle_commands.is_full() => {
                 reply(Overload::Group.rejection().into())
             }
-            ShardRequest::GroupCommand { command, wait_ns, reply } => {
-                self.step_handle_command(HandleCommand::new(command, deadline(wait_ns), reply))
+            ShardRequest::GroupCommand { command, token, wait_ns, reply } => {
+                self.step_handle_command(HandleCommand::new(command, token, deadline(wait_ns), reply))
             }
             ShardRequest::Groups { after, reply } => {
                 let all = self.dynamic_groups();

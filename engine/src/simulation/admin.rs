@@ -21,13 +21,16 @@ impl SimShard {
         &mut self,
         group: GroupId,
         creates: bool,
+        token: u64,
         wait_ns: u64,
         reply: impl FnOnce(GroupOutcome) + Send + 'static,
     ) {
         let change = if creates { GroupChange::Create(group, 0) } else { GroupChange::Drop(group, None) };
         let reply = Box::new(|outcome: CommandOutcome| reply(outcome.of_change()));
-        self.shard
-            .on_request(group, ShardRequest::GroupCommand { command: GroupCommand::Change(change), wait_ns, reply });
+        self.shard.on_request(
+            group,
+            ShardRequest::GroupCommand { command: GroupCommand::Change(change), token, wait_ns, reply },
+        );
     }
 
     /// Sends an admin request for a group, a catalog or this shard. `reply` gets the response, or an error message.

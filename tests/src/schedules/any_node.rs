@@ -32,7 +32,8 @@ fn cluster() -> Shards {
 
 fn command(world: &mut Shards, at: usize, creates: bool, ms: u64) -> Told<GroupOutcome> {
     let (told, tell) = answer();
-    world.shard(at).command_anywhere(GROUP, creates, ms * MS, tell);
+    let token = world.now_ns + at as u64;
+    world.shard(at).command_anywhere(GROUP, creates, token, ms * MS, tell);
     told
 }
 
@@ -75,15 +76,30 @@ fn one_of_all_nodes_creates_a_group_after_an_election() {
     assert_eq!(errors, [None, Some(GroupError::Exists(GROUP)), Some(GroupError::Exists(GROUP))]);
 }
 
-fn a_relayed_command_is_rejected_only_if_it_had_no_effect() {
-    let mut world = cluster();
+/// Node 2 creates the group, and the catalog's leader dies before its response has arrived.
+fn lose_response(world: &mut Shards, ms: u64) -> Told<GroupOutcome> {
     world.held.push((0, 1));
-    let told = command(&mut world, 1, true, 10_000);
+    let told = command(world, 1, true, ms);
     world.run(50);
     assert!(world.shard(0).uid(GROUP).is_some());
     world.kill(0);
-    assert_eq!(outcome(&mut world, &told), Err(GroupError::Unknown));
+    told
+}
+
+fn a_creation_whose_response_is_lost_succeeds_at_the_next_leader() {
+    let mut world = cluster();
+    let told = lose_response(&mut world, 10_000);
+    let rival = command(&mut world, 2, true, 10_000);
+    let created = outcome_at_once(&mut world, 1, &told).unwrap();
+    assert_eq!(world.shard(1).uid(GROUP), Some(created.uid));
+    assert_eq!(outcome(&mut world, &rival), Err(GroupError::Exists(GROUP)));
+}
+
+fn a_relayed_command_is_rejected_only_if_it_had_no_effect() {
+    let mut world = cluster();
+    let told = lose_response(&mut world, 3000);
     world.kill(2);
+    assert_eq!(outcome(&mut world, &told), Err(GroupError::Unknown));
     let told = command(&mut world, 1, false, 1000);
     assert!(matches!(outcome(&mut world, &told), Err(GroupError::Rejected(Rejection::NotLeader { .. }))));
 }
@@ -138,6 +154,7 @@ fn a_query_keeps_its_consistency_at_a_lagging_replica_and_at_a_witness() {
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     any_node_creates_and_drops_a_group_and_then_shows_it shows CommandsReturnBeforeTheirEffect,
     one_of_all_nodes_creates_a_group_after_an_election,
-    a_relayed_command_is_rejected_only_if_it_had_no_effect,
+    a_creation_whose_response_is_lost_succeeds_at_the_next_leader,
+    a_relayed_command_is_rejected_only_if_it_had_no_effect shows RetriedCreationsForgetTheirDoubt,
     a_query_keeps_its_consistency_at_a_lagging_replica_and_at_a_witness shows QueriesAreStale,
 };

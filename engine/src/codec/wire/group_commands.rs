@@ -28,6 +28,10 @@ impl GroupCommand {
             Self::CreateOn { group, .. } => *group,
         }
     }
+
+    pub(crate) fn is_creation(&self) -> bool {
+        matches!(self, Self::Change(GroupChange::Create(..)) | Self::CreateOn { .. })
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

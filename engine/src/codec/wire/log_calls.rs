@@ -22,7 +22,8 @@ use crate::state::sessions::ids::{SequenceNumber, SessionId};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LogCall {
-    /// The group that the call is for; `None` for whichever has the id.
+    /// The group that the call is for; `None` for whichever has the id. For an [`Operation::GroupCommand`], the command's
+    /// idempotency token, which release 0.1.3 neither sends nor reads.
     pub(crate) uid: Option<u128>,
     /// How long the node may wait for the leader, or a read for entries.
     pub(crate) wait_ms: u32,

@@ -9,6 +9,7 @@ use crate::api::shard_map::Target;
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::node::mailbox::Mail;
 use crate::protocol::log_requests::{LogReply, LogRequest};
+use crate::random::random_u128;
 use crate::shard::clients::replies::Callback;
 use crate::shard::request::ShardRequest;
 
@@ -18,14 +19,15 @@ impl Handle {
     /// config. Of concurrent calls for one id, at most one succeeds, and the others get [`GroupError::Exists`].
     ///
     /// Any node takes the call, and sends it to the leader of the group's [catalog](crate::admin::catalog_group). It retries
-    /// while there is no such leader. If that leader fails during the call, the outcome is [`GroupError::Unknown`].
+    /// across leader changes until the timeout, and creates the group at most once.
     pub fn create_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Create(group, 0), timeout)
     }
 
     /// Drops a dynamic group, or one [placed on specific nodes](crate::placement). The group stops accepting proposals,
     /// its [archive](crate::backup::Claim) catches up, and then every node deletes its replica. The id can be reused once
-    /// this resolves to `Ok`. Any node takes the call, as for [`Handle::create_group`].
+    /// this resolves to `Ok`. Any node takes the call, as for [`Handle::create_group`]; if the catalog's leader fails
+    /// during the call, the outcome is [`GroupError::Unknown`].
     ///
     /// When a node deletes its replica, readers get `UnknownGroup`, proposals in flight get an unknown outcome, and batches
     /// that were not yet proposed get `GroupDropped`.
@@ -94,5 +96,10 @@ impl Handle {
 
 fn group_command(change: GroupChange, timeout: Duration, reply: Callback<GroupOutcome>) -> ShardRequest {
     let reply = Box::new(|outcome: CommandOutcome| reply(outcome.of_change()));
-    ShardRequest::GroupCommand { command: GroupCommand::Change(change), wait_ns: nanoseconds(timeout), reply }
+    ShardRequest::GroupCommand {
+        command: GroupCommand::Change(change),
+        token: random_u128() as u64,
+        wait_ns: nanoseconds(timeout),
+        reply,
+    }
 }

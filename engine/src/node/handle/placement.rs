@@ -7,6 +7,7 @@ use crate::api::outcome::{GroupId, Rejection};
 use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementError, PlacementOutcome};
 use crate::api::shard_map::Target;
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
+use crate::random::random_u128;
 use crate::shard::request::ShardRequest;
 
 /// # Placement
@@ -22,6 +23,7 @@ impl Handle {
         self.request_or_reject(target, PlacementError::Unknown, |reply| match order {
             PlacementCommand::Create { group, replicas, phase_2 } => ShardRequest::GroupCommand {
                 command: GroupCommand::CreateOn { group, replicas, phase_2 },
+                token: random_u128() as u64,
                 wait_ns,
                 reply: Box::new(|outcome: CommandOutcome| reply(outcome.of_placement())),
             },

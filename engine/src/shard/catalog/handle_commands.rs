@@ -1,19 +1,25 @@
 //! The commands about groups that this node's handles have given. Each is sent to its catalog's leader, wherever that is.
 //!
 //! Invariants:
-//! - A command is repeated only after an attempt that had no effect, so it takes effect at most once.
+//! - A command takes effect at most once. A creation has an idempotency token for that (see [`super::receipts`]); any other
+//!   command is repeated only after an attempt that had no effect.
+//! - A failure is reported only if no attempt can have had an effect.
 //! - Once a caller has the leader's result, this node's catalog shows it, unless the timeout has come first.
 
 use std::sync::{Arc, OnceLock};
 
 use super::Catalog;
+use super::dynamic_groups::describe_group;
 use crate::api::groups::{GroupChange, GroupError};
 use crate::api::limits::GROUP_ORDERS_MAX;
 use crate::api::outcome::{GroupId, Rejection};
 use crate::client::flow::RETRY_NS;
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::shard::clients::replies::Callback;
+use crate::shard::context::Context;
 use crate::shard::groups::Groups;
+
+pub(crate) const UNKNOWN: CommandOutcome = CommandOutcome::Failed(GroupError::Unknown);
 
 /// Filled by a callback, which cannot reach the shard.
 type Cell<T> = Arc<OnceLock<T>>;
@@ -35,7 +41,7 @@ enum Stage {
         outcome: Cell<CommandOutcome>,
         leader: Leader,
     },
-    /// Another node has decided, and a read of the catalog brings this node up to date.
+    /// Another node or an earlier attempt has decided, and a read of the catalog brings this node up to date.
     CatchingUp {
         outcome: CommandOutcome,
         is_read: Cell<()>,
@@ -52,20 +58,27 @@ pub(crate) enum Step {
 
 pub(crate) struct HandleCommand {
     command: GroupCommand,
+    token: u64,
     deadline_ns: u64,
     attempts: usize,
+    /// The outcome of an earlier attempt is unknown.
+    is_in_doubt: bool,
     stage: Stage,
     reply: Callback<CommandOutcome>,
 }
 
 impl HandleCommand {
-    pub(crate) fn new(command: GroupCommand, deadline_ns: u64, reply: Callback<CommandOutcome>) -> Self {
+    pub(crate) fn new(command: GroupCommand, token: u64, deadline_ns: u64, reply: Callback<CommandOutcome>) -> Self {
         let stage = Stage::Paused { until_ns: 0, obstacle: Rejection::NotLeader { leader: None }.into() };
-        Self { command, deadline_ns, attempts: 0, stage, reply }
+        Self { command, token, deadline_ns, attempts: 0, is_in_doubt: false, stage, reply }
     }
 
     pub(crate) fn command(&self) -> &GroupCommand {
         &self.command
+    }
+
+    pub(crate) fn token(&self) -> u64 {
+        self.token
     }
 
     pub(crate) fn deadline_ns(&self) -> u64 {
@@ -84,7 +97,11 @@ impl HandleCommand {
         fill(outcome)
     }
 
-    pub(crate) fn respond(self, outcome: CommandOutcome) {
+    pub(crate) fn respond(self, outcome: CommandOutcome, catalog: &Catalog, cx: &Context) {
+        let is_failure = matches!(outcome, CommandOutcome::Failed(_) | CommandOutcome::Refused(_));
+        if self.is_in_doubt && is_failure {
+            return (self.reply)(catalog.earlier_creation(&self.command, self.token, cx).unwrap_or(UNKNOWN));
+        }
         (self.reply)(outcome);
     }
 
@@ -102,9 +119,13 @@ impl HandleCommand {
                     self.stage = Stage::Paused { until_ns: now_ns + RETRY_NS, obstacle };
                     Step::Wait
                 }
-                Some(outcome)
-                    if *leader == Leader::Remote && outcome != CommandOutcome::Failed(GroupError::Unknown) =>
-                {
+                Some(UNKNOWN) if self.command.is_creation() => {
+                    self.is_in_doubt = true;
+                    self.stage = Stage::Paused { until_ns: now_ns + RETRY_NS, obstacle: UNKNOWN };
+                    Step::Wait
+                }
+                Some(UNKNOWN) => Step::Respond(UNKNOWN),
+                Some(outcome) if *leader == Leader::Remote || self.is_in_doubt => {
                     let is_read = Cell::default();
                     self.stage = Stage::CatchingUp { outcome, is_read: Arc::clone(&is_read) };
                     Step::ReadCatalog(fill(is_read))
@@ -158,6 +179,15 @@ impl HandleCommands {
 }
 
 impl Catalog {
+    /// The command's result, if it has already created its group.
+    pub(crate) fn earlier_creation(&self, command: &GroupCommand, token: u64, cx: &Context) -> Option<CommandOutcome> {
+        let slot = self.receipts().find(command.group(), token)?;
+        Some(match command {
+            GroupCommand::Change(change) => CommandOutcome::Changed(describe_group(change.group(), slot, false, cx)),
+            GroupCommand::CreateOn { .. } => CommandOutcome::Placed { version: slot.0 },
+        })
+    }
+
     /// Whether this node is neither opening a replica of the group, nor about to delete one.
     pub(crate) fn is_settled(&self, id: GroupId, groups: &Groups) -> bool {
         !self.is_opening(id) && !self.is_about_to_delete(id, groups)

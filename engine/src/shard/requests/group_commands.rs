@@ -7,7 +7,7 @@ use crate::api::placement::{PlacementCommand, PlacementOutcome};
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::Shard;
-use crate::shard::catalog::handle_commands::{HandleCommand, Leader, Step};
+use crate::shard::catalog::handle_commands::{HandleCommand, Leader, Step, UNKNOWN};
 use crate::shard::clients::replies::{Callback, ReplyTo};
 use crate::shard::context::due::Part;
 use crate::shard::reads::read_index::{IndexReadReply, possible_leaders};
@@ -36,11 +36,16 @@ impl Shard {
             Step::Wait => {}
             Step::Attempt if self.groups[catalog].epoch().is_some() => {
                 let reply = command.begin_attempt(Leader::Local);
-                self.execute_group_command(command.command().clone(), command.deadline_ns(), reply);
+                self.execute_group_command(
+                    command.command().clone(),
+                    Some(command.token()),
+                    command.deadline_ns(),
+                    reply,
+                );
             }
             Step::Attempt => {
                 if let Err(rejection) = self.relay_group_command(catalog, &mut command) {
-                    return command.respond(rejection.into());
+                    return command.respond(rejection.into(), &self.catalog, &self.cx);
                 }
             }
             Step::ReadCatalog(on_read) => {
@@ -49,7 +54,7 @@ impl Shard {
                 // Without room for the read, the caller gets its result at the deadline.
                 self.reads.start_own_read(catalog, deadline_ns, reply, &self.cx, &self.groups, &mut self.peers);
             }
-            Step::Respond(outcome) => return command.respond(outcome),
+            Step::Respond(outcome) => return command.respond(outcome, &self.catalog, &self.cx),
         }
         self.catalog.handle_commands.keep(command);
         self.cx.due.mark(Part::Catalog);
@@ -74,8 +79,11 @@ impl Shard {
         let reply = command.begin_attempt(Leader::Remote);
         let caller = Caller::Callback(Box::new(move |outcome| reply(decode_outcome(outcome, not_leader))));
         let id = command.command().group();
-        let call =
-            LogCall { uid: None, wait_ms: wait_ms.try_into().unwrap_or(u32::MAX), operation: Operation::GroupCommand };
+        let call = LogCall {
+            uid: Some(command.token().into()),
+            wait_ms: wait_ms.try_into().unwrap_or(u32::MAX),
+            operation: Operation::GroupCommand,
+        };
         let sent = match peer {
             Some(peer) => self.send_call(peer, id, call, &entries),
             None => Err(LogOutcome::NotLeader(None)),
@@ -99,12 +107,23 @@ impl Shard {
             return self.respond_to(request.caller, LogOutcome::NotLeader(None));
         };
         let deadline_ns = request.deadline_ns();
+        let token = request.call.uid.and_then(|token| token.try_into().ok());
         let served = |outcome: CommandOutcome| Served::Outcome(LogOutcome::Data(varint::encode(&outcome)));
         let reply = self.writes.forwarding.relay.on_served(ServedGroup { id, uid: 0 }, request.caller, served);
-        self.execute_group_command(command, deadline_ns, reply);
+        self.execute_group_command(command, token, deadline_ns, reply);
     }
 
-    fn execute_group_command(&mut self, command: GroupCommand, deadline_ns: u64, reply: Callback<CommandOutcome>) {
+    fn execute_group_command(
+        &mut self,
+        command: GroupCommand,
+        token: Option<u64>,
+        deadline_ns: u64,
+        reply: Callback<CommandOutcome>,
+    ) {
+        let token = if command.is_creation() { token } else { None };
+        if let Some(created) = token.and_then(|token| self.catalog.earlier_creation(&command, token, &self.cx)) {
+            return reply(created);
+        }
         // A placement reports a rival's command only as text, after which the command would not be repeated.
         if self.catalog.has_command_for(command.group()) && matches!(command, GroupCommand::CreateOn { .. }) {
             return reply(CommandOutcome::Failed(GroupError::Busy));
@@ -112,22 +131,22 @@ impl Shard {
         match command {
             GroupCommand::Change(change) => {
                 let reply = Box::new(|outcome: GroupOutcome| reply(outcome.into()));
-                self.change_groups(change, deadline_ns, ReplyTo::Callback(reply));
+                self.change_groups_with(change, token, deadline_ns, ReplyTo::Callback(reply));
             }
             GroupCommand::CreateOn { group, replicas, phase_2 } => {
                 let reply = Box::new(|outcome: PlacementOutcome| reply(outcome.into()));
-                self.execute_placement(&PlacementCommand::Create { group, replicas, phase_2 }, deadline_ns, reply);
+                let command = PlacementCommand::Create { group, replicas, phase_2 };
+                self.execute_placement_with(&command, token, deadline_ns, reply);
             }
         }
     }
 }
 
 fn decode_outcome(outcome: LogOutcome, not_leader: Rejection) -> CommandOutcome {
-    let unknown = CommandOutcome::Failed(GroupError::Unknown);
     match outcome {
-        LogOutcome::Data(encoded) => varint::decode(&encoded).unwrap_or(unknown),
+        LogOutcome::Data(encoded) => varint::decode(&encoded).unwrap_or(UNKNOWN),
         LogOutcome::NotLeader(_) | LogOutcome::Rejected(_) => not_leader.into(),
         LogOutcome::Retry { .. } => Overload::Shard.rejection().into(),
-        _ => unknown,
+        _ => UNKNOWN,
     }
 }
