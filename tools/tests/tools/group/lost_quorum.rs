@@ -22,6 +22,7 @@ fn start() -> TestCluster {
     cluster.wait_whole();
     cluster.run("group place --group 1 --nodes 3,4,5").success();
     cluster.run("group create --group 9 --nodes 3,4,5").success();
+    cluster.wait_whole();
     cluster
 }
 
