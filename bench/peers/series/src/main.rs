@@ -29,6 +29,8 @@ use crate::table::{Table, rounded};
 
 /// The name of the block that describes the series.
 const CONDITIONS: &str = "conditions";
+/// The tables of `docs/internals/measurements.md`.
+const FURTHER: [&str; 7] = ["bandwidth", "volumes", "overload", "neighbours", "shards", "options", "compression"];
 
 /// Measure Synod and its peers in turn, and rewrite the tables and the plot of docs/performance.md
 ///
@@ -168,17 +170,22 @@ fn write(path: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// The README and the page, with the given content in the block of each table, and in that of the conditions.
+/// The README and the two pages, with the given content in the block of each table, and in that of the conditions.
 fn pages(
     root: &Path,
     tables: &[Table],
     content: impl Fn(Option<&Table>) -> Result<String>,
-) -> Result<[(PathBuf, String); 2]> {
+) -> Result<[(PathBuf, String); 3]> {
     let blocks = tables.iter().map(|table| Ok((table.name, content(Some(table))?))).collect::<Result<Vec<_>>>()?;
-    let (headline, mut others): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(name, _)| *name == plan::HEADLINE);
+    let (headline, others): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(name, _)| *name == plan::HEADLINE);
+    let (further, mut others): (Vec<_>, Vec<_>) = others.into_iter().partition(|(name, _)| FURTHER.contains(name));
     others.push((CONDITIONS, content(None)?));
     let page = |name, blocks| rewritten(&root.join(name), blocks).map(|text| (root.join(name), text));
-    Ok([page("README.md", headline)?, page("docs/performance.md", others)?])
+    Ok([
+        page("README.md", headline)?,
+        page("docs/performance.md", others)?,
+        page("docs/internals/measurements.md", further)?,
+    ])
 }
 
 fn series(args: &Args) -> Result<()> {
