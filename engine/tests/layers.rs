@@ -53,7 +53,19 @@ const LAYERS: [(&str, &[&str]); 4] = [
     ),
     (
         "../tools/kv/src",
-        &["resp", "store", "lua", "command", "machine", "script", "cluster", "server", "client", "simulation"],
+        &[
+            "provider",
+            "resp",
+            "store",
+            "lua",
+            "command",
+            "machine",
+            "script",
+            "cluster",
+            "server",
+            "client",
+            "simulation",
+        ],
     ),
     (
         "../wal/src",

@@ -144,8 +144,7 @@ struct RestoreArgs {
 }
 
 fn interval(text: &str) -> Result<Duration, &'static str> {
-    humantime::parse_duration(text)
-        .ok()
+    synod::config::parse_duration(text)
         .filter(|time| time.as_millis() >= 10)
         .ok_or("give at least 10ms, such as 500ms, 5s or 1h")
 }

@@ -64,10 +64,11 @@ pub struct Archive {
 
 impl Archive {
     /// Opens a directory, `file:///directory` or `s3://bucket/prefix`. S3's endpoint, region and credentials come from
-    /// the usual `AWS_*` variables. Unless the process has a default provider for `rustls`, S3 installs `ring` as that.
+    /// the usual `AWS_*` variables. S3 uses the process's default provider of `rustls`; with the feature `ring`, it
+    /// installs that one if there is none.
     ///
     /// # Errors
-    /// If the URL or a variable is invalid.
+    /// If the URL or a variable is invalid, or S3 has no provider.
     pub fn open(url: &str) -> Result<Self, Error> {
         let bucket = bucket::Bucket::new(url.trim_end_matches('/').into(), location::open(url)?);
         Ok(Self { bucket: bucket.in_directory(location::directory(url)) })

@@ -83,8 +83,12 @@ fn in_directory(directory: &str) -> Opened {
 }
 
 fn in_s3(location: &str) -> Opened {
+    #[cfg(feature = "ring")]
     #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
     let _ = rustls::crypto::ring::default_provider().install_default();
+    rustls::crypto::CryptoProvider::get_default().ok_or(
+        "S3 needs a provider of rustls: call `install_default` on yours, or enable the feature `ring` of synod-archive",
+    )?;
     let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
     check_variables()?;
     let backoff = BackoffConfig { max_backoff: RETRY_PAUSE_MAX, ..BackoffConfig::default() };

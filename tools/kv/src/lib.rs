@@ -10,6 +10,7 @@
 //!
 //! | | |
 //! |---|---|
+//! | `provider` | the cryptography for TLS |
 //! | `resp` | the Redis protocol |
 //! | `store` | in-memory keys and values |
 //! | `lua`, `command` | command implementations |
@@ -29,6 +30,7 @@ mod cluster;
 mod command;
 mod lua;
 mod machine;
+mod provider;
 mod resp;
 mod script;
 mod server;

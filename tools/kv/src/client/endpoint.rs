@@ -99,6 +99,7 @@ impl Endpoint {
             let refusal = || Error::Refused(format!("certificates need an address with TLS: rediss://{self}"));
             return if has_files { Err(refusal()) } else { Ok(None) };
         }
+        crate::provider::provider().map_err(|error| Error::Refused(error.to_string()))?;
         let read =
             |file: &PathBuf| read_text(file).map(String::into_bytes).map_err(|error| Error::Refused(error.to_string()));
         let client_tls = match &self.certificate_and_key {

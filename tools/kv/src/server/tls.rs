@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::files::{Watched, invalid_file};
+use crate::provider::provider;
 
 /// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 22;
@@ -65,8 +66,7 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<Credentials> {
             }
             found => found.map_err(|_| invalid_file(&files[at], "a certificate is truncated or corrupt")),
         };
-    #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = provider()?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
     let verifier = match files.get(2) {
         None => WebPkiClientVerifier::no_client_auth(),
