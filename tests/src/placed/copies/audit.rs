@@ -57,7 +57,7 @@ struct Replica {
     /// The copies that it has not voted for. It may have got them since its last report.
     filled: BTreeSet<u64>,
     /// The slots whose values the replica may be unable to show as chosen: a lost record header hides the proof, or the
-    /// replica was down when the others lost theirs.
+    /// replica was down, or had yet to learn of their commit, when the others lost theirs.
     doubtful: BTreeSet<u64>,
     /// The slots with a record inside a lost frame. The replica may have confirmed it, and then needs no other.
     strays: BTreeSet<u64>,
@@ -70,6 +70,8 @@ struct Log {
     replicas: BTreeMap<NodeId, Replica>,
     /// The nodes that the catalog was last seen to assign, or to be waiting for.
     holders: BTreeSet<NodeId>,
+    /// The nodes that the catalog has let go, and has not assigned again.
+    released: BTreeSet<NodeId>,
     is_moving: bool,
     /// The copies that have rotted when no move could take note of it: under a running node, or during the move.
     unnoticed: BTreeSet<(NodeId, u64)>,
@@ -316,9 +318,13 @@ impl Audit {
                 replica.strays.extend(strays_on(&world.shards, at, replica.uid));
                 log.has_gaps = true;
             }
+            let left = values_of(log);
+            let hidden = BTreeSet::from_iter(values.difference(&left).map(|(slot, _)| *slot));
             for (_, replica) in log.replicas.iter_mut().filter(|(other, _)| **other != node) {
-                if !world.shards.nodes[replica.at].is_up() {
-                    replica.doubtful.extend(unconfirmed_on(&world.shards, replica.at, replica.uid).at_end);
+                let is_down = !world.shards.nodes[replica.at].is_up();
+                if is_down || hides_headers && !hidden.is_empty() {
+                    let votes = unconfirmed_on(&world.shards, replica.at, replica.uid).at_end;
+                    replica.doubtful.extend(votes.into_iter().filter(|slot| is_down || hidden.contains(slot)));
                 }
             }
             log.has_lost_value |= values.iter().any(|value| !log.has_value(value));
@@ -408,7 +414,9 @@ impl Audit {
             let mut gone = self.read_disk(world, at);
             gone.retain(|(group, index)| {
                 let log = &self.logs[group];
-                log.is_certain(&log.replicas[&world.node_at(at)], *index)
+                let node = world.node_at(at);
+                // A released replica may run on for a while, and has been checked at its release.
+                !log.released.contains(&node) && log.is_certain(&log.replicas[&node], *index)
             });
             assert!(gone.is_empty(), "node {} has given up its copies of (group, index) {gone:?}", world.node_at(at));
         }
@@ -506,7 +514,9 @@ impl Audit {
             }
             for node in released {
                 log.replicas.remove(&node);
+                log.released.insert(node);
             }
+            log.released.retain(|node| !holders.contains(node));
             log.holders = holders;
             log.is_moving = layout.moving;
         }
