@@ -88,6 +88,7 @@ tests! {
     a_large_entry_is_reserved_whole,
     a_follower_takes_no_part_of_an_entry_that_it_cannot_hold,
     random_rot_loses_no_intact_entry,
+    a_hole_that_lacks_only_indexes_closes,
     the_audit_follows_a_move_off_the_last_good_copy,
     the_audit_follows_the_forgetting_of_the_last_good_copy,
     the_audit_follows_a_drop_under_a_claim,

@@ -65,6 +65,7 @@ impl Reads {
                 | ReadPurpose::Scrub
                 | ReadPurpose::Reread { .. }
                 | ReadPurpose::Doubtful { .. }
+                | ReadPurpose::Unindexed { .. }
                 | ReadPurpose::Copies { .. } => {}
             }
         }

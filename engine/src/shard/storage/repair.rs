@@ -17,6 +17,7 @@ mod holes;
 pub(crate) mod serve;
 mod status;
 mod steps;
+mod unindexed;
 
 use std::collections::{BTreeMap, HashSet};
 

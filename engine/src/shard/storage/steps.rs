@@ -126,6 +126,11 @@ impl Shard {
                 }
             }
             ReadPurpose::Copies { group, peer } => on_copies_read(&groups[group], peer, &result, peers),
+            // Compaction may be copying the same values without their indexes.
+            ReadPurpose::Unindexed { .. } if storage.compaction.is_active() => {}
+            ReadPurpose::Unindexed { group } => {
+                storage.repairs.on_unindexed_read(cx.node, &result, &groups[group], &mut storage.wal)
+            }
             ReadPurpose::Scrub => storage.scrub.on_scrub_read(cx, groups, &mut storage.wal),
             ReadPurpose::Reread { group } => {
                 for (header, body) in result.iter().flatten().filter_map(|record| split_value_record(record)) {

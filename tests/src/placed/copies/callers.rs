@@ -17,6 +17,7 @@ const GROUP: GroupId = 2;
 
 pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     random_rot_loses_no_intact_entry,
+    a_hole_that_lacks_only_indexes_closes shows HolesWaitForIndexes,
     the_audit_follows_a_move_off_the_last_good_copy shows MovesIgnoreTheRule,
     the_audit_follows_the_forgetting_of_the_last_good_copy shows ForgettingIgnoresTheRule,
     the_audit_follows_a_drop_under_a_claim shows DropsIgnoreClaims,
@@ -74,14 +75,20 @@ fn random_rot_loses_no_intact_entry() {
     // value below the floor is lost everywhere, twice a lone replica loses the start of its log, a log is trimmed
     // past a hole to a summary within a large entry, the others have trimmed a part of a damaged span, a learner that
     // has skipped entries polls the wrong peer, a record with an intact body lies behind a long lost span, a log that
-    // uses an earlier incarnation's votes migrates, a damaged node crashes before a new replica's first record, and
-    // compaction cuts a log at a hole whose first value is intact.
+    // uses an earlier incarnation's votes migrates, a damaged node crashes before a new replica's first record,
+    // compaction cuts a log at a hole whose first value is intact, a released replica compacts its log, and a lagging
+    // replica has votes whose proof a lost sector hides.
     for seed in [
         1, 2, 3, 4, 12_501_197, 12_502_916, 12_560_766, 12_580_590, 12_620_427, 12_622_681, 12_623_580, 12_650_267,
-        14_003_462, 14_109_867, 14_110_008, 14_122_692, 14_200_926,
+        14_003_462, 14_109_867, 14_110_008, 14_122_692, 14_200_926, 14_340_168, 14_345_103,
     ] {
         super::run(seed);
     }
+}
+
+/// A returning node fills the start of a hole. Only one replica has the rest, after a lost sector.
+fn a_hole_that_lacks_only_indexes_closes() {
+    super::run(14_350_755);
 }
 
 fn the_audit_follows_a_move_off_the_last_good_copy() {

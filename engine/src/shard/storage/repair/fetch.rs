@@ -5,6 +5,7 @@ use synod_wal::record::RecordHeader;
 
 use super::damage::{BorrowedValue, OwnedRecord, splice};
 use super::status::possible_holders;
+use super::unindexed::read_unindexed;
 use super::{AppendedReplacement, GroupRepair, RepairState, Replacement};
 use crate::codec::persist::{kept_header, relearned_header};
 use crate::codec::wire::holes::{RANGES_MAX, wanted_record};
@@ -32,6 +33,8 @@ const FAILED_ROUNDS: u32 = 20;
 /// After this many rounds, the interval grows to [`SLOW_ROUND_NS`].
 const FAST_ROUNDS: u32 = 40;
 const SLOW_ROUND_NS: u64 = 2_000_000_000;
+/// The rounds between two attempts to [count](super::unindexed) the entries of holes.
+const COUNTING_ROUNDS: u32 = 16;
 /// The limit on the bytes of peers' doubtful values that a group holds in memory.
 const BORROWED_BYTES_MAX: usize = 8 << 20;
 
@@ -143,6 +146,10 @@ impl Repairs {
             && !wal.reads().any(is_reading)
         {
             wal.read_disk(vec![damaged.location], ReadPurpose::Reread { group: group.idx });
+        }
+        // A peer's copies come first: they take no read of a whole hole.
+        if repair.damage.is_empty() && repair.search.rounds % COUNTING_ROUNDS == 2 {
+            read_unindexed(group, wal);
         }
         // While values arrive, one replica is enough. More holes than a request names are asked for in turns.
         let supplier = if repair.search.rounds == 1 { repair.supplier.take() } else { None };

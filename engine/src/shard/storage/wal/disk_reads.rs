@@ -41,6 +41,8 @@ pub(crate) enum ReadPurpose {
     Doubtful { group: GroupIdx, peer: PeerIdx },
     /// Values for a peer's holes.
     Copies { group: GroupIdx, peer: PeerIdx },
+    /// The values of a hole, to count their entries.
+    Unindexed { group: GroupIdx },
     /// Records that are only verified.
     Scrub,
     /// A damaged record, in case the fault was transient.
@@ -61,6 +63,7 @@ impl ReadPurpose {
             | Self::Reread { group }
             | Self::Doubtful { group, .. }
             | Self::Copies { group, .. }
+            | Self::Unindexed { group }
             | Self::BaseState { group, .. } => Some(*group),
             Self::Compaction | Self::Scrub | Self::Ahead { .. } => None,
         }
