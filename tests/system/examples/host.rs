@@ -1,7 +1,7 @@
 //! A program with its own choices for rustls and rkyv. `.ci/install` builds it outside the workspace, with rustls's
 //! default provider and the opposite of each of rkyv's format features.
 //!
-//! It runs the nodes of a stopped `synod local --dir DIR`, prints group 1's entries, and appends one.
+//! It runs the nodes of a stopped `synod local --dir DIR`, appends a line to group 1, and prints its lines.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -30,9 +30,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut client = Client::new(configs[0].cluster());
     let nodes = configs.into_iter().map(|config| Node::start(config, Options::default()));
     let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
-    nodes[0].handle().submit(1, b"from the host", TIMEOUT).wait()?;
+    nodes[0].handle().submit(1, b"from the host\n", TIMEOUT).wait()?;
     for entry in client.read(1, 1, 1, TIMEOUT)?.entries.iter() {
-        println!("{}", String::from_utf8_lossy(entry));
+        print!("{}", String::from_utf8_lossy(entry));
     }
     for node in nodes {
         node.shutdown();
