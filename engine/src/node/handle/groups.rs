@@ -37,7 +37,7 @@ impl Handle {
 
     /// Migrates a group to another shard on every node, so that another CPU does its work. Shards are numbered from 0.
     /// By default, a static group is on the shard given by its id modulo the shard count, and a dynamic group is on its
-    /// catalog's shard. Any node takes the call, as for [`Handle::create_group`].
+    /// catalog's shard. Any node takes the call, as for [`Handle::drop_group`].
     ///
     /// `Ok` means that the command is committed. Each node then migrates the group and its data independently; the
     /// group is unavailable on that node while its part of the WAL is copied. See [`Handle::shard_of`] and

@@ -77,7 +77,7 @@ fn missing_entries(headers: &[RecordHeader], group: &Group) -> Option<Range<u64>
     if entries.start == 1 && group.apply.has_backup() { None } else { Some(entries) }
 }
 
-/// The first index of each of these consecutive values, or 0, if only one assignment gives them these entries.
+/// The first index of each of these consecutive values, or 0; `None` unless their entries are exactly these.
 fn count(headers: &[RecordHeader], entries: Range<u64>) -> Option<Vec<u64>> {
     let mut first_indexes = Vec::with_capacity(headers.len());
     let mut next_index = entries.start;
