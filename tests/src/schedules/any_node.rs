@@ -95,6 +95,35 @@ fn a_creation_whose_response_is_lost_succeeds_at_the_next_leader() {
     assert_eq!(outcome(&mut world, &rival), Err(GroupError::Exists(GROUP)));
 }
 
+fn a_repeated_creation_does_not_undo_a_drop() {
+    let mut world = cluster();
+    world.held.push((0, 1));
+    let creation = command(&mut world, 1, true, 20_000);
+    world.run(50);
+    let drop = command(&mut world, 0, false, 1000);
+    let dropped = outcome(&mut world, &drop).unwrap();
+    world.kill(0);
+    world.kill(2);
+    world.start(2);
+    world.dial();
+    assert_eq!(outcome(&mut world, &creation).unwrap().uid, dropped.uid);
+    assert_eq!(world.shard(1).uid(GROUP), None);
+}
+
+fn a_drop_whose_response_is_lost_is_not_repeated() {
+    let mut world = cluster();
+    let creation = command(&mut world, 0, true, 1000);
+    outcome(&mut world, &creation).unwrap();
+    world.run(100);
+    world.held.push((0, 1));
+    let drop = command(&mut world, 1, false, 10_000);
+    world.run(50);
+    world.kill(0);
+    assert_eq!(outcome(&mut world, &drop), Err(GroupError::Unknown));
+    world.run(5000);
+    assert_eq!(world.shard(1).uid(GROUP), None);
+}
+
 fn a_relayed_command_is_rejected_only_if_it_had_no_effect() {
     let mut world = cluster();
     let told = lose_response(&mut world, 3000);
@@ -155,6 +184,8 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     any_node_creates_and_drops_a_group_and_then_shows_it shows CommandsReturnBeforeTheirEffect,
     one_of_all_nodes_creates_a_group_after_an_election,
     a_creation_whose_response_is_lost_succeeds_at_the_next_leader,
+    a_repeated_creation_does_not_undo_a_drop,
+    a_drop_whose_response_is_lost_is_not_repeated,
     a_relayed_command_is_rejected_only_if_it_had_no_effect shows RetriedCreationsForgetTheirDoubt,
     a_query_keeps_its_consistency_at_a_lagging_replica_and_at_a_witness shows QueriesAreStale,
 };

@@ -130,6 +130,8 @@ tests! {
     a_vote_is_never_in_the_log_without_its_group,
     any_node_creates_and_drops_a_group_and_then_shows_it,
     one_of_all_nodes_creates_a_group_after_an_election,
+    a_repeated_creation_does_not_undo_a_drop,
+    a_drop_whose_response_is_lost_is_not_repeated,
     a_creation_whose_response_is_lost_succeeds_at_the_next_leader,
     a_relayed_command_is_rejected_only_if_it_had_no_effect,
     a_query_keeps_its_consistency_at_a_lagging_replica_and_at_a_witness,

@@ -8,6 +8,8 @@
 
 use std::sync::{Arc, OnceLock};
 
+use synod_core::Slot;
+
 use super::Catalog;
 use super::dynamic_groups::describe_group;
 use crate::api::groups::{GroupChange, GroupError};
@@ -41,7 +43,7 @@ enum Stage {
         outcome: Cell<CommandOutcome>,
         leader: Leader,
     },
-    /// Another node or an earlier attempt has decided, and a read of the catalog brings this node up to date.
+    /// Another node or an earlier attempt has decided, or may have. A read of the catalog brings this node up to date.
     CatchingUp {
         outcome: CommandOutcome,
         is_read: Cell<()>,
@@ -89,6 +91,12 @@ impl HandleCommand {
         self.attempts
     }
 
+    /// Whether this node has seen an attempt with an unknown outcome take effect. The leader may lack that
+    /// receipt, and would create a group again that has been dropped since.
+    pub(crate) fn has_receipt(&self, catalog: &Catalog) -> bool {
+        self.is_in_doubt && catalog.receipts().find(self.command.group(), self.token).is_some()
+    }
+
     /// Begins an attempt, and returns the callback for its outcome.
     pub(crate) fn begin_attempt(&mut self, leader: Leader) -> Callback<CommandOutcome> {
         let outcome = Cell::default();
@@ -100,7 +108,8 @@ impl HandleCommand {
     pub(crate) fn respond(self, outcome: CommandOutcome, catalog: &Catalog, cx: &Context) {
         let is_failure = matches!(outcome, CommandOutcome::Failed(_) | CommandOutcome::Refused(_));
         if self.is_in_doubt && is_failure {
-            return (self.reply)(catalog.earlier_creation(&self.command, self.token, cx).unwrap_or(UNKNOWN));
+            let receipt = catalog.receipts().find(self.command.group(), self.token);
+            return (self.reply)(receipt.map_or(UNKNOWN, |slot| created_in(slot, &self.command, cx)));
         }
         (self.reply)(outcome);
     }
@@ -121,22 +130,27 @@ impl HandleCommand {
                 }
                 Some(UNKNOWN) if self.command.is_creation() => {
                     self.is_in_doubt = true;
-                    self.stage = Stage::Paused { until_ns: now_ns + RETRY_NS, obstacle: UNKNOWN };
-                    Step::Wait
+                    self.catch_up(UNKNOWN)
                 }
                 Some(UNKNOWN) => Step::Respond(UNKNOWN),
-                Some(outcome) if *leader == Leader::Remote || self.is_in_doubt => {
-                    let is_read = Cell::default();
-                    self.stage = Stage::CatchingUp { outcome, is_read: Arc::clone(&is_read) };
-                    Step::ReadCatalog(fill(is_read))
-                }
+                Some(outcome) if *leader == Leader::Remote || self.is_in_doubt => self.catch_up(outcome),
                 Some(outcome) => Step::Respond(outcome),
             },
+            Stage::CatchingUp { outcome: UNKNOWN, is_read } if is_read.get().is_some() => {
+                self.stage = Stage::Paused { until_ns: now_ns + RETRY_NS, obstacle: UNKNOWN };
+                Step::Wait
+            }
             Stage::CatchingUp { outcome, is_read } if is_over || (is_read.get().is_some() && is_settled) => {
                 Step::Respond(outcome.clone())
             }
             Stage::CatchingUp { .. } => Step::Wait,
         }
+    }
+
+    fn catch_up(&mut self, outcome: CommandOutcome) -> Step {
+        let is_read = Cell::default();
+        self.stage = Stage::CatchingUp { outcome, is_read: Arc::clone(&is_read) };
+        Step::ReadCatalog(fill(is_read))
     }
 
     /// Whether an attempt had no effect, and a later one may succeed.
@@ -178,16 +192,15 @@ impl HandleCommands {
     }
 }
 
-impl Catalog {
-    /// The command's result, if it has already created its group.
-    pub(crate) fn earlier_creation(&self, command: &GroupCommand, token: u64, cx: &Context) -> Option<CommandOutcome> {
-        let slot = self.receipts().find(command.group(), token)?;
-        Some(match command {
-            GroupCommand::Change(change) => CommandOutcome::Changed(describe_group(change.group(), slot, false, cx)),
-            GroupCommand::CreateOn { .. } => CommandOutcome::Placed { version: slot.0 },
-        })
+/// The result of a command that has created its group in this slot.
+pub(crate) fn created_in(slot: Slot, command: &GroupCommand, cx: &Context) -> CommandOutcome {
+    match command {
+        GroupCommand::Change(change) => CommandOutcome::Changed(describe_group(change.group(), slot, false, cx)),
+        GroupCommand::CreateOn { .. } => CommandOutcome::Placed { version: slot.0 },
     }
+}
 
+impl Catalog {
     /// Whether this node is neither opening a replica of the group, nor about to delete one.
     pub(crate) fn is_settled(&self, id: GroupId, groups: &Groups) -> bool {
         !self.is_opening(id) && !self.is_about_to_delete(id, groups)

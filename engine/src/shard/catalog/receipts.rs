@@ -10,8 +10,12 @@ use std::collections::VecDeque;
 use synod_core::Slot;
 use synod_wal::record::body_crc;
 
+use super::Catalog;
 use crate::api::batch::Entries;
-use crate::api::outcome::GroupId;
+use crate::api::groups::GroupError;
+use crate::api::outcome::{GroupId, Rejection};
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
 
 /// Far more groups than a shard creates during an election.
 const RECEIPTS_MAX: usize = 4096;
@@ -48,8 +52,42 @@ impl Receipts {
     }
 
     /// Whether it is known which request created the group in this slot.
-    pub(crate) fn covers(&self, group: GroupId, slot: Slot) -> bool {
+    pub(super) fn covers(&self, group: GroupId, slot: Slot) -> bool {
         self.0.iter().any(|receipt| receipt.group == group && receipt.slot == slot)
+    }
+}
+
+/// What has become of a request to create a group.
+pub(crate) enum Creation {
+    /// It has created the group in this slot. The group may have been dropped since.
+    Own(Slot),
+    /// `is_foreign`: the group is known to be another request's.
+    Exists { is_foreign: bool },
+    /// It has had no effect, and the id is free.
+    None,
+}
+
+impl Catalog {
+    /// Deduplicates a request to create a group.
+    ///
+    /// # Errors
+    /// If this node cannot tell yet. The request is to be repeated.
+    pub(crate) fn earlier_creation(&self, group: GroupId, token: u64, groups: &Groups) -> Result<Creation, GroupError> {
+        if let Some(slot) = self.receipts().find(group, token) {
+            return Ok(Creation::Own(slot));
+        }
+        let (idx, state) = groups.catalog_of(group).ok_or(Rejection::UnknownGroup)?;
+        let Group { replica, apply, .. } = &groups[idx];
+        // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
+        // that can take effect, and its own are pending or applied.
+        if replica.epoch().is_none() || apply.slot < replica.log().chosen() {
+            return Err(Rejection::NotLeader { leader: groups[idx].leader_node() }.into());
+        }
+        match state.find(group) {
+            Some((slot, _)) => Ok(Creation::Exists { is_foreign: self.receipts().covers(group, slot) }),
+            None if self.has_command_for(group) => Err(GroupError::Busy),
+            None => Ok(Creation::None),
+        }
     }
 }
 

@@ -10,11 +10,9 @@ use crate::api::placement::{PlacementCommand, PlacementError, Replicas};
 use crate::codec::wire::holes::RANGES_MAX;
 use crate::protocol::log_requests::{AdminReply, AdminRequest, AdminResult, LogReply, retry};
 use crate::shard::Shard;
-use crate::shard::catalog::Catalog;
+use crate::shard::catalog::receipts::Creation;
 use crate::shard::clients::replies::{Callback, ReplyTo};
-use crate::shard::context::Context;
 use crate::shard::group::Group;
-use crate::shard::groups::Groups;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::backup::BackupCommand;
@@ -31,10 +29,17 @@ impl Shard {
                 respond(Err(format!("group {group} belongs to directory {}", self.cx.shard_map.catalog(group))));
             }
             AdminRequest::Create { group, phase_2, replicas, token, wait_ms } => {
-                match earlier_creation(group, token, &self.cx, &self.groups, &self.catalog) {
-                    Some(earlier) => respond(Ok(earlier)),
-                    None => self.create(group, phase_2, replicas, token, deadline(wait_ms), respond),
-                }
+                let response = match self.catalog.earlier_creation(group, token, &self.groups) {
+                    Ok(Creation::Own(slot)) => {
+                        AdminReply::Created { uid: self.cx.config.uid_of_group(group, slot), version: slot.0 }
+                    }
+                    Ok(Creation::Exists { is_foreign }) => AdminReply::Exists { is_foreign },
+                    Ok(Creation::None) => {
+                        return self.create(group, phase_2, replicas, token, deadline(wait_ms), respond);
+                    }
+                    Err(obstacle) => retry(obstacle),
+                };
+                respond(Ok(response));
             }
             AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
             AdminRequest::Abandon { group, uid, voters, quorum } => {
@@ -152,31 +157,5 @@ impl Shard {
         let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
         let proposed = self.propose_session_request(idx, SessionRequest::Keep(keep), run);
         self.report_rejection(proposed);
-    }
-}
-
-/// Deduplicates a create request. Returns the response if an earlier request has taken effect, or still may.
-fn earlier_creation(
-    group: GroupId,
-    token: u64,
-    cx: &Context,
-    groups: &Groups,
-    catalog: &Catalog,
-) -> Option<AdminReply> {
-    let receipts = catalog.receipts();
-    if let Some(slot) = receipts.find(group, token) {
-        return Some(AdminReply::Created { uid: cx.config.uid_of_group(group, slot), version: slot.0 });
-    }
-    let Some((idx, state)) = groups.catalog_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
-    let Group { replica, apply, .. } = &groups[idx];
-    // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
-    // that can take effect, and its own are pending or applied.
-    if replica.epoch().is_none() || apply.slot < replica.log().chosen() {
-        return Some(retry(Rejection::NotLeader { leader: groups[idx].leader_node() }));
-    }
-    match state.find(group) {
-        Some((slot, _)) => Some(AdminReply::Exists { is_foreign: receipts.covers(group, slot) }),
-        None if catalog.has_command_for(group) => Some(retry(GroupError::Busy)),
-        None => None,
     }
 }

@@ -1,13 +1,14 @@
 //! Carries [a handle's commands](crate::shard::catalog::handle_commands) to the catalog's leader, and serves them there.
 
 use crate::api::batch::Entries;
-use crate::api::groups::{GroupError, GroupOutcome};
+use crate::api::groups::GroupOutcome;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::placement::{PlacementCommand, PlacementOutcome};
 use crate::codec::wire::group_commands::{CommandOutcome, GroupCommand};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::Shard;
-use crate::shard::catalog::handle_commands::{HandleCommand, Leader, Step, UNKNOWN};
+use crate::shard::catalog::handle_commands::{HandleCommand, Leader, Step, UNKNOWN, created_in};
+use crate::shard::catalog::receipts::Creation;
 use crate::shard::clients::replies::{Callback, ReplyTo};
 use crate::shard::context::due::Part;
 use crate::shard::reads::read_index::{IndexReadReply, possible_leaders};
@@ -34,7 +35,7 @@ impl Shard {
         let (catalog, _) = self.groups.catalog_of(id).expect("routed to the catalog's shard");
         match command.next_step(self.cx.now_ns, self.cx.stopping, self.catalog.is_settled(id, &self.groups)) {
             Step::Wait => {}
-            Step::Attempt if self.groups[catalog].epoch().is_some() => {
+            Step::Attempt if self.groups[catalog].epoch().is_some() || command.has_receipt(&self.catalog) => {
                 let reply = command.begin_attempt(Leader::Local);
                 self.execute_group_command(
                     command.command().clone(),
@@ -121,12 +122,10 @@ impl Shard {
         reply: Callback<CommandOutcome>,
     ) {
         let token = if command.is_creation() { token } else { None };
-        if let Some(created) = token.and_then(|token| self.catalog.earlier_creation(&command, token, &self.cx)) {
-            return reply(created);
-        }
-        // A placement reports a rival's command only as text, after which the command would not be repeated.
-        if self.catalog.has_command_for(command.group()) && matches!(command, GroupCommand::CreateOn { .. }) {
-            return reply(CommandOutcome::Failed(GroupError::Busy));
+        match token.map(|token| self.catalog.earlier_creation(command.group(), token, &self.groups)) {
+            Some(Ok(Creation::Own(slot))) => return reply(created_in(slot, &command, &self.cx)),
+            Some(Err(obstacle)) => return reply(CommandOutcome::Failed(obstacle)),
+            Some(Ok(Creation::Exists { .. } | Creation::None)) | None => {}
         }
         match command {
             GroupCommand::Change(change) => {
