@@ -5,7 +5,7 @@ use synod_wal::record::RecordHeader;
 
 use super::damage::{BorrowedValue, OwnedRecord, splice};
 use super::status::possible_holders;
-use super::unindexed::read_unindexed;
+use super::unindexed::{Uncountable, read_unindexed};
 use super::{AppendedReplacement, GroupRepair, RepairState, Replacement};
 use crate::codec::persist::{kept_header, relearned_header};
 use crate::codec::wire::holes::{RANGES_MAX, wanted_record};
@@ -48,6 +48,7 @@ pub(super) struct Search {
     rounds_with_all_voters: u32,
     /// All that is lacking are holes, and all replicas have reported that they lack those entries too.
     is_hopeless: bool,
+    pub(super) uncountable: Uncountable,
 }
 
 impl From<Slot> for Search {
@@ -149,7 +150,7 @@ impl Repairs {
         }
         // A peer's copies come first: they take no read of a whole hole.
         if repair.damage.is_empty() && repair.search.rounds % COUNTING_ROUNDS == 2 {
-            read_unindexed(group, wal);
+            read_unindexed(group, &repair.search.uncountable, wal);
         }
         // While values arrive, one replica is enough. More holes than a request names are asked for in turns.
         let supplier = if repair.search.rounds == 1 { repair.supplier.take() } else { None };
