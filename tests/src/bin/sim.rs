@@ -20,6 +20,8 @@ use tracing_subscriber::EnvFilter;
 
 /// With `--require-marks`, the limit on seeds as a multiple of `--seeds`.
 const MARKS_WITHIN: u64 = 10;
+/// The seeds between two lines of progress in a file.
+const PROGRESS_SEEDS: u64 = 500;
 
 /// Simulates clusters and checks their invariants. Each seed generates a cluster, a workload and a mix of faults. A
 /// failing seed is shrunk and printed as a command that replays it.
@@ -170,9 +172,16 @@ fn main() -> ExitCode {
     }
 }
 
+/// Only for single runs: among many seeds, the errors that the faults provoke would bury the failures.
+fn show_logs() {
+    tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().with_ansi(false).init();
+}
+
 /// Runs the seeds of a mode whose runs panic if they fail.
 fn run_mode(args: &Args, flag: &str, run: fn(u64) -> placed::Counts) -> ExitCode {
-    tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().init();
+    if args.seed.is_some() {
+        show_logs();
+    }
     let (began, next) = (Instant::now(), AtomicU64::new(args.seed.unwrap_or(args.from)));
     let (sum, counts) = (Mutex::new(Sum::default()), Mutex::new(placed::Counts::new()));
     let is_wanted = |seed: &u64| args.seed.map_or(!args.is_done(*seed, began), |only| *seed == only);
@@ -208,7 +217,7 @@ fn print_pairs(never_met: &[(&str, &str)]) {
 
 fn database(args: &Args) -> ExitCode {
     if let Some(seed) = args.seed {
-        tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().with_ansi(false).init();
+        show_logs();
         println!("{:?}", database::run(seed));
         return ExitCode::SUCCESS;
     }
@@ -259,7 +268,7 @@ fn one(args: &Args, plan: &Plan) -> ExitCode {
     if args.print {
         println!("{plan:#?}");
         // Shows the nodes' logs, filtered by `RUST_LOG`.
-        tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().with_ansi(false).init();
+        show_logs();
     }
     match run(plan, args.print) {
         Ok(report) => {
@@ -318,12 +327,14 @@ fn work(args: &Args, next: &AtomicU64, sum: &Mutex<Sum>, began: Instant) {
 }
 
 fn progress(sum: &Sum, args: &Args, began: Instant) {
-    if !std::io::stderr().is_terminal() {
+    let is_terminal = std::io::stderr().is_terminal();
+    if !is_terminal && !sum.seeds.is_multiple_of(PROGRESS_SEEDS) {
         return;
     }
+    let (start, end) = if is_terminal { ('\r', ' ') } else { (' ', '\n') };
     let goal = args.seconds.map_or(format!("of {} seeds", args.seeds), |_| "seeds".into());
     let rate = sum.seeds as f64 / began.elapsed().as_secs_f64();
-    eprint!("\r{} {goal}, {rate:.1} a second, {} failures ", sum.seeds, sum.failures.len());
+    eprint!("{start}{} {goal}, {rate:.1} a second, {} failures{end}", sum.seeds, sum.failures.len());
     let _ = std::io::stderr().flush();
 }
 
