@@ -149,21 +149,22 @@ fn a_bucket_survives_kills_and_the_loss_of_the_cluster() {
     }
     server.current_dir(&dir).env_clear().env("AWS_ACCESS_KEY_ID", "test").env("AWS_SECRET_ACCESS_KEY", SECRET);
     let _server = Running::spawn(server, |_| ());
-    let mut create = Command::new("curl");
-    create.args([
-        "-sf",
-        "-m5",
-        "--noproxy",
-        "*",
-        "-XPUT",
-        "--aws-sigv4",
-        "aws:amz:us-east-1:s3",
-        "-u",
-        &format!("test:{SECRET}"),
-    ]);
-    create.arg(format!("http://{}/backups", addresses[0])).stdout(Stdio::null());
-    wait_for("the bucket", || create.status().unwrap().success().then_some(()));
+    let put = |path: &str, flags: &[&str]| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sf", "-m5", "--noproxy", "*", "-XPUT", "--aws-sigv4", "aws:amz:us-east-1:s3"]).args(flags);
+        curl.args(["-u", &format!("test:{SECRET}"), &format!("http://{}/{path}", addresses[0])]).stdout(Stdio::null());
+        wait_for(path, || curl.status().unwrap().success().then_some(()));
+    };
+    put("backups", &[]);
+    put("locked", &["-H", "x-amz-bucket-object-lock-enabled: true"]);
+    let retention = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+                     <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    put(
+        "locked?object-lock=",
+        &["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-H", "content-type: text/xml", "--data", retention],
+    );
 
+    survives_kills_and_the_loss_of_the_cluster(&Store::new("s3://locked", addresses[0]));
     let store = Store::new("s3://backups/some prefix", addresses[0]);
     survives_kills_and_the_loss_of_the_cluster(&store);
     let refused = Store { secret: format!("{SECRET}-wrong"), ..store }.start("archive list URL", None).finish();
@@ -200,6 +201,7 @@ fn overwrite_always(listener: &TcpListener) {
         let mut client = BufReader::new(client.unwrap());
         let head = Vec::from_iter((&mut client).lines().map(Result::unwrap).take_while(|line| !line.is_empty()));
         let body = if head[0].starts_with("PUT") {
+            assert!(head.iter().any(|line| line.starts_with("x-amz-checksum-")), "Object Lock needs a checksum");
             summary =
                 vec![0; head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap()];
             client.read_exact(&mut summary).map(|()| Vec::new()).unwrap()
