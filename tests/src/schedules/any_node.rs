@@ -95,6 +95,26 @@ fn a_creation_whose_response_is_lost_succeeds_at_the_next_leader() {
     assert_eq!(outcome(&mut world, &rival), Err(GroupError::Exists(GROUP)));
 }
 
+/// The quorum is lost during the read of the catalog, before the retry, or after it.
+fn a_node_that_has_seen_its_creation_reports_it_without_a_leader() {
+    for ms in (10..=100).step_by(10) {
+        let mut world = cluster();
+        world.held.push((0, 1));
+        let told = command(&mut world, 1, true, 1000);
+        world.run(50);
+        world.lose(0, 1);
+        world.lose(1, 0);
+        world.held.clear();
+        world.run(20);
+        world.dial();
+        world.run(ms);
+        world.kill(0);
+        world.kill(2);
+        let created = outcome(&mut world, &told).unwrap();
+        assert_eq!(world.shard(1).uid(GROUP), Some(created.uid), "after {ms} ms");
+    }
+}
+
 fn a_repeated_creation_does_not_undo_a_drop() {
     let mut world = cluster();
     world.held.push((0, 1));
@@ -184,8 +204,9 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     any_node_creates_and_drops_a_group_and_then_shows_it shows CommandsReturnBeforeTheirEffect,
     one_of_all_nodes_creates_a_group_after_an_election,
     a_creation_whose_response_is_lost_succeeds_at_the_next_leader,
+    a_node_that_has_seen_its_creation_reports_it_without_a_leader shows RetriedCreationsForgetTheirDoubt,
     a_repeated_creation_does_not_undo_a_drop,
     a_drop_whose_response_is_lost_is_not_repeated,
-    a_relayed_command_is_rejected_only_if_it_had_no_effect shows RetriedCreationsForgetTheirDoubt,
+    a_relayed_command_is_rejected_only_if_it_had_no_effect,
     a_query_keeps_its_consistency_at_a_lagging_replica_and_at_a_witness shows QueriesAreStale,
 };

@@ -130,6 +130,7 @@ tests! {
     a_vote_is_never_in_the_log_without_its_group,
     any_node_creates_and_drops_a_group_and_then_shows_it,
     one_of_all_nodes_creates_a_group_after_an_election,
+    a_node_that_has_seen_its_creation_reports_it_without_a_leader,
     a_repeated_creation_does_not_undo_a_drop,
     a_drop_whose_response_is_lost_is_not_repeated,
     a_creation_whose_response_is_lost_succeeds_at_the_next_leader,
